@@ -83,7 +83,7 @@ install()
 if "WORLD_SIZE" in os.environ:
     from hf_decentral import network
 
-    network.choose_interface()
+    network.configure_socket_ifname()
     # Read when CUDA starts. With its default of 8 queues, backward may share one with a stream that waits.
     os.environ.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "32")
 

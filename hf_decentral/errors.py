@@ -39,7 +39,7 @@ class DecentralizedError(Exception):
     """
 
     def __init__(self, given: str, expected: str, advice: str) -> None:
-        super().__init__(_PART_SEPARATOR.join(map(_format_sentence, (given, expected, advice))))
+        super().__init__(_PART_SEPARATOR.join(map(_capitalize_and_punctuate, (given, expected, advice))))
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the formatted message, since ``__init__`` needs the three parts and they are not kept."""
@@ -108,7 +108,7 @@ def get_expectation(error: DecentralizedError) -> str:
     return str(error).split(_PART_SEPARATOR)[1]
 
 
-def _format_sentence(part: str) -> str:
+def _capitalize_and_punctuate(part: str) -> str:
     """Format one line of an error message as a sentence: add a full stop, and capitalize it unless it starts
     with code such as ``lr=0``.
     """
@@ -175,22 +175,22 @@ def _choose_error_printing_rank(message: str, rank: str) -> str:
 
 
 def unsupported_period_error(
-    algorithm: str | None, rounds: str, period: int, own: bool = False
+    algorithm: str | None, topology: str, period: int, is_topology_fixed: bool = False
 ) -> SettingsError:
     """Return the error for a ``period`` that was given with an algorithm that has no such setting (the number
     of steps between averages).
 
     Args:
         algorithm: the algorithm's name, if one was given.
-        rounds: the name of the topology.
+        topology: the name of the topology.
         period: the value that was given.
-        own: whether the algorithm fixes the topology, so that the user cannot choose another.
+        is_topology_fixed: whether the algorithm fixes the topology, so that the user cannot choose another.
     """
     whose = f"algorithm={algorithm!r}" if algorithm else "no algorithm"
     advice = (
-        f"leave it out: this algorithm always averages on {rounds!r}"
-        if own
-        else f"write topology='every({period}, {rounds})' to average every {period} steps"
+        f"leave it out: this algorithm always averages on {topology!r}"
+        if is_topology_fixed
+        else f"write topology='every({period}, {topology})' to average every {period} steps"
     )
     return SettingsError(
         f"period={period} was given with {whose}",
@@ -215,16 +215,16 @@ def checkpoint_mismatch_error(saved: str, expected: str) -> MismatchError:
     )
 
 
-def shorten_duplicate_error(reporter: int, error: DecentralizedError) -> None:
-    """Shorten an error's message in place to its first line and a note that worker ``reporter`` prints the
-    full text, so that the log does not repeat it for every worker.
+def shorten_duplicate_error(printing_worker: int, error: DecentralizedError) -> None:
+    """Shorten an error's message in place to its first line and a note that worker ``printing_worker`` prints
+    the full text, so that the log does not repeat it for every worker.
     """
-    error.args = (f"{str(error).splitlines()[0]} The error of worker {reporter} says what to do.",)
+    error.args = (f"{str(error).splitlines()[0]} The error of worker {printing_worker} says what to do.",)
 
 
-def format_by_worker(problems: dict[int, str]) -> str:
+def join_worker_messages(messages_by_worker: dict[int, str]) -> str:
     """Join the workers' messages into one line: ``worker 0: ...; worker 1: ...``."""
-    return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(problems.items()))
+    return "; ".join(f"worker {worker}: {text}" for worker, text in sorted(messages_by_worker.items()))
 
 
 def worker_mismatch_error(subject: str, majority: str, values_by_worker: dict[int, str]) -> MismatchError:

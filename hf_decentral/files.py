@@ -29,29 +29,29 @@ MAX_BYTES, MAX_DEPTH, MAX_VALUES = 16 << 20, 32, 500_000
 _TOO_DEEP = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
-class ConfigLoader(yaml.SafeLoader):
+class ConfigYamlLoader(yaml.SafeLoader):
     """A safe YAML loader that also reads ``1e-5`` as a number, as JSON and YAML 1.2 do."""
 
 
-ConfigLoader.add_implicit_resolver(
+ConfigYamlLoader.add_implicit_resolver(
     "tag:yaml.org,2002:float", re.compile(r"[-+]?\d+\.?\d*[eE][-+]?\d+$"), "-+0123456789"
 )
 
 
-def read_config(path: Path, warn: Callable[[str], None] = logger.warning) -> dict[str, Any]:
-    """Return the mapping in a YAML or JSON file, and call ``warn`` for each duplicate key.
+def read_config_dict(path: Path, on_duplicate_key: Callable[[str], None] = logger.warning) -> dict[str, Any]:
+    """Return the mapping in a YAML or JSON file, and call ``on_duplicate_key`` for each duplicate key.
 
     Raises:
         ValueError: the file cannot be used. The text says why, for the caller's own error.
     """
-    content = read_config_value(path, warn)
+    content = read_yaml_or_json(path, on_duplicate_key)
     if not isinstance(content, dict):
         raise ValueError("it is empty" if content is None else f"it holds a {type(content).__name__}")
     return content
 
 
-def read_config_value(path: Path, warn: Callable[[str], None] = logger.warning) -> Any:
-    """Read a file as `read_config` does, but accept any top-level value, such as a list."""
+def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logger.warning) -> Any:
+    """Read a file as `read_config_dict` does, but accept any top-level value, such as a list."""
     text = read_text(path)
     repeated: list[str] = []
 
@@ -65,26 +65,30 @@ def read_config_value(path: Path, warn: Callable[[str], None] = logger.warning) 
         raise ValueError(_TOO_DEEP) from None
     except ValueError:
         try:
-            # Not ConfigLoader: run folders record a recipe's 6e-4 as that text, and are compared by it.
-            content = yaml.SafeLoader("").construct_document(_compose_yaml(text, yaml.SafeLoader, path, warn))
+            # Not ConfigYamlLoader: run folders record a recipe's 6e-4 as that text, and are compared by it.
+            content = yaml.SafeLoader("").construct_document(
+                _parse_yaml_to_nodes(text, yaml.SafeLoader, path, on_duplicate_key)
+            )
         except (yaml.YAMLError, LookupError, AttributeError) as error:  # the last two: `!!bool maybe`
             raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error
     else:
         _list_nested_values(content)
         for message in repeated:
-            warn(message)
+            on_duplicate_key(message)
     return content
 
 
-def read_config_nodes(path: Path, warn: Callable[[str], None] = logger.warning) -> yaml.Node:
+def read_config_as_yaml_nodes(
+    path: Path, on_duplicate_key: Callable[[str], None] = logger.warning
+) -> yaml.Node:
     """Parse a YAML or JSON config file into YAML nodes, which keep each value's original text and line
-    number. It checks the file as `read_config` does.
+    number. It checks the file as `read_config_dict` does.
     """
     text = read_text(path)
     with suppress(ValueError, RecursionError):
         json.loads(text)
         text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only ever spacing
-    return _compose_yaml(text, ConfigLoader, path, warn)
+    return _parse_yaml_to_nodes(text, ConfigYamlLoader, path, on_duplicate_key)
 
 
 def read_text(path: Path) -> str:
@@ -106,8 +110,8 @@ def read_text(path: Path) -> str:
         raise ValueError(f"it is not UTF-8 text ({error.reason} at byte {error.start})") from error
 
 
-def _compose_yaml(
-    text: str, loader: type[yaml.SafeLoader], path: Path, warn: Callable[[str], None]
+def _parse_yaml_to_nodes(
+    text: str, loader: type[yaml.SafeLoader], path: Path, on_duplicate_key: Callable[[str], None]
 ) -> yaml.Node:
     """Parse YAML into its node tree, enforce the size limits, and warn about duplicate keys."""
     try:
@@ -128,7 +132,7 @@ def _compose_yaml(
         if isinstance(node, yaml.MappingNode):
             keys = (key.value for key, _ in node.value if isinstance(key, yaml.ScalarNode))
             for message in _describe_duplicate_keys(path, keys):
-                warn(message)
+                on_duplicate_key(message)
     return root
 
 
@@ -174,7 +178,7 @@ def make_console(width: int = 160) -> Console:
     return console if console.is_terminal else Console(width=max(width, console.width), highlight=False)
 
 
-def get_manual_path(name: str) -> Path:
+def get_docs_page_path(name: str) -> Path:
     """Return the path of a page of the manual, for messages. A wheel has the pages inside the package."""
     package = Path(__file__).resolve().parent
     installed = package / "_docs"

@@ -66,7 +66,7 @@ class RegistryEntry:
         return import_object(self.home) if isinstance(self.home, str) else self.home
 
 
-class ParsedCall(NamedTuple):
+class ParsedCallExpression(NamedTuple):
     """A parsed expression such as ``top_k(0.01)``: its name and its arguments, which are constants or nested
     expressions. ``arguments`` is None if there are no parentheses.
     """
@@ -75,26 +75,26 @@ class ParsedCall(NamedTuple):
     arguments: tuple[Any, ...] | None = None
 
 
-def parse_call(text: str) -> ParsedCall:
+def parse_call_expression(text: str) -> ParsedCallExpression:
     """Parse an expression such as ``"choco(top_k(0.01), 0.5)"`` into its name and arguments.
 
     Raises:
         ValueError: the text is not a name with optional arguments.
     """
     try:
-        call = _parse_node(ast.parse(text.strip(), mode="eval").body)
+        call = _parse_ast_node(ast.parse(text.strip(), mode="eval").body)
     except SyntaxError as error:
         raise ValueError(str(error)) from error
-    if not isinstance(call, ParsedCall):
+    if not isinstance(call, ParsedCallExpression):
         raise ValueError(f"{text!r} is not a name")
     return call
 
 
-def _parse_node(node: ast.expr) -> Any:
+def _parse_ast_node(node: ast.expr) -> Any:
     if isinstance(node, ast.Name):
-        return ParsedCall(node.id)
+        return ParsedCallExpression(node.id)
     if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and not node.keywords:
-        return ParsedCall(node.func.id, tuple(map(_parse_node, node.args)))
+        return ParsedCallExpression(node.func.id, tuple(map(_parse_ast_node, node.args)))
     return ast.literal_eval(node)
 
 

@@ -23,18 +23,18 @@ LIGHTHOUSE_PORT = 29510
 COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, JOIN_TIMEOUT = 600.0, 60.0, 1800.0  # seconds
 
 
-def split_address(address: str, name: str = "lighthouse") -> tuple[str, int]:
-    """Split ``HOST[:PORT]`` into host and port, or raise a SettingsError for the setting ``name``."""
+def split_host_port(address: str, setting_name: str = "lighthouse") -> tuple[str, int]:
+    """Split ``HOST[:PORT]`` into host and port, or raise a SettingsError for the setting ``setting_name``."""
     try:
         url = urlsplit("//" + address.removeprefix("http://").rstrip("/"))
         if url.hostname and not url.path and " " not in address:
             return url.hostname, LIGHTHOUSE_PORT if url.port is None else url.port
     except ValueError:
         pass
-    raise out_of_range(name, address, "HOST:PORT", f"write for example 10.0.0.1:{LIGHTHOUSE_PORT}")
+    raise out_of_range(setting_name, address, "HOST:PORT", f"write for example 10.0.0.1:{LIGHTHOUSE_PORT}")
 
 
-def join_address(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """Return ``HOST:PORT``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -49,7 +49,7 @@ def is_loopback(address: str) -> bool:
     return _parse_ip(address).is_loopback
 
 
-def get_source_address(host: str) -> str:
+def get_local_address_for_host(host: str) -> str:
     """Return this host's address on the route to ``host``, a name or an address. No packet is sent.
 
     Raises:
@@ -72,7 +72,7 @@ def find_interface(address: str) -> str | None:
     return "lo" if wanted.is_loopback else None
 
 
-def make_interface_variables(interface: str) -> dict[str, str]:
+def make_socket_ifname_vars(interface: str) -> dict[str, str]:
     """Return the environment variables that bind gloo and NCCL to an interface."""
     # Without "=" NCCL matches a prefix: eth1 would also select eth10.
     return dict(zip(INTERFACE_VARIABLES, (interface, f"={interface}"), strict=True))
@@ -96,7 +96,7 @@ def gloo_binds_loopback() -> bool:
         return True  # torch then falls back to loopback
 
 
-def choose_interface() -> None:
+def configure_socket_ifname() -> None:
     """Set the environment variables that bind gloo and NCCL to the network interface that reaches
     ``MASTER_ADDR``. Do nothing in a single-host run.
 
@@ -110,9 +110,11 @@ def choose_interface() -> None:
     if all(named.values()):
         return
     given = next(filter(None, named.values()), "").removeprefix("=")
-    interface = given if given in psutil.net_if_addrs() else _find_interface_to(os.environ["MASTER_ADDR"])
+    interface = (
+        given if given in psutil.net_if_addrs() else _find_interface_to_host(os.environ["MASTER_ADDR"])
+    )
     if interface not in (None, "lo"):
-        os.environ.update({k: v for k, v in make_interface_variables(str(interface)).items() if not named[k]})
+        os.environ.update({k: v for k, v in make_socket_ifname_vars(str(interface)).items() if not named[k]})
 
 
 def read_nccl_conf_interface() -> str | None:
@@ -124,9 +126,9 @@ def read_nccl_conf_interface() -> str | None:
     return None
 
 
-def _find_interface_to(first_host: str) -> str | None:
+def _find_interface_to_host(first_host: str) -> str | None:
     with suppress(OSError, psutil.Error):  # torch reports a host that it cannot reach
-        address = get_source_address(first_host)
+        address = get_local_address_for_host(first_host)
         if not is_loopback(address):
             return find_interface(address)
         # This is the first host, under a name that resolves to loopback.

@@ -31,7 +31,7 @@ class Order(Enum):
     CTA = "cta"  # combine then adapt: y = M x, gradient at y
 
     @property
-    def least_delay(self) -> int:
+    def min_delay_steps(self) -> int:
         """The minimum number of optimizer steps between sending parameters and applying their average: 1 for
         adapt-while-combine, else 0.
         """
@@ -56,7 +56,7 @@ class Round:
         return Round(tuple(((i, 1.0),) for i in range(workers)))
 
     @staticmethod
-    def average(groups: Iterable[Sequence[int]], workers: int) -> Round:
+    def from_averaging_groups(groups: Iterable[Sequence[int]], workers: int) -> Round:
         """Return the round in which the workers of each group average their parameters; all others keep their
         own.
         """
@@ -82,7 +82,7 @@ class Round:
         return len(self.rows)
 
     @cached_property
-    def key(self) -> str:
+    def fingerprint(self) -> str:
         """A short hash of the round's mixing weights, which is the same in every process and run."""
         # The text is repr(self.rows); a row that a group shares is formatted once.
         texts = {key: repr(row) for key, row in {id(row): row for row in self.rows}.items()}
@@ -90,7 +90,7 @@ class Round:
         return hashlib.blake2b(f"({text})".encode(), digest_size=6).hexdigest()
 
     @cached_property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no worker sends anything in this round."""
         return all(len(row) == 1 and row[0][0] == i for i, row in enumerate(self.rows))
 
@@ -180,7 +180,7 @@ class Round:
                 weights[j] = weight
         return torch.tensor(dense, dtype=dtype or torch.float64)
 
-    def without(self, dead: Iterable[int]) -> Round:
+    def without_workers(self, dead: Iterable[int]) -> Round:
         """Return this round with the ``dead`` workers removed and their mixing weights redistributed among
         the survivors; a doubly stochastic round stays so.
 
@@ -196,7 +196,9 @@ class Round:
         """
         gone = frozenset(dead)
         if self.groups is not None:
-            return Round.average(([i for i in group if i not in gone] for group in self.groups), self.workers)
+            return Round.from_averaging_groups(
+                ([i for i in group if i not in gone] for group in self.groups), self.workers
+            )
         rows = [{j: w for j, w in row if j not in gone} for row in self.rows]
         row_deficit = [0.0] * self.workers  # what is missing from the sum of a row
         column_deficit = [0.0] * self.workers  # what is missing from the sum of a column

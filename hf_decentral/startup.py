@@ -141,7 +141,7 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
 # ---- the hook ----
 
 
-def mark_worker_redirected() -> None:
+def mark_running_under_run_module() -> None:
     """Record in the environment that this worker already runs under ``hf_decentral.run``, so that the
     start-up hook restarts neither it nor its helper processes.
     """
@@ -152,7 +152,7 @@ def _get_worker_id() -> str:
     return f"{os.environ.get('LOCAL_RANK', '0')}:{os.environ.get('TORCHELASTIC_ERROR_FILE', '')}"
 
 
-def _read_text(path: str) -> str | None:
+def _read_ascii_characters(path: str) -> str | None:
     """Return the ASCII characters of a UTF-8 or UTF-16 file, for searching; None if it is unreadable."""
     with suppress(OSError):
         if Path(path).is_file():  # reading a pipe would take its content from the worker
@@ -171,19 +171,19 @@ def _has_decentral_settings() -> bool:
     if any(value and _VARIABLE.match(name) for name, value in os.environ.items()):
         return True
     files = [os.environ.get("DECENTRAL_CONFIG") or None, find_launcher_config() if by_accelerate else None]
-    texts = [_read_text(str(path)) for path in files if path is not None]
+    texts = [_read_ascii_characters(str(path)) for path in files if path is not None]
     return any(text is None or _SETTING.search(text) for text in texts)
 
 
-def _sets_up_training_itself(command: PythonCommand) -> bool:
+def _script_already_uses_decentral(command: PythonCommand) -> bool:
     """Return whether the command's script imports hf_decentral and sets up training itself, so that the
     interpreter start-up hook must not restart it through ``hf_decentral.run``.
     """
-    source = "" if command.is_module else _read_text(command.program) or ""
+    source = "" if command.is_module else _read_ascii_characters(command.program) or ""
     return bool(_OWN_IMPORT.search(source) and _OWN_SETUP.search(source))
 
 
-def _is_spawned_by_script(command: PythonCommand) -> bool:
+def _is_spawned_by_training_script(command: PythonCommand) -> bool:
     """Return whether the training script itself, not a launcher, started this worker, as Lightning does.
     Worker 0 is then the user's original process, which this package's interpreter start-up hook did not
     redirect.
@@ -193,7 +193,7 @@ def _is_spawned_by_script(command: PythonCommand) -> bool:
     return first is not None and Path(first.program).name == Path(command.program).name
 
 
-def build_redirect_arguments(argv: Sequence[str]) -> list[str] | None:
+def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
     """Return the interpreter arguments that restart this process through ``hf_decentral.run``; None if it
     should run unchanged.
     """
@@ -205,11 +205,11 @@ def build_redirect_arguments(argv: Sequence[str]) -> list[str] | None:
     if (
         os.environ.get(_MARKER) == _get_worker_id()
         or not _has_decentral_settings()
-        or _sets_up_training_itself(command)
+        or _script_already_uses_decentral(command)
     ):
         return None
     named = [*["-m"] * command.is_module, command.program]
-    if _is_spawned_by_script(command):
+    if _is_spawned_by_training_script(command):
         sys.stderr.write(
             "hf_decentral: the DECENTRAL_* settings are not used, since the script starts its own workers. "
             f"Start it with `python -m hf_decentral.run {' '.join(named)}`.\n"
@@ -218,5 +218,5 @@ def build_redirect_arguments(argv: Sequence[str]) -> list[str] | None:
     return [*command.flags, "-m", "hf_decentral.run", *named, *command.arguments]
 
 
-if __name__ == "startup_hook" and (redirected := build_redirect_arguments(sys.orig_argv[1:])):
+if __name__ == "startup_hook" and (redirected := build_reexec_arguments(sys.orig_argv[1:])):
     os.execv(sys.executable, [sys.executable, *redirected])

@@ -42,14 +42,14 @@ from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 from hf_decentral import topology as topologies
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.tiles import compute_bits_per_element
-from hf_decentral.config.strategy import split_all_reduce_switch
+from hf_decentral.config.strategy import split_topology_and_switch_step
 from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.engine.consensus import average_moments
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.engine.switch_handler import build_gossip_phase
 from hf_decentral.errors import SettingsError, no_traceback
 from hf_decentral.experiments.compare import time_to_loss
-from hf_decentral.files import read_config_value
+from hf_decentral.files import read_yaml_or_json
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.text import TextData, load_text
 from hf_decentral.transport import InMemoryTransport
@@ -107,7 +107,7 @@ class Run:
     @property
     def all_reduce_start(self) -> int | None:
         """The step from which gradients are averaged by All-Reduce, or None for pure gossip."""
-        return 0 if self.method == "allreduce" else split_all_reduce_switch(self.topology)[1]
+        return 0 if self.method == "allreduce" else split_topology_and_switch_step(self.topology)[1]
 
     @property
     def replicas(self) -> int:
@@ -194,7 +194,7 @@ def build_optimizer(run: Run, stack: StackedReplicas) -> torch.optim.Optimizer:
         topology = topologies.build(run.topology, run.workers)
     else:
         topology = build_gossip_phase(
-            split_all_reduce_switch(run.topology)[0], run.all_reduce_start, run.workers
+            split_topology_and_switch_step(run.topology)[0], run.all_reduce_start, run.workers
         )
     if run.complete_steps:
         topology = topologies.then(topologies.build("complete", run.workers), run.complete_steps, topology)
@@ -224,7 +224,7 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
     quantized = None if exact else SimulatedAllReduce(run.gradients, named.items())
     low_rank: dict[int, tuple[Tensor, Tensor]] = {}
     part = {"workers": run.workers, "seed": run.seed}
-    shards = [data.batches(run.block, run.batch, worker=w, **part) for w in range(run.workers)]
+    shards = [data.make_train_batches(run.block, run.batch, worker=w, **part) for w in range(run.workers)]
     held_out = data.make_validation_batches(run.block, 64, limit=run.contexts)
     curve: list[dict[str, float]] = []
     recent: list[float] = []
@@ -348,7 +348,7 @@ def evaluate(stack: StackedReplicas, held_out: list[Tensor]) -> float:
 def read_plan(path: Path) -> list[dict[str, Any]]:
     """Return the rows of a plan in YAML or JSON."""
     try:
-        plan = read_config_value(path)
+        plan = read_yaml_or_json(path)
         if not isinstance(plan, list) or not all(isinstance(row, dict) for row in plan):
             raise ValueError("it is not a list of mappings")
     except ValueError as error:

@@ -39,20 +39,20 @@ from hf_decentral.experiments.recipe import check_minimums, option, parse
 from hf_decentral.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.text import (
-    TokenBatches,
+    TokenBudgetBatchSampler,
     average_checkpoints,
     bleu,
-    encode,
+    build_transformer,
     get_language_id,
     get_token_counts,
-    load_model,
     load_pairs,
+    load_seq2seq_model_and_tokenizer,
     load_vocabulary,
     meteor,
-    transformer,
+    tokenize_pairs,
 )
-from hf_decentral.text.metrics import find_wordnet, get_wordnet_warning
-from hf_decentral.text.models import get_task_prefix, read_inner_dropout
+from hf_decentral.text.metrics import find_wordnet, get_meteor_unavailable_warning
+from hf_decentral.text.models import get_task_prefix, read_attention_ffn_dropout
 from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_training_settings
@@ -140,12 +140,12 @@ class Loader(DataLoader[Any]):
 class TranslationTrainer(DecentralizedSeq2SeqTrainer):
     """A Trainer that batches by token count, and validates without label smoothing."""
 
-    def build_sampler(self) -> TokenBatches:
+    def build_sampler(self) -> TokenBudgetBatchSampler:
         """Return the sampler of this worker's batches."""
         s = self.args
         tokens = s.max_tokens // (s.world_size * s.gradient_accumulation_steps)
         sides = get_token_counts(self.train_dataset)
-        return TokenBatches(
+        return TokenBudgetBatchSampler(
             sides, max(1, tokens), worker=s.process_index, workers=s.world_size, seed=s.data_seed or s.seed
         )
 
@@ -207,7 +207,7 @@ def check_scoring(s: Settings) -> None:
     if s.average_last and s.save_strategy == "no" and not s.eval_only:
         average_checkpoints([])  # raises an error with advice
     bleu(["-"], ["-"], target_lang=s.target_lang)  # fails now if sacrebleu or its tokenizer is missing
-    warning = get_wordnet_warning(s.wordnet)
+    warning = get_meteor_unavailable_warning(s.wordnet)
     if warning and s.process_index == 0:  # the worker that scores
         logging.warning(warning)
 
@@ -247,9 +247,9 @@ def choose_inner_dropout(s: Settings) -> float | None:
     if s.inner_dropout is not None or not resumed:
         return s.inner_dropout
     if resumed not in RESUME_LATEST:
-        return read_inner_dropout(Path(resumed))
+        return read_attention_ffn_dropout(Path(resumed))
     latest = CheckpointDir(s.output_dir, TRAINER_PREFIX).find_latest()
-    return read_inner_dropout(latest) if latest else None
+    return read_attention_ffn_dropout(latest) if latest else None
 
 
 def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
@@ -260,19 +260,19 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
         tokenizer = load_vocabulary(pairs["train"], s.vocabulary_size, s.cache_dir)
         positions = max(s.max_source_length, s.max_target_length)
         inner = choose_inner_dropout(s)
-        model = transformer(
+        model = build_transformer(
             s.size, tokenizer, dropout=s.dropout, max_positions=positions, inner_dropout=inner
         )
         s.inner_dropout = model.config.attention_dropout
     else:
-        model, tokenizer = load_model(s.model)
+        model, tokenizer = load_seq2seq_model_and_tokenizer(s.model)
     longest = getattr(model.config, "max_position_embeddings", None) or math.inf
     limits = {
         f"max_{side}_length": min(getattr(s, f"max_{side}_length"), longest) for side in ("source", "target")
     }
     s.prefix = get_task_prefix(model.config, s.source_lang, s.target_lang, s.prefix)
     languages = {"source_lang": s.source_lang, "target_lang": s.target_lang, "prefix": s.prefix}
-    encoded = {name: encode(split, tokenizer, **limits, **languages) for name, split in pairs.items()}
+    encoded = {name: tokenize_pairs(split, tokenizer, **limits, **languages) for name, split in pairs.items()}
     if s.generation_num_beams > 1:
         beams = {"num_beams": s.generation_num_beams, "length_penalty": s.length_penalty}
         model.generation_config.update(**beams, early_stopping=True)

@@ -30,7 +30,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.config.settings import SettingFlags, read_flags
+from hf_decentral.config.settings import SettingFlags, get_settings_from_flags
 from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_outcomes
@@ -222,7 +222,7 @@ class Run:
 
 def create_plugin(s: Settings) -> DecentralizedPlugin:
     """Join the other processes; return the plugin, attached to its Accelerator."""
-    plugin = DecentralizedPlugin(**read_flags(s))  # (*)
+    plugin = DecentralizedPlugin(**get_settings_from_flags(s))  # (*)
     if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
         if s.max_seconds:
             raise out_of_range(
@@ -262,7 +262,9 @@ def build_run(s: Settings) -> Run:
     part = {"worker": accelerator.process_index, "workers": accelerator.num_processes}
     with wait_for_data_preparation(plugin.settings.comm_timeout):  # hosts may finish hours apart
         data = load_data(s)
-        batches = data.batches(s.block_size, mean_batch, worker=reader, workers=readers, seed=s.seed)
+        batches = data.make_train_batches(
+            s.block_size, mean_batch, worker=reader, workers=readers, seed=s.seed
+        )
         held_out = data.make_validation_batches(s.block_size, s.batch_size, **part, limit=s.eval_contexts)
         model = build_model(s, data.tokenizer)
         about = {

@@ -44,7 +44,7 @@ READERS = {
         json.loads(json.dumps(measured.serialize_cluster(CLUSTER))),
         CLUSTER,
     ),
-    "prices": (prices.read_step_ratios, {"gossip": 1.1}, {"gossip": 1.1}),
+    "prices": (prices.read_steps_to_loss_ratios, {"gossip": 1.1}, {"gossip": 1.1}),
 }
 
 
@@ -89,7 +89,7 @@ def test_unusable_files_are_refused_by_name(tmp_path, monkeypatch, kind, case):
 @pytest.mark.parametrize("text", ["gossip: 1\ngossip: 2", '{"gossip": 1, "gossip": 2}'])
 def test_a_repeated_key_is_named(tmp_path, caplog, text):
     (tmp_path / "file").write_text(text)
-    assert prices.read_step_ratios(tmp_path / "file") == {"gossip": 2.0}
+    assert prices.read_steps_to_loss_ratios(tmp_path / "file") == {"gossip": 2.0}
     assert caplog.text.count("gossip appears 2 times") == 1
 
 

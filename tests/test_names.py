@@ -8,7 +8,13 @@ import sys
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameRegistry, ParsedCall, RegistryEntry, parse_call, split_outside_parentheses
+from hf_decentral.names import (
+    NameRegistry,
+    ParsedCallExpression,
+    RegistryEntry,
+    parse_call_expression,
+    split_outside_parentheses,
+)
 
 
 def test_a_table_answers_with_the_nearest_name() -> None:
@@ -22,12 +28,14 @@ def test_a_table_answers_with_the_nearest_name() -> None:
 
 
 def test_expressions() -> None:
-    assert parse_call(" ring ") == ParsedCall("ring")
-    assert parse_call("a(b(1), -0.5, c)") == ParsedCall("a", (ParsedCall("b", (1,)), -0.5, ParsedCall("c")))
+    assert parse_call_expression(" ring ") == ParsedCallExpression("ring")
+    assert parse_call_expression("a(b(1), -0.5, c)") == ParsedCallExpression(
+        "a", (ParsedCallExpression("b", (1,)), -0.5, ParsedCallExpression("c"))
+    )
     assert split_outside_parentheses("ddp, every(8, ring),") == ["ddp", "every(8, ring)"]
     for text in ("", "1", "a(", "a(b=1)", "a.b", "a(1 if b else c)", "a\0"):
         with pytest.raises(ValueError):
-            parse_call(text)
+            parse_call_expression(text)
 
 
 def test_names_are_checked_without_torch_and_numpy() -> None:

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from hf_decentral import averaging, topology
 from hf_decentral.cli.app import build_app
-from hf_decentral.files import get_manual_path
+from hf_decentral.files import get_docs_page_path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -56,7 +56,7 @@ def test_every_page_that_the_code_cites_is_there() -> None:
     text = "\n".join(path.read_text(encoding="utf-8") for path in sources)
     cited = set(re.findall(r"(?:docs/|get_manual_path\(.)([\w/]+\.md)", text))
     assert len(cited) > 5
-    assert not {name for name in cited if not get_manual_path(name).is_file()}
+    assert not {name for name in cited if not get_docs_page_path(name).is_file()}
 
 
 @pytest.mark.parametrize("page", [TOPOLOGIES, AVERAGING], ids=lambda page: page.stem)

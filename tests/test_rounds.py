@@ -17,7 +17,7 @@ def symmetric_rounds(draw: st.DrawFn) -> Round:
     m = torch.eye(workers, dtype=torch.float64)
     for _ in range(draw(st.integers(0, 4))):
         i, j = draw(st.lists(st.integers(0, workers - 1), min_size=2, max_size=2, unique=True))
-        pair = Round.average([(i, j)], workers).matrix()
+        pair = Round.from_averaging_groups([(i, j)], workers).matrix()
         m = pair @ m @ pair
     return Round.from_matrix(m)
 
@@ -40,7 +40,7 @@ def test_senders_and_receivers_mirror_each_other(round: Round) -> None:
 @given(symmetric_rounds(), st.data())
 def test_a_lost_weight_goes_back_to_the_receiver(round: Round, data: st.DataObject) -> None:
     dead = data.draw(st.sets(st.integers(0, round.workers - 1), max_size=round.workers - 1))
-    m = round.without(dead).matrix()
+    m = round.without_workers(dead).matrix()
     ones = torch.ones(round.workers, dtype=torch.float64)
     assert torch.allclose(m.sum(0), ones)
     assert torch.allclose(m.sum(1), ones)
@@ -48,14 +48,14 @@ def test_a_lost_weight_goes_back_to_the_receiver(round: Round, data: st.DataObje
 
 
 def test_those_who_are_left_of_a_group_take_their_mean() -> None:
-    groups = Round.average([range(4), (4, 5), (6, 7)], 8)
-    assert groups.without({1, 4, 6, 7}) == Round.average([(0, 2, 3)], 8)
+    groups = Round.from_averaging_groups([range(4), (4, 5), (6, 7)], 8)
+    assert groups.without_workers({1, 4, 6, 7}) == Round.from_averaging_groups([(0, 2, 3)], 8)
 
 
 def test_groups_idle_and_identity() -> None:
-    assert Round.identity(3).idle
+    assert Round.identity(3).is_idle
     assert Round.identity(3).groups == ()
-    mean = Round.average([range(3), (3, 4)], 6)
+    mean = Round.from_averaging_groups([range(3), (3, 4)], 6)
     assert mean.groups == ((0, 1, 2), (3, 4))
     assert mean.senders(5) == ()
     uneven = Round((((0, 0.25), (1, 0.75)), ((0, 0.75), (1, 0.25))))
@@ -67,7 +67,7 @@ def test_directed_weights_have_receivers_of_their_own() -> None:
     assert [round.senders(i) for i in range(3)] == [(2,), (0,), (1,)]
     assert [round.receivers(i) for i in range(3)] == [(1,), (2,), (0,)]
     assert round.matrix().tolist() == [[0.5, 0, 0.5], [0.5, 0.5, 0], [0, 0.5, 0.5]]
-    assert (round.workers, round.idle, round.groups) == (3, False, None)
+    assert (round.workers, round.is_idle, round.groups) == (3, False, None)
 
 
 @settings(deadline=None)

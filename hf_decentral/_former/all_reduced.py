@@ -8,7 +8,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from hf_decentral.config.strategy import split_all_reduce_switch
+from hf_decentral.config.strategy import split_topology_and_switch_step
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
@@ -66,7 +66,7 @@ class AllReduced:
 
         If the schedule switches to All-Reduce at some step, the topology's gossip ends there.
         """
-        first, begins = split_all_reduce_switch(schedule)
+        first, begins = split_topology_and_switch_step(schedule)
         return (
             build(first, workers, hosts)
             if begins is None

@@ -12,7 +12,7 @@ from hf_decentral.bench import launch
 from hf_decentral.cli.app import errors
 from hf_decentral.errors import LaunchError, not_writable_error
 from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.runner import follow_progress
+from hf_decentral.experiments.runner import poll_training_progress
 
 EVALUATIONS = 20
 RUNS: dict[str, tuple[str, dict[str, Any]]] = {
@@ -100,7 +100,7 @@ def train(hosts: launch.Hosts, words: Sequence[str], folder: Path, advance: Call
     except OSError as error:
         raise not_writable_error(folder, str(error)) from error
     try:
-        with follow_progress(folder, advance):
+        with poll_training_progress(folder, advance):
             launch.run_workers(hosts, 1, words)
     except LaunchError:
         log = (folder / "log.txt").read_text(encoding="utf-8", errors="replace").replace("\r", "\n")

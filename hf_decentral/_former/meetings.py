@@ -30,7 +30,7 @@ from hf_decentral.simulator.members import Neighbours, find_partners
 from hf_decentral.timing.cluster import RandomStreamId, draw_uniform
 from hf_decentral.transport import messages
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.lost import WorkerStatusStore, describe_cause
+from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed_error
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
 _GOODBYE, _MEET = 0, 1  # header values
@@ -230,7 +230,7 @@ class Meetings:
             communicate()
         except RuntimeError as error:
             waited = time.perf_counter() - began
-            self._error = self._make_peer_lost_error([peer], waited, describe_cause(error))
+            self._error = self._make_peer_lost_error([peer], waited, summarize_distributed_error(error))
         except Exception as error:
             self._error = error
 

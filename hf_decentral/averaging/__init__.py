@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from hf_decentral import codecs
 from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameRegistry, ParsedCall, parse_call
+from hf_decentral.names import NameRegistry, ParsedCallExpression, parse_call_expression
 from hf_decentral.names import RegistryEntry as Entry
 
 if TYPE_CHECKING:
@@ -26,11 +26,11 @@ if TYPE_CHECKING:
     )
 
 
-def _make_builder_for_method_alias(text: str) -> Callable[..., Averaging]:
-    """Return a function that builds the averaging method which a short name stands for. ``text`` is a
+def _make_builder_from_template(template: str) -> Callable[..., Averaging]:
+    """Return a function that builds the averaging method which a short name stands for. ``template`` is a
     template such as ``"choco(top_k({}), {})"``, filled with the function's arguments.
     """
-    return lambda *numbers: build(text.format(*numbers))
+    return lambda *numbers: build(template.format(*numbers))
 
 
 TABLE = NameRegistry(
@@ -52,7 +52,7 @@ TABLE = NameRegistry(
             (1.0,),
         ),
         "bf16": Entry(
-            _make_builder_for_method_alias("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
+            _make_builder_from_template("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
         ),
         "blend": Entry(
             ".averaging.anchored.blend",
@@ -91,21 +91,21 @@ TABLE = NameRegistry(
             (0.7, 0.9),
         ),
         "fp16": Entry(
-            _make_builder_for_method_alias("deepsqueeze(fp16)"), "parameters in float16, with error feedback"
+            _make_builder_from_template("deepsqueeze(fp16)"), "parameters in float16, with error feedback"
         ),
         "gradient_tracking": Entry(
             ".averaging.gradient_tracking.gradient_tracking",
             "steps along an estimate of the mean gradient; twice the bytes",
         ),
         "int4": Entry(
-            _make_builder_for_method_alias("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
+            _make_builder_from_template("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
         ),
         "int8": Entry(
-            _make_builder_for_method_alias("deepsqueeze(int8)"),
+            _make_builder_from_template("deepsqueeze(int8)"),
             "8 bits, one scale per 128 elements, with error feedback",
         ),
         "low_rank": Entry(
-            _make_builder_for_method_alias("choco(low_rank({}), {})"),
+            _make_builder_from_template("choco(low_rank({}), {})"),
             "low-rank approximations of the differences: low_rank(rank, gamma)",
             (4, 0.2),
         ),
@@ -157,7 +157,7 @@ TABLE = NameRegistry(
             (8, 0.5),
         ),
         "random_k": Entry(
-            _make_builder_for_method_alias("choco(random_k({}), {})"),
+            _make_builder_from_template("choco(random_k({}), {})"),
             "a random slice of the differences: random_k(fraction, gamma)",
             (0.1, 0.1),
         ),
@@ -183,7 +183,7 @@ TABLE = NameRegistry(
             (4, 0.7, 0.9, 0.5),
         ),
         "top_k": Entry(
-            _make_builder_for_method_alias("choco(top_k({}), {})"),
+            _make_builder_from_template("choco(top_k({}), {})"),
             "the largest differences: top_k(fraction, gamma)",
             (0.05, 0.1),
         ),
@@ -233,44 +233,48 @@ def build(name: str) -> Averaging:
     base_name = name.partition("(")[0].strip()
     row = TABLE[base_name]
     try:
-        call = parse_call(name)
+        call = parse_call_expression(name)
     except ValueError:
-        raise _wrong_arguments_error(name, base_name, row.defaults) from None
+        raise _make_wrong_arguments_error(name, base_name, row.defaults) from None
     call, options = _extract_codec_argument(name, call)
     method: Averaging = row.make(*_resolve_method_arguments(name, call, row.defaults), **options)
     return method
 
 
-def _extract_codec_argument(text: str, call: ParsedCall) -> tuple[ParsedCall, dict[str, Any]]:
+def _extract_codec_argument(
+    averaging_spec: str, call: ParsedCallExpression
+) -> tuple[ParsedCallExpression, dict[str, Any]]:
     """Separate the optional codec from the numeric arguments of a parsed expression such as
     ``diloco(int4, 0.7)``. Return the expression without it, and ``{"codec": ...}`` or ``{}``.
     """
     given, allowed = call.arguments or (), OPTIONAL_CODECS.get(call.name)
-    named = [value for value in given if isinstance(value, ParsedCall)]
+    named = [value for value in given if isinstance(value, ParsedCallExpression)]
     if not allowed or not named:
         return call, {}
     if len(named) > 1 or named[0].name not in allowed or named[0].arguments:
         raise SettingsError(
-            f"averaging={text!r} was given",
+            f"averaging={averaging_spec!r} was given",
             f"expected numbers, and at most one of the codecs {', '.join(allowed)}",
             f"write '{call.name}(int4)', or use 'sparseloco' to send only the largest differences",
         )
-    numbers = tuple(value for value in given if not isinstance(value, ParsedCall))
-    return ParsedCall(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
+    numbers = tuple(value for value in given if not isinstance(value, ParsedCallExpression))
+    return ParsedCallExpression(call.name, numbers), {"codec": codecs.TABLE[named[0].name].make()}
 
 
-def _resolve_method_arguments(text: str, call: ParsedCall, defaults: tuple[Any, ...]) -> list[Any]:
+def _resolve_method_arguments(
+    averaging_spec: str, call: ParsedCallExpression, defaults: tuple[Any, ...]
+) -> list[Any]:
     """Validate the arguments of a method or codec, fill in defaults, and build any codec among them."""
     given = call.arguments or ()
     values: list[Any] = []
     gamma = 1.0
     for k, default in enumerate(defaults):
         if isinstance(default, str):
-            codec = given[k] if k < len(given) else ParsedCall(default)
-            if not isinstance(codec, ParsedCall):
-                raise _wrong_arguments_error(text, call.name, defaults)
-            row = _get_codec_entry(text, codec.name)
-            numbers = _resolve_method_arguments(text, codec, row.defaults)
+            codec = given[k] if k < len(given) else ParsedCallExpression(default)
+            if not isinstance(codec, ParsedCallExpression):
+                raise _make_wrong_arguments_error(averaging_spec, call.name, defaults)
+            row = _look_up_codec_or_raise(averaging_spec, codec.name)
+            numbers = _resolve_method_arguments(averaging_spec, codec, row.defaults)
             values.append(row.make(*numbers))
             gamma = row.gamma(*numbers)
         elif k < len(given):
@@ -278,15 +282,15 @@ def _resolve_method_arguments(text: str, call: ParsedCall, defaults: tuple[Any, 
         else:
             values.append(gamma if default is None else default)
     for value in (*values, *given[len(defaults) :]):
-        if isinstance(value, ParsedCall) and value.name in {*codecs.TABLE, *TABLE}:
+        if isinstance(value, ParsedCallExpression) and value.name in {*codecs.TABLE, *TABLE}:
             raise SettingsError(
-                f"averaging={text!r} was given, with a codec for {call.name!r}",
+                f"averaging={averaging_spec!r} was given, with a codec for {call.name!r}",
                 "expected numbers: without error feedback, a codec's error would change the mean of the "
                 "parameters, or the weights of push-sum",
                 "write 'choco(int8)' or 'deepsqueeze(int8)', which feed the error back",
             )
     if len(given) > len(defaults) or not all(map(_has_type_of_default, values, defaults)):
-        raise _wrong_arguments_error(text, call.name, defaults)
+        raise _make_wrong_arguments_error(averaging_spec, call.name, defaults)
     return [
         int(value) if type(default) is int else value for value, default in zip(values, defaults, strict=True)
     ]
@@ -303,25 +307,25 @@ def _has_type_of_default(value: Any, default: Any) -> bool:
     return type(value) in (int, float) and isfinite(value) and (type(default) is not int or value % 1 == 0)
 
 
-def _get_codec_entry(text: str, name: str) -> codecs.CodecEntry:
-    if name in TABLE and name != "plain" and name not in codecs.TABLE:
+def _look_up_codec_or_raise(averaging_spec: str, codec_name: str) -> codecs.CodecEntry:
+    if codec_name in TABLE and codec_name != "plain" and codec_name not in codecs.TABLE:
         raise SettingsError(
-            f"averaging={text!r} was given, with the method {name!r} in the place of a codec",
+            f"averaging={averaging_spec!r} was given, with the method {codec_name!r} in the place of a codec",
             f"expected one of {', '.join(codecs.TABLE.names())}: two methods would each keep "
             "the compression error, and send it twice",
             "choose one of the two methods, with a codec in it",
         )
-    return codecs.TABLE[name]
+    return codecs.TABLE[codec_name]
 
 
-def _wrong_arguments_error(text: str, name: str, defaults: tuple[Any, ...]) -> SettingsError:
+def _make_wrong_arguments_error(averaging_spec: str, name: str, defaults: tuple[Any, ...]) -> SettingsError:
     """Return the error for arguments that a method or codec does not take."""
     numbers = sum(not isinstance(default, str) for default in defaults)
     count = f"at most {numbers} number{'s' if numbers > 1 else ''}" if numbers else ""
     takes = " and ".join(part for part in ("a codec" if len(defaults) > numbers else "", count) if part)
     takes = f"{takes} in parentheses" if takes else "nothing in parentheses"
     return SettingsError(
-        f"averaging={text!r} was given",
+        f"averaging={averaging_spec!r} was given",
         f"expected the name of a method, and {takes} after {name!r}",
         "write it like 'int8', 'top_k(0.01)' or 'choco(int8, 0.5)'",
     )

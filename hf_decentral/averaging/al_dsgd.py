@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, needs, require_order
-from hf_decentral.averaging.vectors import add_scaled_, get_scratch_buffer, make_state_initializer
+from hf_decentral.averaging.vectors import add_scaled_, get_scratch_buffer, make_zero_state_initializer
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -48,19 +48,21 @@ def al_dsgd(best: float, degree: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         before, sent = state["before"], x
-        if strength and not round.idle:
+        if strength and not round.is_idle:
             if "everybody" not in state.scratch:
-                state.scratch["everybody"] = Round.average([range(round.workers)], round.workers)
+                state.scratch["everybody"] = Round.from_averaging_groups(
+                    [range(round.workers)], round.workers
+                )
             losses = yield Send(
                 state.scratch["everybody"], _pack_losses_for_all_reduce(x, round.workers, state)
             )
             ranks = [loss if isfinite(loss) else inf for loss in losses[0].tolist()]
-            pull = _build_round_from_best_neighbours(
+            pull = _build_leader_mixing_round(
                 _find_lowest_score_neighbours(round, ranks),
                 _find_highest_degree_neighbours(round, state),
                 best / strength,
             )
-            if not pull.idle:
+            if not pull.is_idle:
                 leader_params = yield Send(pull, before, into=get_scratch_buffer(state, "there", x))
                 sent = add_scaled_(
                     get_scratch_buffer(state, "sent", x).copy_(x),
@@ -73,7 +75,9 @@ def al_dsgd(best: float, degree: float) -> Averaging:
         return averaged
 
     check = needs(require_order("atc"))
-    return Averaging(exchange, make_state_initializer(before=True), check, informed=True, delays=False)
+    return Averaging(
+        exchange, make_zero_state_initializer(copy_parameters=True), check, informed=True, delays=False
+    )
 
 
 def _pack_losses_for_all_reduce(x: Tensor, num_workers: int, state: State) -> Tensor:
@@ -132,15 +136,16 @@ def _find_highest_degree_neighbours(round: Round, state: State) -> list[int]:
     return leaders
 
 
-def _build_round_from_best_neighbours(
-    loss_leaders: Sequence[int], degree_leaders: Sequence[int], share: float
+def _build_leader_mixing_round(
+    loss_leaders: Sequence[int], degree_leaders: Sequence[int], loss_leader_weight: float
 ) -> Round:
-    """Return the round in which each worker receives a mix of two neighbours' parameters: ``share`` from the
-    one with the lowest loss, and the rest from the one with the highest degree.
+    """Return the round in which each worker receives a mix of two neighbours' parameters:
+    ``loss_leader_weight`` from the one with the lowest loss, and the rest from the one with the highest
+    degree.
     """
     rows: list[Row] = []
     for b, d in zip(loss_leaders, degree_leaders, strict=True):
-        weights = {b: share} if b != d else {b: 1.0}
-        weights.setdefault(d, 1.0 - share)
+        weights = {b: loss_leader_weight} if b != d else {b: 1.0}
+        weights.setdefault(d, 1.0 - loss_leader_weight)
         rows.append(tuple(sorted((j, weight) for j, weight in weights.items() if weight)))
     return Round(tuple(rows))

@@ -16,7 +16,7 @@ from hf_decentral.averaging.base import (
     plain,
     require_order,
 )
-from hf_decentral.averaging.outer import build_slicewise_averaging, diloco, init_outer_optimizer_state
+from hf_decentral.averaging.outer import build_fragment_averaging_method, diloco, init_outer_optimizer_state
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     check_decay_factors,
@@ -39,7 +39,7 @@ def blend(fragments: int, keep: float) -> Averaging:
     """
     if not 0 <= keep < 1:
         raise out_of_range("keep", keep, "0 or more and below 1", "0 takes the average as it is")
-    return build_slicewise_averaging(fragments, keep)
+    return build_fragment_averaging_method(fragments, keep)
 
 
 def pullback(alpha: float, beta: float) -> Averaging:

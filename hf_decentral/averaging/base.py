@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.rules import AveragingRule
+from hf_decentral.averaging.rules import ParameterAveragingRule
 from hf_decentral.codecs.base import Span
 from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.rounds import Order, Round
@@ -161,12 +161,12 @@ class Averaging:
         background thread, the generator just returns ``x`` if the round has no communication or ``x`` is
         empty.
         """
-        if self.background and (round.idle or not x.shape[1]):
-            return _exchange_nothing(x)
+        if self.background and (round.is_idle or not x.shape[1]):
+            return _no_op_exchange(x)
         return self.exchange(x, round, state)
 
 
-def _exchange_nothing(x: Tensor) -> Exchange:
+def _no_op_exchange(x: Tensor) -> Exchange:
     yield ResumeOnMainThread()
     return x
 
@@ -183,26 +183,27 @@ class GossipPlan:
     # Local steps from starting an exchange to applying it; None: 1 in adapt-while-combine, else 0.
     delay: int | None = None
     # The rules for parameters with a plan of their own, and those plans by rule number, from 1.
-    rules: tuple[AveragingRule, ...] = ()
+    rules: tuple[ParameterAveragingRule, ...] = ()
     others: Mapping[int, GossipPlan] = field(default_factory=dict, repr=False, compare=False)
     # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
-    def for_rule(self, rule: int) -> GossipPlan:
-        """Return the gossip settings for the parameters that override the default averaging method. ``rule``
-        is the 1-based number of their override in the ``averaging`` string; 0 gives the default settings.
+    def get_plan_for_parameter_rule(self, rule_index: int) -> GossipPlan:
+        """Return the gossip settings for the parameters that override the default averaging method.
+        ``rule_index`` is the 1-based number of their override in the ``averaging`` string; 0 gives the
+        default settings.
         """
-        return self.others.get(rule, self)
+        return self.others.get(rule_index, self)
 
     @property
-    def extra_delay(self) -> int:
+    def extra_delay_steps(self) -> int:
         """The number of optimizer steps by which the ``delay`` setting postpones applying an average, beyond
         the minimum. That minimum is 1 if averaging overlaps the step (adapt-while-combine), else 0.
         """
-        return 0 if self.delay is None else self.delay - self.order.least_delay
+        return 0 if self.delay is None else self.delay - self.order.min_delay_steps
 
     @property
-    def settings_to_compare(self) -> tuple[tuple[str, str], ...]:
+    def settings_all_workers_must_share(self) -> tuple[tuple[str, str], ...]:
         """The settings that must be equal on all workers, as ``(label, value)`` pairs."""
         return (
             ("the topology", f"{self.topology.name!r} with {self.topology.workers} workers"),
@@ -225,7 +226,7 @@ class GossipPlan:
         self.method.check(replace(self, optimizer=optimizer))
         params = (p for group in optimizer.param_groups for p in group["params"])
         if self.method.needs_real_parameters and any(p.is_complex() for p in params):
-            raise complex_parameters_error()
+            raise make_complex_parameters_error()
         for plan in self.others.values():
             plan.check_optimizer(optimizer)
 
@@ -279,7 +280,7 @@ def check_symmetric_rounds(plan: GossipPlan) -> None:
         )
 
 
-def check_static_weights(plan: GossipPlan) -> None:
+def check_constant_mixing_weights(plan: GossipPlan) -> None:
     """Check that the mixing weights are the same in every step."""
     rounds = plan.topology.list_repeating_rounds()
     if plan.topology.workers > 1 and (rounds is None or len(rounds) != 1 or plan.topology.least):
@@ -291,7 +292,7 @@ def check_static_weights(plan: GossipPlan) -> None:
         )
 
 
-def check_sgd(plan: GossipPlan) -> None:
+def check_optimizer_is_sgd(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD."""
     if plan.optimizer is not None and not isinstance(plan.optimizer, torch.optim.SGD):
         raise SettingsError(
@@ -305,7 +306,7 @@ def check_sgd_without_momentum(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD without momentum, for an averaging method that applies momentum
     itself.
     """
-    check_sgd(plan)
+    check_optimizer_is_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
             momentum, name = float(group["momentum"]), plan.averaging.partition("(")[0]
@@ -320,7 +321,7 @@ def check_plain_sgd(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD without momentum, for an averaging method that assumes each
     update is the learning rate times the gradient.
     """
-    check_sgd(plan)
+    check_optimizer_is_sgd(plan)
     for group in plan.optimizer.param_groups if plan.optimizer is not None else ():
         if group["momentum"]:
             raise SettingsError(
@@ -333,7 +334,7 @@ def check_plain_sgd(plan: GossipPlan) -> None:
 # ---- errors that methods share ----
 
 
-def oversized_message_error(codec: str, payload_bytes: int, parameter_bytes: int) -> SettingsError:
+def make_oversized_message_error(codec: str, payload_bytes: int, parameter_bytes: int) -> SettingsError:
     """Return the error for a codec whose messages are larger than the uncompressed parameters."""
     return SettingsError(
         f"codec {codec} was given, which sends {payload_bytes:,} bytes "
@@ -343,7 +344,7 @@ def oversized_message_error(codec: str, payload_bytes: int, parameter_bytes: int
     )
 
 
-def complex_parameters_error() -> SettingsError:
+def make_complex_parameters_error() -> SettingsError:
     """Return the error for complex parameters under a method that needs real ones."""
     return SettingsError(
         "complex parameters were given to an averaging method that encodes or corrects",

@@ -18,7 +18,7 @@ from hf_decentral.averaging.base import (
     Exchange,
     ResumeOnMainThread,
     State,
-    oversized_message_error,
+    make_oversized_message_error,
 )
 from hf_decentral.averaging.vectors import check_fraction_in_range, get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Codec, Span, iter_cache_sized_slices, zero_non_finite_
@@ -50,8 +50,8 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
         moved.copy_(x)
         if "lost" in state:
             moved.add_(state["lost"])
-        encode_worker_messages(fitted, moved, messages, state)
-        yield from _exchange_and_compute_consensus_update(fitted, round, messages, moved)
+        compress_rows_into_messages(fitted, moved, messages, state)
+        yield from _run_compressed_gossip_round(fitted, round, messages, moved)
         if "lost" not in state:
             state["lost"] = torch.zeros_like(moved)
         for own, lost, message, step in zip(x, state["lost"], messages, moved, strict=True):
@@ -63,7 +63,7 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
         return x
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        _prepare_codec(x, codec, layout, state)
+        _fit_and_validate_codec(x, codec, layout, state)
 
     return Averaging(exchange, prepare, background=True, message=count_message_bytes)
 
@@ -83,19 +83,19 @@ def choco(codec: Codec, gamma: float) -> Averaging:
     check_fraction_in_range(_GAMMA_ADVICE, gamma=gamma)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
-        _prepare_codec(x, codec, layout, state)
+        _fit_and_validate_codec(x, codec, layout, state)
         for round in rounds:
-            if not round.idle and f"known {round.key}" not in state:
-                state[f"known {round.key}"] = x.to(get_state_dtype(x), copy=True)
-                state[f"gap {round.key}"] = torch.zeros_like(state[f"known {round.key}"])
+            if not round.is_idle and f"known {round.fingerprint}" not in state:
+                state[f"known {round.fingerprint}"] = x.to(get_state_dtype(x), copy=True)
+                state[f"gap {round.fingerprint}"] = torch.zeros_like(state[f"known {round.fingerprint}"])
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         fitted = cast(Codec, state.scratch["codec"])
-        known, gap = state[f"known {round.key}"], state[f"gap {round.key}"]
+        known, gap = state[f"known {round.fingerprint}"], state[f"gap {round.fingerprint}"]
         messages, moved = get_message_buffers(x, fitted, state)
         torch.sub(x, known, out=moved)
-        encode_worker_messages(fitted, moved, messages, state)
-        yield from _exchange_and_compute_consensus_update(fitted, round, messages, moved)
+        compress_rows_into_messages(fitted, moved, messages, state)
+        yield from _run_compressed_gossip_round(fitted, round, messages, moved)
         for own, message, row in zip(known, messages, range(len(x)), strict=True):
             fitted.add_(own, message, 1.0)
             for span in iter_cache_sized_slices(own):
@@ -111,7 +111,7 @@ def count_message_bytes(x: Tensor, state: State) -> int:
     return cast(Codec, state.scratch["codec"]).size(x.shape[1])
 
 
-def _prepare_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State) -> None:
+def _fit_and_validate_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State) -> None:
     """Adapt the codec to a bucket's parameter shapes and store it in ``state``. Raise a SettingsError if its
     compression error can be as large as its input, or if its messages are larger than the raw parameters.
     """
@@ -125,13 +125,11 @@ def _prepare_codec(x: Tensor, codec: Codec, layout: Sequence[Span], state: State
         )
     # For a tiny bucket, padding alone can make the message larger.
     if fitted.size(numel) > width * numel and codec.size(_LARGE_NUMEL) > width * _LARGE_NUMEL:
-        raise oversized_message_error(type(codec).__name__, fitted.size(numel), width * numel)
+        raise make_oversized_message_error(type(codec).__name__, fitted.size(numel), width * numel)
     state.scratch["codec"] = fitted
 
 
-def _exchange_and_compute_consensus_update(
-    codec: Codec, round: Round, messages: Tensor, out: Tensor
-) -> Exchange:
+def _run_compressed_gossip_round(codec: Codec, round: Round, messages: Tensor, out: Tensor) -> Exchange:
     """Exchange compressed messages with the neighbours, and write each worker's consensus update to ``out``:
     the weighted average of the decoded messages minus its own decoded message.
     """
@@ -142,7 +140,7 @@ def _exchange_and_compute_consensus_update(
     return out
 
 
-def encode_worker_messages(codec: Codec, x: Tensor, messages: Tensor, state: State) -> None:
+def compress_rows_into_messages(codec: Codec, x: Tensor, messages: Tensor, state: State) -> None:
     """Compress each local worker's vector, a row of ``x``, into the same row of ``messages``."""
     with record_function("hf_decentral: encode"):
         for row, message in zip(x, messages, strict=True):

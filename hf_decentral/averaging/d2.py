@@ -10,11 +10,11 @@ from hf_decentral.averaging.base import (
     Exchange,
     GossipPlan,
     State,
-    check_static_weights,
+    check_constant_mixing_weights,
     needs,
     require_order,
 )
-from hf_decentral.averaging.vectors import get_scratch_buffer, make_state_initializer
+from hf_decentral.averaging.vectors import get_scratch_buffer, make_zero_state_initializer
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -34,8 +34,10 @@ def d2() -> Averaging:
     ``M`` must be the same in every step, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
     the rounding error of all rounds, so long runs need float32 or better.
     """
-    check = needs(require_order("atc"), check_static_weights, _check_d2_is_stable_on_topology)
-    return Averaging(_run_d2_round, make_state_initializer("correction"), check, joins=False, delays=False)
+    check = needs(require_order("atc"), check_constant_mixing_weights, _check_d2_is_stable_on_topology)
+    return Averaging(
+        _run_d2_round, make_zero_state_initializer("correction"), check, joins=False, delays=False
+    )
 
 
 def _run_d2_round(x: Tensor, round: Round, state: State) -> Exchange:
@@ -48,7 +50,7 @@ def _run_d2_round(x: Tensor, round: Round, state: State) -> Exchange:
 
 def _check_d2_is_stable_on_topology(plan: GossipPlan) -> None:
     topology = plan.topology
-    factor = compute_d2_growth_factor(topology(0).matrix()) if topology.workers > 1 else 0.0
+    factor = compute_d2_spectral_radius(topology(0).matrix()) if topology.workers > 1 else 0.0
     if not factor < 1 - _SLACK:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with topology {topology.name!r}, under which it "
@@ -58,7 +60,7 @@ def _check_d2_is_stable_on_topology(plan: GossipPlan) -> None:
         )
 
 
-def compute_d2_growth_factor(weights: Tensor) -> float:
+def compute_d2_spectral_radius(weights: Tensor) -> float:
     """Return the worst-case factor by which a D2 step without gradients multiplies the differences between
     workers, for the mixing matrix ``M`` in ``weights``. D2 is stable if it is below 1.
 

@@ -7,7 +7,14 @@ from math import sqrt
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_sgd, needs, require_order
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_optimizer_is_sgd,
+    needs,
+    require_order,
+)
 from hf_decentral.averaging.vectors import compute_row_norms, get_scratch_buffer
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
@@ -61,16 +68,18 @@ def dc_s3gd(lam: float) -> Averaging:
         scale = torch.where(moves > rounding, lam * length * length.square() / curved, 0.0)
         g.add_(_compute_delay_compensation(g, length, moved, state).mul_(zero_non_finite_(scale).to(moved)))
 
-    check = needs(require_order("awc"), check_sgd)
+    check = needs(require_order("awc"), check_optimizer_is_sgd)
     return Averaging(exchange, check=check, gradient=gradient, measure=measure, delays=False)
 
 
-def _compute_delay_compensation(g: Tensor, grad_norm: Tensor, displacement: Tensor, state: State) -> Tensor:
-    """Return the unscaled delay compensation of the gradient ``g``: ``(g / grad_norm)^2 * displacement``,
+def _compute_delay_compensation(
+    grad: Tensor, grad_norm: Tensor, displacement: Tensor, state: State
+) -> Tensor:
+    """Return the unscaled delay compensation of the gradient ``grad``: ``(g / grad_norm)^2 * displacement``,
     where ``displacement`` is how far averaging moved the parameters. Dividing first avoids underflow.
     """
     return zero_non_finite_(
-        torch.div(g, grad_norm.to(displacement), out=get_scratch_buffer(state, "curved", g))
+        torch.div(grad, grad_norm.to(displacement), out=get_scratch_buffer(state, "curved", grad))
         .square_()
         .mul_(displacement)
     )

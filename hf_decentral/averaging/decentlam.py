@@ -10,16 +10,16 @@ from hf_decentral.averaging.base import (
     Exchange,
     GossipPlan,
     State,
+    check_constant_mixing_weights,
     check_sgd_without_momentum,
-    check_static_weights,
     needs,
     require_order,
 )
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     check_decay_factors,
-    invert_learning_rate,
-    make_state_initializer,
+    make_zero_state_initializer,
+    reciprocal_lr_or_zero,
     reset_state,
 )
 from hf_decentral.errors import SettingsError
@@ -48,7 +48,7 @@ def decentlam(beta: float) -> Averaging:
         averaged: Tensor = yield Send(round, x, into=x)
         m, before, rate = state["momentum"], state["before"], state.local.rate
         m.mul_(beta)
-        gained = before.sub_(averaged).mul_(invert_learning_rate(rate))  # g~
+        gained = before.sub_(averaged).mul_(reciprocal_lr_or_zero(rate))  # g~
         add_scaled_(averaged, m, rate, -1.0)  # x - lr (beta m + g~) without a division where the rate is 0
         m.add_(gained)
         before.copy_(averaged)
@@ -56,10 +56,10 @@ def decentlam(beta: float) -> Averaging:
 
     return Averaging(
         exchange,
-        make_state_initializer("momentum", before=True),
+        make_zero_state_initializer("momentum", copy_parameters=True),
         needs(
             require_order("atc"),
-            check_static_weights,
+            check_constant_mixing_weights,
             _check_mixing_matrix_is_symmetric,
             check_sgd_without_momentum,
         ),

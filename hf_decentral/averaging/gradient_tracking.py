@@ -8,8 +8,8 @@ from hf_decentral.averaging.base import Averaging, Exchange, State, needs, requi
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     get_scratch_buffer,
-    invert_learning_rate,
-    make_state_initializer,
+    make_zero_state_initializer,
+    reciprocal_lr_or_zero,
 )
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -25,7 +25,7 @@ def gradient_tracking() -> Averaging:
     the gradient. With a constant rate it reaches the exact optimum for any data split and any rounds; the
     correction also acts in idle rounds. Each message holds two vectors.
     """
-    prepare = make_state_initializer("correction", before=True)
+    prepare = make_zero_state_initializer("correction", copy_parameters=True)
     return Averaging(
         _run_gradient_tracking_round,
         prepare,
@@ -38,11 +38,11 @@ def gradient_tracking() -> Averaging:
 
 def _run_gradient_tracking_round(x: Tensor, round: Round, state: State) -> Exchange:
     c, before, rate = state["correction"], state["before"], state.local.rate
-    if round.idle:  # c stays as it is
+    if round.is_idle:  # c stays as it is
         yield Send(round, x, into=x)
         before.copy_(add_scaled_(x, c, rate))
         return x
-    size, per_rate = x.shape[1], invert_learning_rate(rate)
+    size, per_rate = x.shape[1], reciprocal_lr_or_zero(rate)
     payload = get_scratch_buffer(state, "payload", x, 2)
     payload[:, size:].copy_(x).sub_(before).mul_(per_rate).add_(c)
     add_scaled_(payload[:, :size].copy_(x), c, rate)

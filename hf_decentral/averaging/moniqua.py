@@ -9,7 +9,11 @@ from typing import cast
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, ResumeOnMainThread, State
-from hf_decentral.averaging.compressed import count_message_bytes, encode_worker_messages, get_message_buffers
+from hf_decentral.averaging.compressed import (
+    compress_rows_into_messages,
+    count_message_bytes,
+    get_message_buffers,
+)
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.modulo import Modulo
 from hf_decentral.errors import ParameterError, out_of_range
@@ -49,10 +53,10 @@ def moniqua(bits: float, bound: float) -> Averaging:
         codec = cast(Modulo, state.scratch["codec"])
         messages, moved = get_message_buffers(x, codec, state)
         codec.widest.zero_()
-        encode_worker_messages(codec, moved.copy_(x), messages, state)
+        compress_rows_into_messages(codec, moved.copy_(x), messages, state)
         yield Send(round, messages, into=moved, codec=codec)
         yield ResumeOnMainThread()
-        _check_differences_within_bound(codec.widest, bound, round, state)
+        _check_modulo_bound_not_exceeded(codec.widest, bound, round, state)
         x.add_(moved)
         state["sent"] = state.get("sent", 0) + 1
         return x
@@ -60,7 +64,7 @@ def moniqua(bits: float, bound: float) -> Averaging:
     return Averaging(exchange, prepare, background=True, message=count_message_bytes)
 
 
-def _check_differences_within_bound(
+def _check_modulo_bound_not_exceeded(
     max_differences: Tensor, bound: float, round: Round, state: State
 ) -> None:
     """Check that each local worker's parameters differ from its neighbours' by well under ``bound / 2``,

@@ -25,9 +25,9 @@ from hf_decentral.averaging.base import (
 from hf_decentral.averaging.compressed import count_message_bytes
 from hf_decentral.averaging.pseudo_gradients import (
     add_resync_to_exchange,
-    exchange_compressed_mean,
+    average_compressed_pseudo_gradients,
     init_error_feedback_state,
-    request_resync,
+    request_uncompressed_resync,
 )
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
@@ -53,7 +53,7 @@ _make_compressed_method = partial(
     background=True,
     message=count_message_bytes,
     joins=False,
-    restart=request_resync,
+    restart=request_uncompressed_resync,
 )
 
 
@@ -134,7 +134,7 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
         init_error_feedback_state(BlockTopK(density), x, layout, state)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        mean = yield from exchange_compressed_mean(x, round, state, decay=decay)
+        mean = yield from average_compressed_pseudo_gradients(x, round, state, residual_decay=decay)
         return x if mean is None else x.copy_(state["anchor"].sub_(mean.mul_(rate)))
 
     return _make_compressed_method(add_resync_to_exchange(exchange), prepare)
@@ -191,22 +191,23 @@ def streaming_diloco(
     if codec is not None:  # a compressed exchange has taken the outer step before it is applied
         return replace(
             _build_compressed_diloco(codec, rate, momentum, fragments),
-            land=build_slicewise_averaging(fragments, alpha).land,
+            land=build_fragment_averaging_method(fragments, alpha).land,
         )
     return replace(
-        build_slicewise_averaging(fragments, alpha, _make_nesterov_step(rate, momentum)), check=_OUTER_CHECK
+        build_fragment_averaging_method(fragments, alpha, _make_nesterov_step(rate, momentum)),
+        check=_OUTER_CHECK,
     )
 
 
-def build_slicewise_averaging(
-    fragments: int, local_weight: float, outer_step: OuterStep | None = None
+def build_fragment_averaging_method(
+    num_fragments: int, local_weight: float, outer_step: OuterStep | None = None
 ) -> Averaging:
-    """Return an averaging method that splits the parameters into ``fragments`` slices and averages one per
-    round. The average passes through the optional ``outer_step`` optimizer step, and is then blended with the
-    local values, which have the weight ``local_weight``.
+    """Return an averaging method that splits the parameters into ``num_fragments`` slices and averages one
+    per round. The average passes through the optional ``outer_step`` optimizer step, and is then blended with
+    the local values, which have the weight ``local_weight``.
     """
-    if fragments < 1:
-        raise out_of_range("fragments", fragments, "1 or more", "4 is common")
+    if num_fragments < 1:
+        raise out_of_range("fragments", num_fragments, "1 or more", "4 is common")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         if outer_step is not None:
@@ -214,12 +215,12 @@ def build_slicewise_averaging(
         state.setdefault("turn", 0)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        part = x[:, _get_parameter_slice_for_round(x, state["turn"], fragments)]
+        part = x[:, _get_parameter_slice_for_round(x, state["turn"], num_fragments)]
         yield Send(round, part, into=part)
         return x
 
     def land(x: Tensor, arrived: Tensor, state: State) -> None:
-        span = _get_parameter_slice_for_round(x, state["turn"], fragments)
+        span = _get_parameter_slice_for_round(x, state["turn"], num_fragments)
         if outer_step is not None:
             outer_step(arrived[:, span], state, span)
         if local_weight:
@@ -246,7 +247,7 @@ def _build_compressed_diloco(codec: Codec, outer_lr: float, momentum: float, fra
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         span = _get_parameter_slice_for_round(x, state["turn"], fragments)
-        mean = yield from exchange_compressed_mean(x, round, state, span)
+        mean = yield from average_compressed_pseudo_gradients(x, round, state, span)
         if mean is not None:
             x[:, span] = _apply_outer_nesterov_step(mean, state, span, outer_lr, momentum)
         return x
@@ -263,7 +264,7 @@ def _check_outer_lr_and_momentum(outer_lr: float, momentum: float) -> None:
 def _make_exchange_with_outer_step(outer_step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
-        if not round.idle:
+        if not round.is_idle:
             outer_step(averaged, state, slice(None))
         return averaged
 

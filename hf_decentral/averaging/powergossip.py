@@ -19,7 +19,7 @@ from hf_decentral.averaging.base import (
 )
 from hf_decentral.averaging.vectors import get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span, zero_non_finite_
-from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrices
+from hf_decentral.codecs.low_rank import check_rank, is_worth_factorizing, list_matrix_offsets_and_shapes
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -52,9 +52,9 @@ def powergossip(rank: int) -> Averaging:
             x.new_zeros((len(x), length), dtype=get_state_dtype(x)) for length in lengths
         ]
         for round in rounds:
-            if round.idle:
+            if round.is_idle:
                 continue
-            name, shape = f"directions {round.key}", (len(x), len(round.matchings), parts.right)
+            name, shape = f"directions {round.fingerprint}", (len(x), len(round.matchings), parts.right)
             if name not in state:
                 state[name] = _draw_initial_factors(parts, x).expand(shape).clone()
             elif state[name].shape != shape:
@@ -82,7 +82,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
     """
     parts: _FactorMessageLayout = state.scratch["parts"]
     first, their_first, second, their_second = state.scratch["messages"]
-    name = f"directions {round.key}"
+    name = f"directions {round.fingerprint}"
     known, updated = state[name], state.scratch[name]  # [W, matchings, right]
     values = x if x.dtype == known.dtype else get_scratch_buffer(state, "wide", x).copy_(x)
     moved = get_scratch_buffer(state, "moved", x).zero_()
@@ -102,7 +102,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
         for i, weight in enumerate(weights):
             if not weight:
                 continue  # no partner in this matching
-            gap = _subtract_pair_messages(first[i], their_first[i], weight)
+            gap = _compute_message_difference(first[i], their_first[i], weight)
             for part in parts.thin:
                 left = part.view_left_factor(gap)
                 left.copy_(torch.linalg.qr(left).Q)
@@ -112,7 +112,7 @@ def _run_powergossip_round(x: Tensor, round: Round, state: State) -> Exchange:
         if parts.thin:
             yield Send(swap, second, into=their_second)
             for i, weight in enumerate(weights):
-                gap = _subtract_pair_messages(second[i], their_second[i], weight)
+                gap = _compute_message_difference(second[i], their_second[i], weight)
                 for part in parts.thin:
                     right, left = part.view_right_factor(gap), part.view_left_factor(their_first[i])
                     part.view_matrix(moved[i]).addmm_(left, right.T, alpha=weight)
@@ -136,7 +136,7 @@ def _get_signed_mixing_weight(round: Round, pairwise_round: Round, worker: int) 
     return weight if worker < partner else -weight
 
 
-def _subtract_pair_messages(own_message: Tensor, partner_message: Tensor, weight: float) -> Tensor:
+def _compute_message_difference(own_message: Tensor, partner_message: Tensor, weight: float) -> Tensor:
     """Subtract the messages of two neighbours, and return the result in ``partner_message``. Both compute the
     higher-indexed worker's message minus the other's; a negative ``weight`` says that this worker has the
     higher index.
@@ -147,7 +147,7 @@ def _subtract_pair_messages(own_message: Tensor, partner_message: Tensor, weight
     return zero_non_finite_(partner_message.neg_() if weight < 0 else partner_message)
 
 
-class _FactorizedMatrix(NamedTuple):
+class _MatrixAndFactorSlices(NamedTuple):
     """The location of a weight matrix in the flat parameter bucket, and of its two low-rank factors in the
     messages that PowerGossip sends.
     """
@@ -187,16 +187,18 @@ class _FactorMessageLayout:
     """
 
     def __init__(self, rank: int, layout: Sequence[Span]) -> None:
-        self.thin: list[_FactorizedMatrix] = []
+        self.thin: list[_MatrixAndFactorSlices] = []
         self.plain: list[tuple[slice, slice]] = []
         self.left = self.right = 0
-        for offset, rows, columns in list_matrices(layout):
+        for offset, rows, columns in list_matrix_offsets_and_shapes(layout):
             place, first = slice(offset, offset + rows * columns), self.left
             if is_worth_factorizing(rank, rows, columns):
                 self.left += rank * rows
                 second = slice(self.right, self.right + rank * columns)
                 self.right = second.stop
-                self.thin.append(_FactorizedMatrix(place, rows, columns, slice(first, self.left), second))
+                self.thin.append(
+                    _MatrixAndFactorSlices(place, rows, columns, slice(first, self.left), second)
+                )
             else:
                 self.left += rows * columns
                 self.plain.append((place, slice(first, self.left)))

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Exchange, ResumeOnMainThread, State
-from hf_decentral.averaging.compressed import encode_worker_messages
+from hf_decentral.averaging.compressed import compress_rows_into_messages
 from hf_decentral.averaging.vectors import get_state_dtype, init_zero_state, reset_state
 from hf_decentral.codecs.base import Codec, Span
 from hf_decentral.rounds import Round
@@ -37,7 +37,7 @@ def init_error_feedback_state(codec: Codec, x: Tensor, layout: Sequence[Span], s
         state["anchor"] = x.to(get_state_dtype(x), copy=True)
 
 
-def request_resync(x: Tensor, state: State) -> None:
+def request_uncompressed_resync(x: Tensor, state: State) -> None:
     """Flag that this worker's parameters were replaced, as by loading weights, so that its next round tells
     all workers to resynchronize from their uncompressed mean.
     """
@@ -71,8 +71,8 @@ def add_resync_to_exchange(exchange: Callable[..., Exchange]) -> Callable[..., E
     return exchange_or_restart
 
 
-def exchange_compressed_mean(
-    x: Tensor, round: Round, state: State, span: slice = WHOLE, decay: float = 1.0
+def average_compressed_pseudo_gradients(
+    x: Tensor, round: Round, state: State, span: slice = WHOLE, residual_decay: float = 1.0
 ) -> Generator[Send | ResumeOnMainThread, Any, Tensor | None]:
     """Average the workers' compressed pseudo-gradients with error feedback, and return the mean.
 
@@ -84,7 +84,7 @@ def exchange_compressed_mean(
 
     Args:
         span: the slice of the flat parameters to exchange.
-        decay: the factor by which the residual is multiplied in each round.
+        residual_decay: the factor by which the residual is multiplied in each round.
     """
     codec: Codec = state.scratch["codec"]
     own, residual = x[:, span], state["residual"][:, span]
@@ -96,11 +96,11 @@ def exchange_compressed_mean(
     total = (start.to(get_state_dtype(x)) - own).masked_fill_(
         start == own, 0.0
     )  # also for the infinities of a mask
-    total.add_(residual, alpha=decay)
+    total.add_(residual, alpha=residual_decay)
     if "restart" in state:
         total.fill_(torch.nan)
     messages = x.new_zeros((len(x), codec.size(own.shape[1])), dtype=torch.uint8)
-    encode_worker_messages(codec, total, messages, state)
+    compress_rows_into_messages(codec, total, messages, state)
     mean: Tensor = yield Send(round, messages, into=torch.empty_like(total), codec=codec)
     for row, message in zip(total, messages, strict=True):
         codec.add_(row, message, -1.0)

@@ -18,8 +18,8 @@ from hf_decentral.averaging.base import (
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
     compute_row_norms,
-    invert_learning_rate,
-    make_state_initializer,
+    make_zero_state_initializer,
+    reciprocal_lr_or_zero,
     reset_state,
 )
 from hf_decentral.rounds import Round
@@ -51,14 +51,14 @@ def qg_dsgdm(beta: float) -> Averaging:
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
         m, moved = state["momentum"], state["before"]
-        moved.sub_(averaged).mul_(invert_learning_rate(state.local.rate))
+        moved.sub_(averaged).mul_(reciprocal_lr_or_zero(state.local.rate))
         m.mul_(beta).add_(moved, alpha=1 - beta)
         moved.copy_(averaged)
         return averaged
 
     return Averaging(
         exchange,
-        make_state_initializer("momentum", before=True),
+        make_zero_state_initializer("momentum", copy_parameters=True),
         needs(require_order("atc"), check_sgd_without_momentum),
         gradient=gradient,
         informed=True,
@@ -88,7 +88,7 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x, into=x)
-        state["moved"].sub_(averaged).mul_(invert_learning_rate(state.local.rate))
+        state["moved"].sub_(averaged).mul_(reciprocal_lr_or_zero(state.local.rate))
         return averaged
 
     def measure(g: Tensor, x: Tensor, state: State) -> Tensor:
@@ -109,7 +109,7 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
 
     return Averaging(
         exchange,
-        make_state_initializer(*_STATE),
+        make_zero_state_initializer(*_STATE),
         needs(require_order("atc"), check_sgd_without_momentum),
         gradient=gradient,
         measure=measure,

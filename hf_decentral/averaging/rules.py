@@ -26,7 +26,7 @@ _IGNORED = "_hf_decentral_ignored"
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # torch's wrappers, in parameter names
 
 
-class AveragingRule(NamedTuple):
+class ParameterAveragingRule(NamedTuple):
     """A per-parameter override: which averaging method the parameters whose names match a glob pattern use,
     and how often.
     """
@@ -43,7 +43,7 @@ class AveragingRule(NamedTuple):
         return self.names, self.steps > 0
 
 
-def parse_rules(averaging: str) -> tuple[str, tuple[AveragingRule, ...]]:
+def parse_rules(averaging: str) -> tuple[str, tuple[ParameterAveragingRule, ...]]:
     """Split an ``averaging`` string into the default method and the per-parameter rules.
 
     Raises:
@@ -60,7 +60,7 @@ def parse_rules(averaging: str) -> tuple[str, tuple[AveragingRule, ...]]:
     return method, tuple(_parse_rule(rule, method) for rule in rest if rule)
 
 
-def _parse_rule(text: str, method: str) -> AveragingRule:
+def _parse_rule(text: str, method: str) -> ParameterAveragingRule:
     names, _, how = (part.strip() for part in text.partition(":"))
     how = how.lower()
     periodic = re.fullmatch(r"every\(\s*(\d+)\s*(?:,\s*(.+))?\)", how)
@@ -71,14 +71,14 @@ def _parse_rule(text: str, method: str) -> AveragingRule:
             "write it like 'plain; *.experts.*: own; *.wte.*: every(8, int8)'",
         )
     if periodic:
-        return AveragingRule(names, periodic[2] or method, int(periodic[1]))
-    return AveragingRule(names, method, 0) if how == "own" else AveragingRule(names, how, 1)
+        return ParameterAveragingRule(names, periodic[2] or method, int(periodic[1]))
+    return ParameterAveragingRule(names, method, 0) if how == "own" else ParameterAveragingRule(names, how, 1)
 
 
-def tag_tensors_with_rules(
+def assign_averaging_rules_to_tensors(
     model: nn.Module | None,
     trained_params: Sequence[Tensor],
-    rules: Sequence[AveragingRule],
+    rules: Sequence[ParameterAveragingRule],
     other_param_ids: AbstractSet[int] = frozenset(),
 ) -> None:
     """Tag each parameter and buffer of a model with the number of the last averaging rule that matches its
@@ -99,10 +99,12 @@ def tag_tensors_with_rules(
         vars(tensor).pop(_RULE, None)
     tied: dict[object, list[Tensor]] = {}  # tensors that share memory get the same rule
     for tensor in (*trained_params, *free) if rules else ():
-        tied.setdefault(_get_storage_key(tensor), []).append(tensor)
+        tied.setdefault(_get_tied_tensor_key(tensor), []).append(tensor)
     for number, rule in enumerate(rules, 1):
         chosen = (
-            tied.get(_get_storage_key(tensor), ()) for name, tensor in named if fnmatchcase(name, rule.names)
+            tied.get(_get_tied_tensor_key(tensor), ())
+            for name, tensor in named
+            if fnmatchcase(name, rule.names)
         )
         for tensor in chain(*chosen):
             setattr(tensor, _RULE, number if rule.steps else -number)
@@ -125,18 +127,22 @@ def mark_ddp_ignored_tensors(model: nn.Module) -> None:
             mark_ddp_ignored_tensors(each)
 
 
-def find_unused_rules(model: nn.Module | None, rules: Sequence[AveragingRule]) -> list[AveragingRule]:
+def find_unused_rules(
+    model: nn.Module | None, rules: Sequence[ParameterAveragingRule]
+) -> list[ParameterAveragingRule]:
     """Return the rules that match no parameter or buffer of the model."""
     names = [name for name, _ in _list_named_tensors(model)]
     return [rule for rule in rules if not any(fnmatchcase(name, rule.names) for name in names)]
 
 
-def select_rules_for_model(averaging: str, model: nn.Module, other_models: Iterable[nn.Module]) -> str:
-    """Return the ``averaging`` string without the per-parameter rules that match nothing in ``model`` but do
-    match another model that is trained beside it, as in a GAN.
+def drop_rules_of_other_models(
+    averaging_spec: str, model: nn.Module, other_models: Iterable[nn.Module]
+) -> str:
+    """Return the ``averaging_spec`` string without the per-parameter rules that match nothing in ``model``
+    but do match another model that is trained beside it, as in a GAN.
     """
-    method, rules = parse_rules(averaging)
-    texts = [text for text in map(str.strip, averaging.split(";")[1:]) if text]
+    method, rules = parse_rules(averaging_spec)
+    texts = [text for text in map(str.strip, averaging_spec.split(";")[1:]) if text]
     elsewhere = {
         rule for other in other_models for rule in set(rules).difference(find_unused_rules(other, rules))
     }
@@ -159,7 +165,7 @@ def _list_named_tensors(model: nn.Module | None) -> list[tuple[str, Tensor]]:
     return [(_WRAPPERS.sub("", name), tensor) for name, tensor in named]
 
 
-def _get_storage_key(tensor: Tensor) -> object:
+def _get_tied_tensor_key(tensor: Tensor) -> object:
     """Return a key that tied tensors share: address and shape if available, else the tensor's ``id``."""
     import torch  # imported late: parsing rules must not load torch
 

@@ -15,17 +15,17 @@ from hf_decentral.averaging.base import (
     ResumeOnMainThread,
     State,
     check_global_average,
+    make_oversized_message_error,
     needs,
-    oversized_message_error,
     require_order,
 )
 from hf_decentral.averaging.pseudo_gradients import (
     add_resync_to_exchange,
-    request_resync,
+    request_uncompressed_resync,
     schedule_resync_if_requested,
 )
 from hf_decentral.averaging.vectors import check_fraction_in_range, get_scratch_buffer, init_zero_state
-from hf_decentral.codecs.base import SMALL_BUCKET_BYTES, Codec, Span, align_bytes, zero_non_finite_
+from hf_decentral.codecs.base import SMALL_BUCKET_BYTES, Codec, Span, round_up_to_alignment, zero_non_finite_
 from hf_decentral.codecs.sparse import count_selected_elements
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
@@ -79,7 +79,9 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         partial(_init_scalecom_state, fraction),
         needs(require_order("atc"), check_global_average),
     )
-    return Averaging(exchange, prepare, check, background=True, joins=False, restart=request_resync)
+    return Averaging(
+        exchange, prepare, check, background=True, joins=False, restart=request_uncompressed_resync
+    )
 
 
 def _init_scalecom_state(
@@ -92,7 +94,7 @@ def _init_scalecom_state(
     count, width = count_selected_elements(fraction, x.shape[1]), x.element_size()
     sent, plain = count * (width + 2), x.shape[1] * width
     if count < x.shape[1] and plain > SMALL_BUCKET_BYTES and sent > plain:
-        raise oversized_message_error("ScaleCom", sent, plain)
+        raise make_oversized_message_error("ScaleCom", sent, plain)
     state.setdefault("anchor", x.clone())
     init_zero_state(state, "lost", x)
 
@@ -136,7 +138,7 @@ class _IndexCodec(Codec):
 
     def size(self, numel: int) -> int:
         """Return the message size in bytes for ``numel`` indices."""
-        return align_bytes(4 * numel)
+        return round_up_to_alignment(4 * numel)
 
     def contraction(self, numel: int) -> float:
         """Return 0 as the share of the input's squared norm that is preserved, since only indices

@@ -22,7 +22,7 @@ from hf_decentral.averaging.base import (
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
     get_scratch_buffer,
-    make_state_initializer,
+    make_zero_state_initializer,
     reset_state,
 )
 from hf_decentral.codecs.base import zero_non_finite_
@@ -87,7 +87,7 @@ def anytime(power: float) -> Averaging:
         state.update(steps=steps, total=total)
         return x.copy_(query)
 
-    return _make_method(exchange, make_state_initializer("lead"))
+    return _make_method(exchange, make_zero_state_initializer("lead"))
 
 
 def optimistic() -> Averaging:
@@ -102,7 +102,7 @@ def optimistic() -> Averaging:
         averaged: Tensor = yield Send(round, sent, into=sent)
         return x.copy_(averaged.add_(state["lead"].copy_(_compute_optimizer_update(x, state))))
 
-    return _make_method(exchange, make_state_initializer("lead"))
+    return _make_method(exchange, make_zero_state_initializer("lead"))
 
 
 def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
@@ -123,7 +123,7 @@ def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
         largest.lerp_(torch.maximum(largest, second, out=scratch), 1 - beta3)
         torch.div(first, torch.sqrt(largest, out=scratch).add_(_EPS), out=g)
 
-    prepare = make_state_initializer("lead", "first", "second", "largest")
+    prepare = make_zero_state_initializer("lead", "first", "second", "largest")
     return replace(
         optimistic(),
         prepare=prepare,

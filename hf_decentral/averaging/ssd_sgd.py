@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, require_order
-from hf_decentral.averaging.vectors import get_scratch_buffer, make_state_initializer, reset_state
+from hf_decentral.averaging.vectors import get_scratch_buffer, make_zero_state_initializer, reset_state
 from hf_decentral.codecs.base import zero_non_finite_
 from hf_decentral.errors import out_of_range
 from hf_decentral.rounds import Round
@@ -28,9 +28,9 @@ def ssd_sgd(b: float) -> Averaging:
         raise out_of_range("b", b, "0 or more", "0.5 is the default, 0 extrapolates nothing")
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        sent = x if round.idle else (x - state["drift"]).to(x.dtype)
+        sent = x if round.is_idle else (x - state["drift"]).to(x.dtype)
         averaged: Tensor = yield Send(round, sent, into=sent)
-        if not round.idle:
+        if not round.is_idle:
             reset_state(averaged, state)
             return averaged
         # Not through the gradient: the optimizer may skip or negate that, and the drift must be what moved.
@@ -41,7 +41,7 @@ def ssd_sgd(b: float) -> Averaging:
 
     return Averaging(
         exchange,
-        make_state_initializer("drift", before=True),
+        make_zero_state_initializer("drift", copy_parameters=True),
         needs(require_order("awc"), check_plain_sgd),
         informed=True,
         delays=False,

@@ -32,7 +32,7 @@ Rate = float | Tensor
 """A learning rate: a scalar, or one per element, ``[P]``."""
 
 
-def invert_learning_rate(rate: Rate) -> Rate:
+def reciprocal_lr_or_zero(rate: Rate) -> Rate:
     """Return ``1 / rate`` to convert a parameter update into a gradient; return 0 where the learning rate is
     0.
     """
@@ -59,15 +59,15 @@ def init_zero_state(state: State, name: str, x: Tensor) -> None:
         state[name] = torch.zeros_like(x, dtype=get_state_dtype(x))
 
 
-def make_state_initializer(*zeros: str, before: bool = False) -> Callable[..., None]:
+def make_zero_state_initializer(*zeros: str, copy_parameters: bool = False) -> Callable[..., None]:
     """Return a hook that initializes an averaging method's state: a zero tensor for each name in ``zeros``
-    and, if ``before`` is true, a copy of the parameters as ``state["before"]``.
+    and, if ``copy_parameters`` is true, a copy of the parameters as ``state["before"]``.
     """
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         for name in zeros:
             init_zero_state(state, name, x)
-        if before:
+        if copy_parameters:
             state.setdefault("before", x.clone())
 
     return prepare

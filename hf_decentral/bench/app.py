@@ -32,10 +32,12 @@ def main(settings: BenchmarkSettings | CalibrationSettings, argv: Sequence[str])
         return
     with launch.exit_on_signals():
         _check_settings_and_memory(settings)
-        _get_report_module(settings).report_result(settings, launch.run_cli_workers(settings, argv))
+        _select_result_printer_module(settings).report_result(
+            settings, launch.rerun_command_on_workers(settings, argv)
+        )
 
 
-def _get_report_module(settings: WorkloadSettings) -> Any:
+def _select_result_printer_module(settings: WorkloadSettings) -> Any:
     """Return the module that prints and writes the result for these settings."""
     from hf_decentral.bench import calibrate_report, report
 
@@ -65,7 +67,7 @@ def _run_worker(settings: BenchmarkSettings | CalibrationSettings) -> None:
     if file is not None:
         save(raw)
     elif first:
-        _get_report_module(settings).report_result(settings, raw)
+        _select_result_printer_module(settings).report_result(settings, raw)
 
 
 def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings) -> None:

@@ -22,7 +22,7 @@ import torch.distributed as dist
 from tqdm import tqdm
 
 from hf_decentral import topology
-from hf_decentral.bench.calibrate_report import FAILURE_KEY, find_noisy_measurements, get_load_per_core
+from hf_decentral.bench.calibrate_report import FAILURE_KEY, find_noisy_measurements, get_cpu_load_per_core
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.models import (
     BenchmarkTrainingRun,
@@ -34,12 +34,12 @@ from hf_decentral.bench.models import (
 from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.bench.variants import BenchmarkVariant, parse_variant
 from hf_decentral.codecs.formats import PLAIN
-from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
-from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
-from hf_decentral.timing.candidates import Candidate
+from hf_decentral.timing.calibration import RawClusterMeasurements, measure_cluster
+from hf_decentral.timing.candidates import CandidateStrategy
 from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.iteration import DDP_BUCKET, MIB, simulate_step_time
 from hf_decentral.timing.measured import ClusterProfile, serialize_cluster
@@ -47,7 +47,7 @@ from hf_decentral.timing.predict import build_sync_method
 from hf_decentral.timing.probe import Progress, translate_connection_errors
 from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.transport.processes import assign_host_numbers, get_hostname_and_node_rank
-from hf_decentral.transport.stopwatch import read_clock
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
 STEPS_SHARE, LINKS_SHARE, CODECS_SHARE, OVERHEADS_SHARE = 0.25, 0.25, 0.1, 0.4
 """Each phase's share of the time budget."""
@@ -90,28 +90,30 @@ def run_calibration(
         ``measured``, the content of a cluster file, and ``disturbed``, the measurements that varied too much.
         The overheads are missing if the last phase failed, or was skipped because of a disturbance.
     """
-    loaded = get_load_per_core()
+    loaded = get_cpu_load_per_core()
     progress = make_progress_bar(settings.seconds, os.environ["RANK"] == "0")
     try:
         world = init_worker_context(settings)
         with translate_connection_errors():
-            own = time_steps(settings, world, STEPS_SHARE * settings.seconds, progress)
-            measurements = _measure_cluster(own, settings, world, progress)
+            own = time_steps_without_communication(settings, world, STEPS_SHARE * settings.seconds, progress)
+            measurements = _measure_links_and_codecs(own, settings, world, progress)
             loads = world.gather(loaded)
         measurements.about["load"] = loads
-        measured = measurements.build_cluster_description(measurements.steps, _describe_model(settings))
+        measured = measurements.build_cluster_profile(measurements.steps, _describe_model(settings))
         disturbed = find_noisy_measurements(measurements.steps, measurements.probed, measured, loads)
         if world.workers > 1 and (settings.force or not disturbed):
-            incomplete = _add_failure_note(measured, _make_overhead_measurement_error("a worker was killed"))
+            incomplete = _record_failure_in_profile(
+                measured, _make_overhead_measurement_error("a worker was killed")
+            )
             save_partial({"measured": serialize_cluster(incomplete), "disturbed": disturbed})
-            measured = _add_communication_overheads(measured, measurements, settings, world, progress)
+            measured = _measure_and_record_overheads(measured, measurements, settings, world, progress)
         return {"measured": serialize_cluster(measured), "disturbed": disturbed}
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
 
 
-def time_steps(
+def time_steps_without_communication(
     settings: CalibrationSettings, worker_context: WorkerContext, seconds: float, progress: Progress
 ) -> StepTimeSummary:
     """Time training steps without communication for about ``seconds``, equally many on every worker.
@@ -120,10 +122,10 @@ def time_steps(
     trainee = BenchmarkTrainingRun(parse_variant("none"), settings, worker_context)
     optimizer: Any = trainee.loop.optimizer  # never None without communication
     timer = StepPhaseTimer(optimizer, trainee.loop.module)
-    until = read_clock(worker_context.device) + seconds
+    until = read_clock_after_device_sync(worker_context.device) + seconds
     for number in range(WARMUP_STEPS):
         trainee.step(number)
-        if number and read_clock(worker_context.device) > until:
+        if number and read_clock_after_device_sync(worker_context.device) > until:
             break
     own = fmean(record.compute_seconds + record.local_seconds for record in timer.records)
     fits = seconds / max(*worker_context.gather(own), 1e-9)
@@ -150,17 +152,17 @@ def _free_memory(device: torch.device) -> None:
         torch.get_device_module(device).empty_cache()
 
 
-def _measure_cluster(
+def _measure_links_and_codecs(
     local_steps: StepTimeSummary,
     settings: CalibrationSettings,
     worker_context: WorkerContext,
     progress: Progress,
-) -> RawMeasurements:
+) -> RawClusterMeasurements:
     """Measure the links and codecs, and gather the results of all workers. Collective."""
     device, places = worker_context.device, worker_context.gather(get_hostname_and_node_rank())
     # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if RESULT_FILE_VARIABLE in os.environ else resolve_settings({}).hosts
-    hosts = assign_training_hosts(counts, worker_context.workers) or assign_host_numbers(places)
+    hosts = assign_training_workers_to_hosts(counts, worker_context.workers) or assign_host_numbers(places)
     with torch.device("meta"):
         shapes = get_trainable_parameter_shapes(build_model(settings).parameters())
     measurements = measure_cluster(
@@ -190,9 +192,9 @@ def _describe_model(settings: CalibrationSettings) -> str:
     return f"{settings.model}, {settings.batch_size} x {settings.block_size}"
 
 
-def _add_communication_overheads(
+def _measure_and_record_overheads(
     profile: ClusterProfile,
-    measurements: RawMeasurements,
+    measurements: RawClusterMeasurements,
     settings: CalibrationSettings,
     worker_context: WorkerContext,
     progress: Progress,
@@ -219,8 +221,10 @@ def _add_communication_overheads(
                 alone = _SOLO_STEPS * profile.cluster.distribution.mean
                 share = seconds / (least + alone)
                 settings = shrink_emulated_workload(settings, profile, worker_context.worker, share)
-                workload = measurements.build_cluster_description(
-                    worker_context.gather(time_steps(settings, worker_context, share * alone, progress))
+                workload = measurements.build_cluster_profile(
+                    worker_context.gather(
+                        time_steps_without_communication(settings, worker_context, share * alone, progress)
+                    )
                 )
             make = partial(BenchmarkTrainingRun, settings=settings, world=worker_context)
             extra = measure_communication_overheads(workload, make, worker_context, seconds, progress)
@@ -228,13 +232,13 @@ def _add_communication_overheads(
         failure = _make_overhead_measurement_error(f"{type(error).__name__}: {error}")
         if worker_context.device.type != "cpu":
             raise failure from error
-        return _add_failure_note(profile, failure)
+        return _record_failure_in_profile(profile, failure)
     scale = profile.work.parameter_bytes / workload.work.parameter_bytes
     work: dict[str, Any] = {name: scale * value for name, value in extra.items()}
     return replace(profile, work=replace(profile.work, **work))
 
 
-def _add_failure_note(profile: ClusterProfile, failure: LaunchError) -> ClusterProfile:
+def _record_failure_in_profile(profile: ClusterProfile, failure: LaunchError) -> ClusterProfile:
     return replace(profile, about={**profile.about, FAILURE_KEY: " ".join(str(failure).split())})
 
 
@@ -295,7 +299,9 @@ def measure_communication_overheads(
     for overhead, name in _list_topologies_for_overhead_measurement(profile):
         expected, copies = predict_step_time_without_overhead(profile, name)
         steps = int(min(max(share / expected - _WARMUP, _MIN_OVERHEAD_STEPS), _MAX_OVERHEAD_STEPS))
-        trainee = make_run(parse_variant(_get_ddp_variant_name(profile) if name == ALLREDUCE else name))
+        trainee = make_run(
+            parse_variant(_get_planner_ddp_variant_name(profile) if name == ALLREDUCE else name)
+        )
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
@@ -305,9 +311,9 @@ def measure_communication_overheads(
     return {overhead: fmean(values) for overhead, values in extra.items()}
 
 
-def _get_ddp_variant_name(profile: ClusterProfile) -> str:
+def _get_planner_ddp_variant_name(profile: ClusterProfile) -> str:
     """Return the name of the DDP variant with the bucket size that the planner assumes."""
-    size = build_sync_method(profile, Candidate(ALLREDUCE, PLAIN)).bucket_bytes
+    size = build_sync_method(profile, CandidateStrategy(ALLREDUCE, PLAIN)).bucket_bytes
     return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"
 
 
@@ -319,6 +325,6 @@ def predict_step_time_without_overhead(profile: ClusterProfile, topology_name: s
         None if topology_name == ALLREDUCE else topology.build(topology_name, profile.workers, profile.hosts)
     )
     took, sent = simulate_step_time(
-        profile, build_sync_method(profile, Candidate(topology_name, PLAIN, rounds))
+        profile, build_sync_method(profile, CandidateStrategy(topology_name, PLAIN, rounds))
     )
     return took, 1.0 if rounds is None else sent / profile.work.parameter_bytes

@@ -18,7 +18,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.timing.describe import get_link_estimates
 from hf_decentral.timing.measured import ClusterProfile, LinkEstimate, LinkProbeResult, deserialize_cluster
 from hf_decentral.timing.timers import StepTimeSummary
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 MAX_STEP_SPREAD = 0.25  # interquartile range of a worker's compute times, relative to their median
 MAX_LINK_SPREAD = 0.30  # the same for the repeats of one message size
@@ -30,7 +30,7 @@ _MAX_LISTED_WORKERS = 4
 _LINK_TITLES = {"link": "links between hosts", "inside": "links inside hosts"}
 
 
-def get_load_per_core() -> float:
+def get_cpu_load_per_core() -> float:
     """Return this machine's one-minute load average, divided by its number of cores."""
     return float(psutil.getloadavg()[0]) / (psutil.cpu_count() or 1)
 
@@ -162,16 +162,16 @@ def format_calibration_rows(profile: ClusterProfile) -> Iterator[tuple[str, str,
         yield f"allreduce+{name}, {coding.payload:.3f} of the bytes", times, ""
 
 
-def _format_slow_workers(factors: Mapping[int, float]) -> str:
+def _format_slow_workers(slowdown_by_rank: Mapping[int, float]) -> str:
     """Format the workers whose speed differs most from the median worker's."""
-    first = sorted(factors, key=lambda worker: -abs(math.log(factors[worker])))
-    shown = [f"worker {worker}: {factors[worker]:.2f}" for worker in first[:_MAX_LISTED_WORKERS]]
+    first = sorted(slowdown_by_rank, key=lambda worker: -abs(math.log(slowdown_by_rank[worker])))
+    shown = [f"worker {worker}: {slowdown_by_rank[worker]:.2f}" for worker in first[:_MAX_LISTED_WORKERS]]
     return ", ".join(shown) + (
         f", and {len(first) - _MAX_LISTED_WORKERS} others" if len(first) > _MAX_LISTED_WORKERS else ""
     )
 
 
 def _format_link(rate: str, latency: float) -> str:
-    bits = bits_per_second(rate)
+    bits = parse_bit_rate(rate)
     shown = "" if bits is None else f"{bits / 1e6:,.4g} Mbit/s" if bits < 1e9 else f"{bits / 1e9:.4g} Gbit/s"
     return f"{shown}, {_format_ms(latency)} latency"

@@ -29,12 +29,12 @@ def _skip_checkpoint_saving(*args: Any, **kwargs: Any) -> None:
     """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
 
 
-def _run_script_until_measured(argv: Sequence[str], out: Path) -> None:
+def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
     attach = DecentralizedPlugin.attach
 
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
-        plugin._configure_calibration_run(str(out))
+        plugin._configure_calibration_run(str(cluster_file))
         plugins.append(attach(plugin, accelerator))
         accelerator.save_state = _skip_checkpoint_saving
         return plugin
@@ -68,16 +68,16 @@ def _get_mtime(path: Path) -> int | None:
     return path.stat().st_mtime_ns if path.exists() else None
 
 
-def calibrate_script(argv: Sequence[str], out: Path) -> None:
+def calibrate_with_training_script(argv: Sequence[str], cluster_file: Path) -> None:
     """Run a training script until its step times and links are measured, and write the cluster file.
     Collective.
     """
-    out = out.absolute()  # the script may change the directory
-    before = _get_mtime(out)
-    _run_script_until_measured(argv, out)
-    if os.environ["RANK"] == "0" and _get_mtime(out) == before:
+    cluster_file = cluster_file.absolute()  # the script may change the directory
+    before = _get_mtime(cluster_file)
+    _run_script_until_measured(argv, cluster_file)
+    if os.environ["RANK"] == "0" and _get_mtime(cluster_file) == before:
         raise LaunchError(
-            f"the script ended and {out} was not written",
+            f"the script ended and {cluster_file} was not written",
             f"expected a new run of at least {TRIAL_STEPS} optimizer steps",
             "let it train for more steps, and do not resume from a checkpoint",
         )

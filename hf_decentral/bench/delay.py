@@ -21,15 +21,15 @@ _FRAME_BYTES, _IDLE_SECONDS = 70_000, 0.1
 
 
 @contextmanager
-def open_delayed_link(source_device: str, target_device: str, seconds: float) -> Iterator[None]:
+def emulate_link_latency(source_device: str, target_device: str, delay_seconds: float) -> Iterator[None]:
     """Create two linked network devices for a ``with`` block; frames from ``source_device`` to
-    ``target_device`` are delayed by ``seconds``.
+    ``target_device`` are delayed by ``delay_seconds``.
     """
     stop = threading.Event()
     with _open_tap_device(source_device) as near, _open_tap_device(target_device) as far:
         threads = [
-            threading.Thread(target=_relay_frames, args=(*direction, stop), daemon=True)
-            for direction in ((near, far, seconds), (far, near, 0.0))
+            threading.Thread(target=_forward_packets_with_delay, args=(*direction, stop), daemon=True)
+            for direction in ((near, far, delay_seconds), (far, near, 0.0))
         ]
         for thread in threads:
             thread.start()
@@ -59,12 +59,14 @@ def _open_tap_device(name: str) -> Iterator[int]:
         yield file.fileno()
 
 
-def _relay_frames(source: int, target: int, seconds: float, stop: threading.Event) -> None:
+def _forward_packets_with_delay(
+    source: int, target: int, delay_seconds: float, stop: threading.Event
+) -> None:
     frames: deque[tuple[float, bytes]] = deque()  # with the time at which each is due
     while not stop.is_set():
         timeout = max(0.0, frames[0][0] - time.monotonic()) if frames else _IDLE_SECONDS
         if select.select([source], [], [], timeout)[0]:
-            frames.append((time.monotonic() + seconds, os.read(source, _FRAME_BYTES)))
+            frames.append((time.monotonic() + delay_seconds, os.read(source, _FRAME_BYTES)))
         while frames and frames[0][0] <= time.monotonic():
             with suppress(OSError):  # the other end is not up yet
                 os.write(target, frames.popleft()[1])

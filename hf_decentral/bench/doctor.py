@@ -62,7 +62,7 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     yield _make_check_result("backends", ", ".join(backends) or "none", "" if needed <= {*backends} else fix)
 
 
-def check_libraries(environment: Mapping[str, str]) -> Iterator[CheckResult]:
+def check_dependencies_installed(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check that the required libraries are installed, and report their versions."""
     versions = []
     for name in ("hf-decentral", "accelerate", "transformers", "datasets", "tokenizers"):
@@ -155,7 +155,7 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     try:
         run = resolve_settings({}, environment)
         state = run.describe()
-        if not run.is_given("topology"):
+        if not run.is_explicitly_set("topology"):
             usual = default_to_all_reduce(run)
             kept = "keep stock DDP" if usual.averaging == "plain" else f"use All-Reduce in {usual.averaging}"
             state = (
@@ -167,9 +167,9 @@ def check_settings(environment: Mapping[str, str]) -> Iterator[CheckResult]:
         yield _make_check_result("settings", str(error), "fix that variable or file")
 
 
-def _has_sharded_workers(content: Mapping[str, Any]) -> bool:
+def _config_has_fsdp_replicas(launch_config: Mapping[str, Any]) -> bool:
     """Return whether a launch file describes several workers, each sharded over devices by FSDP2."""
-    fsdp, sizes = content.get("fsdp_config") or {}, content.get("parallelism_config") or {}
+    fsdp, sizes = launch_config.get("fsdp_config") or {}, launch_config.get("parallelism_config") or {}
     return fsdp.get("fsdp_version") == 2 and sizes.get("parallelism_config_dp_replicate_size", 1) > 1
 
 
@@ -177,7 +177,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
     """Check the config file of ``accelerate launch``: ``path``, or the user's default one."""
     from accelerate.commands.config.config_args import default_config_file
 
-    from hf_decentral.config.launch_file import read_launch_file, read_settings
+    from hf_decentral.config.launch_file import read_launch_file, read_settings_from_file
     from hf_decentral.config.settings import NAMES
 
     file = path or Path(default_config_file)
@@ -189,7 +189,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
     named_by = "--config_file" if path else "accelerate's default"
     try:
         content = read_launch_file(file, named_by)
-        read_settings(file, named_by, NAMES, plain=False)
+        read_settings_from_file(file, named_by, NAMES, prefix_optional=False)
     except DecentralizedError as error:
         yield _make_check_result(
             "launch file", str(error), "fix it, or write it again with `accelerate config`"
@@ -204,7 +204,7 @@ def check_launch_file(environment: Mapping[str, str], path: Path | None = None) 
             "distributed_type: MULTI_GPU starts all of them, on CPUs too "
             "(see accelerate_configs/cpu_one_host.yaml)"
         )
-    elif kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM", "TP", "XLA") and not _has_sharded_workers(content):
+    elif kind in ("FSDP", "DEEPSPEED", "MEGATRON_LM", "TP", "XLA") and not _config_has_fsdp_replicas(content):
         state += ": shards one model over all processes"
         fix = (
             "distributed_type: MULTI_GPU, or FSDP with several workers as in "
@@ -217,8 +217,8 @@ _EXCHANGE_TIMEOUT = 400  # seconds; enough for a busy machine that compiles
 _WORKERS = 4  # two hosts of two
 
 
-def check_worker_communication(
-    environment: Mapping[str, str], compiled: bool = False
+def check_collectives_are_accurate(
+    environment: Mapping[str, str], compile_kernels: bool = False
 ) -> Iterator[CheckResult]:
     """Check that gossip and quantized All-Reduce give the same average as a plain All-Reduce on this machine.
 
@@ -232,7 +232,7 @@ def check_worker_communication(
         return  # only rank 0 prints, and more processes would compete for the GPUs
     gpus = min(torch.cuda.device_count(), _WORKERS)
     began = time.monotonic()
-    passed, report = _run_verification_processes(environment, gpus if gpus > 1 else _WORKERS, compiled)
+    passed, report = _run_accuracy_check_workers(environment, gpus if gpus > 1 else _WORKERS, compile_kernels)
     state = f"{report}; {time.monotonic() - began:.0f} s" + ("; NCCL needs two GPUs" if gpus == 1 else "")
     network = "run again with NCCL_DEBUG=WARN" if gpus > 1 else "export GLOO_SOCKET_IFNAME=lo"
     fix = (
@@ -244,18 +244,18 @@ def check_worker_communication(
         yield _make_check_result("compiler", NO_COMPILER, fix, "warn")
 
 
-def _run_verification_processes(
-    environment: Mapping[str, str], count: int, compiled: bool
+def _run_accuracy_check_workers(
+    environment: Mapping[str, str], num_processes: int, compile_kernels: bool
 ) -> tuple[bool, str]:
-    """Check gossip and quantized All-Reduce in ``count`` new processes; return whether all passed, and a
-    report.
+    """Check gossip and quantized All-Reduce in ``num_processes`` new processes; return whether all passed,
+    and a report.
     """
     shared = {name: value for name, value in environment.items() if not name.startswith("TORCHELASTIC_")}
     shared |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
-    shared |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(count))
-    command = [sys.executable, "-m", "hf_decentral.bench.verify", *["--compile"] * compiled]
+    shared |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(num_processes))
+    command = [sys.executable, "-m", "hf_decentral.bench.verify", *["--compile"] * compile_kernels]
     with ExitStack() as stack:
-        logs = [stack.enter_context(TemporaryFile("w+", errors="replace")) for _ in range(count)]
+        logs = [stack.enter_context(TemporaryFile("w+", errors="replace")) for _ in range(num_processes)]
         workers = []
         for rank, log in enumerate(logs):
             own = shared | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
@@ -275,13 +275,13 @@ def _run_verification_processes(
 
 CHECKS: tuple[Callable[[Mapping[str, str]], Iterator[CheckResult]], ...] = (
     check_torch_build,
-    check_libraries,
+    check_dependencies_installed,
     check_distributed_env,
     check_loopback,
     check_host_name,
     check_shared_memory,
     check_settings,
-    check_worker_communication,
+    check_collectives_are_accurate,
 )
 
 
@@ -293,8 +293,8 @@ def run_checks(
     for check in CHECKS:
         try:
             checks += (
-                check_worker_communication(environment, compiled)
-                if check is check_worker_communication
+                check_collectives_are_accurate(environment, compiled)
+                if check is check_collectives_are_accurate
                 else check(environment)
             )
         except Exception as error:  # one broken check must not hide the others

@@ -21,7 +21,9 @@ from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.errors import LaunchError
 
 RESULT_FILE_VARIABLE = "HF_DECENTRAL_BENCH"
-"""The environment variable with the path for worker 0's result. Only :func:`run_cli_workers` sets it."""
+"""The environment variable with the path for worker 0's result. Only :func:`rerun_command_on_workers` sets
+it.
+"""
 
 _POLL_SECONDS, _GRACE_SECONDS = 0.05, 35.0  # time to save; torchrun ends its own workers after 30 s
 _LAST_LINES = 40
@@ -59,7 +61,7 @@ Hosts = NamespaceHosts | LoopbackHosts
 """The kinds of hosts on which workers can be started."""
 
 
-def run_cli_workers(settings: WorkloadSettings, argv: Sequence[str]) -> dict[str, Any]:
+def rerun_command_on_workers(settings: WorkloadSettings, argv: Sequence[str]) -> dict[str, Any]:
     """Run ``hf-decentral`` with the arguments ``argv`` on every worker, and return worker 0's result."""
     hosts, workers_per_host = settings.workers
     with tempfile.TemporaryDirectory(prefix="hfd-bench-") as folder:
@@ -194,11 +196,11 @@ def _start_worker(
             stdout=None if show_output else subprocess.DEVNULL,
             stderr=None if show_output else stream,
             start_new_session=True,
-            preexec_fn=_make_parent_death_hook(),
+            preexec_fn=_make_kill_on_parent_exit_hook(),
         )
 
 
-def _make_parent_death_hook() -> Callable[[], None] | None:
+def _make_kill_on_parent_exit_hook() -> Callable[[], None] | None:
     """Return a ``preexec_fn`` that has Linux kill the worker when this process dies; None elsewhere."""
     if not sys.platform.startswith("linux"):
         return None

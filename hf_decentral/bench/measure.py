@@ -23,7 +23,7 @@ from hf_decentral.bench.models import (
     MEMORY_FACTOR,
     BenchmarkTrainingRun,
     WorkerContext,
-    compute_increase_per_step,
+    compute_counter_delta_per_step,
     count_parameter_bytes,
     init_worker_context,
 )
@@ -129,7 +129,7 @@ def release_freed_memory() -> Iterator[None]:
         mallopt(_TRIM_THRESHOLD, 2 * _LARGE)
 
 
-class StepBlockTiming(NamedTuple):
+class MeanStepMeasurement(NamedTuple):
     """One worker's mean step time, bytes sent and waiting time over a block of consecutive steps."""
 
     seconds: float
@@ -142,7 +142,7 @@ class VariantMeasurements:
     """One worker's timings and peak memory for one benchmarked training method."""
 
     held_bytes: int = 0  # peak memory in a step
-    samples: list[StepBlockTiming] = field(default_factory=list)
+    samples: list[MeanStepMeasurement] = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)  # such as the bucket size that was chosen
 
 
@@ -197,7 +197,7 @@ class BenchmarkRunner:
             seconds = {}
             for bucket in BUCKETS:
                 tried = BenchmarkTrainingRun(replace(variant, argument=bucket), self.settings, self.world)
-                own = self._time_step_block(tried, 0, is_new_run=True).seconds
+                own = self._time_consecutive_steps(tried, 0, is_new_run=True).seconds
                 seconds[bucket] = max(self.world.gather(own))
                 tried.close()
                 del tried
@@ -220,7 +220,7 @@ class BenchmarkRunner:
         """
         turn = repetition % len(self._variants)
         for variant in self._variants[turn:] + self._variants[:turn]:
-            self.results[variant.name].samples.append(self._time_variant_block(variant, repetition))
+            self.results[variant.name].samples.append(self._build_and_time_variant(variant, repetition))
             gc.collect()
 
     def profile_variants(self, folder: Path) -> None:
@@ -230,7 +230,7 @@ class BenchmarkRunner:
         for variant in self._variants:
             name = re.sub(r"[^\w+.-]", "_", variant.name)
             with _profile_to_file(folder / f"{name}.json") if self.world.worker == 0 else nullcontext():
-                self._time_variant_block(variant, self.settings.blocks)
+                self._build_and_time_variant(variant, self.settings.blocks)
             gc.collect()
 
     def close(self) -> None:
@@ -254,20 +254,20 @@ class BenchmarkRunner:
             trainee.close()
         return used
 
-    def _time_variant_block(self, variant: BenchmarkVariant, block_index: int) -> StepBlockTiming:
+    def _build_and_time_variant(self, variant: BenchmarkVariant, block_index: int) -> MeanStepMeasurement:
         """Time one block of steps with a training method, building its model first unless it was kept in
         memory.
         """
         if variant.name in self._trainees:
-            return self._time_step_block(self._trainees[variant.name], block_index, is_new_run=False)
+            return self._time_consecutive_steps(self._trainees[variant.name], block_index, is_new_run=False)
         trainee = BenchmarkTrainingRun(variant, self.settings, self.world)
-        sample = self._time_step_block(trainee, block_index, is_new_run=True)
+        sample = self._time_consecutive_steps(trainee, block_index, is_new_run=True)
         trainee.close()
         return sample
 
-    def _time_step_block(
+    def _time_consecutive_steps(
         self, run: BenchmarkTrainingRun, block_index: int, is_new_run: bool
-    ) -> StepBlockTiming:
+    ) -> MeanStepMeasurement:
         """Time a block of training steps, and return the mean step time, bytes sent and waiting time.
 
         The mean of the bytes includes the warm-up steps, so that the counter is read only while no transfer
@@ -282,8 +282,8 @@ class BenchmarkRunner:
         self.world.barrier()
         seconds, waited = run.time_steps(first, settings.warmup, settings.steps)
         after = self._count_sent_bytes(run)
-        return StepBlockTiming(
-            seconds, compute_increase_per_step(sent, after, settings.warmup + settings.steps), waited
+        return MeanStepMeasurement(
+            seconds, compute_counter_delta_per_step(sent, after, settings.warmup + settings.steps), waited
         )
 
     def _count_sent_bytes(self, run: BenchmarkTrainingRun) -> float | None:

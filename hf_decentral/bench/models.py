@@ -21,7 +21,7 @@ from hf_decentral.bench.settings import MODELS, WorkloadSettings
 from hf_decentral.bench.variants import BenchmarkVariant, VariantBuilderInputs, WrappedModelAndOptimizer
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import messages
-from hf_decentral.transport.stopwatch import read_clock
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
 MEMORY_FACTOR = 5
 """Parameters, gradients, Adam's two moments and a receive buffer, in units of the parameters' bytes."""
@@ -52,7 +52,7 @@ class _SleepFunction(torch.autograd.Function):
         return grads[0], ctx.gradient, None, None
 
 
-class _EmulatedLayer(nn.Module):
+class _SleepingLayer(nn.Module):
     """A layer that sleeps instead of computing; a separate module because FSDP2 shards by module."""
 
     def __init__(self, rows: int) -> None:
@@ -72,7 +72,7 @@ class EmulatedModel(nn.Module):
     def __init__(self, seconds: float, parameters: int) -> None:
         super().__init__()
         rows = max(1, parameters // LAYERS // _COLUMNS)
-        self.layers = nn.ModuleList(_EmulatedLayer(rows) for _ in range(LAYERS))
+        self.layers = nn.ModuleList(_SleepingLayer(rows) for _ in range(LAYERS))
         # Not a buffer: DistributedDataParallel would broadcast it in every step.
         self._gradient = torch.full((rows, _COLUMNS), 1e-3)
         self.slowdown = 1.0  # how many times longer the next step takes
@@ -87,7 +87,7 @@ class EmulatedModel(nn.Module):
         return SimpleNamespace(loss=x.sum())
 
 
-class _EmulatedLayerWithShapes(nn.Module):
+class _MultiParameterSleepingLayer(nn.Module):
     """A layer with parameters of given shapes that sleeps instead of computing; its gradients are ready
     together.
     """
@@ -114,12 +114,12 @@ class EmulatedGPT2(nn.Module):
         norm = [(width,), (width,)]
         attention = [(width, 3 * width), (3 * width,), (width, width), (width,)]
         mlp = [(width, 4 * width), (4 * width,), (4 * width, width), (width,)]
-        blocks = [_EmulatedLayerWithShapes(*norm, *attention, *norm, *mlp) for _ in range(layers)]
+        blocks = [_MultiParameterSleepingLayer(*norm, *attention, *norm, *mlp) for _ in range(layers)]
         self.layers = nn.ModuleList(
             [
-                _EmulatedLayerWithShapes((vocabulary, width), (positions, width)),
+                _MultiParameterSleepingLayer((vocabulary, width), (positions, width)),
                 *blocks,
-                _EmulatedLayerWithShapes(*norm),
+                _MultiParameterSleepingLayer(*norm),
             ]
         )
         work = [0, *[12 * width] * layers, vocabulary]
@@ -133,10 +133,10 @@ class EmulatedGPT2(nn.Module):
         """Sleep through the layers, and return an object with a ``loss``, like a transformers model."""
         x, self._noise = x.detach().requires_grad_(), self._noise.to(x.device)
         for layer, seconds in zip(self.layers, self._seconds, strict=True):
-            x = layer(x, self._draw_gradient, self.slowdown * seconds)
+            x = layer(x, self._sample_random_gradient, self.slowdown * seconds)
         return SimpleNamespace(loss=x.sum())
 
-    def _draw_gradient(self, weight: Tensor) -> Tensor:
+    def _sample_random_gradient(self, weight: Tensor) -> Tensor:
         return self._noise.narrow(0, self._random.randrange(_WINDOWS), weight.numel()).view(weight.shape)
 
 
@@ -310,11 +310,11 @@ class BenchmarkTrainingRun:
         """
         for number in range(first_step, first_step + warmup):
             self.step(number)
-        began, waited = read_clock(self._world.device), self._waited_seconds
+        began, waited = read_clock_after_device_sync(self._world.device), self._waited_seconds
         for number in range(first_step + warmup, first_step + warmup + count):
             self.step(number)
-        seconds = read_clock(self._world.device) - began
-        return seconds / count, compute_increase_per_step(waited, self._waited_seconds, count)
+        seconds = read_clock_after_device_sync(self._world.device) - began
+        return seconds / count, compute_counter_delta_per_step(waited, self._waited_seconds, count)
 
     def close(self) -> None:
         """Finish pending transfers, then free this run's threads and process groups. Collective."""
@@ -327,7 +327,7 @@ class BenchmarkTrainingRun:
         return None if self.loop.handle is None else self.loop.handle.waited_seconds
 
 
-def compute_increase_per_step(before: float | None, after: float | None, steps: int) -> float | None:
+def compute_counter_delta_per_step(before: float | None, after: float | None, steps: int) -> float | None:
     """Return a counter's mean increase per step between two readings, or None if a reading is missing.
 
     A decrease gives 0; the count of sent bytes drops when a socket closes.

@@ -18,9 +18,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from hf_decentral.bench.delay import open_delayed_link
+from hf_decentral.bench.delay import emulate_link_latency
 from hf_decentral.errors import LaunchError
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 MAX_HOSTS = 250
 DEVICE = "eth0"
@@ -50,7 +50,7 @@ class NamespaceHosts:
         self._delay_lines = ExitStack()
         self.hosts = len(self.rates)
         for rate in self.rates:
-            bits_per_second(rate)
+            parse_bit_rate(rate)
         pid = os.getpid()
         self._name = f"{_PREFIX}{pid}"
         # Each run has its own bridge, so subnets could repeat; distinct ones are easier to debug.
@@ -75,7 +75,7 @@ class NamespaceHosts:
 
     def __enter__(self) -> NamespaceHosts:
         try:
-            self._prepare_for_namespaces()
+            self._check_requirements_and_set_up()
             self._run_in_bridge_namespace("ip", "link", "add", f"{self._name}b", "type", "bridge")
             self._run_in_bridge_namespace("ip", "link", "set", f"{self._name}b", "up")
             for host in range(self.hosts):
@@ -115,7 +115,7 @@ class NamespaceHosts:
                 [name for name in _list_namespaces_and_devices() if name.startswith(f"{self._name}p")]
             )
 
-    def _prepare_for_namespaces(self) -> None:
+    def _check_requirements_and_set_up(self) -> None:
         check_namespace_requirements()
         remove_stale_namespaces()
 
@@ -137,7 +137,7 @@ class NamespaceHosts:
                     "This kernel has no netem, so this process delays the frames. Above a few hundred "
                     "Mbit/s, or on busy cores, links may not reach their rate."
                 )
-            self._delay_lines.enter_context(open_delayed_link(port, space, self.latency))
+            self._delay_lines.enter_context(emulate_link_latency(port, space, self.latency))
             _run_command("ip", "link", "set", port, "txqueuelen", "10000")
             _run_command("ip", "link", "set", space, "netns", space, "name", DEVICE, "txqueuelen", "10000")
         else:
@@ -184,7 +184,7 @@ class RootlessNamespaceHosts(NamespaceHosts):
             with self._holders.pop() as holder:
                 holder.kill()
 
-    def _prepare_for_namespaces(self) -> None:
+    def _check_requirements_and_set_up(self) -> None:
         for tool, path in (("ip", self._path), ("tc", self._path), ("unshare", None), ("nsenter", None)):
             if shutil.which(tool, path=path) is None:
                 raise LaunchError(
@@ -305,7 +305,7 @@ def _make_rate_limit_command(device: str, rate: str, parent: Sequence[str] = ("r
 
     The bucket holds 0.5 ms of traffic, which fast links need to reach their rate.
     """
-    bits = bits_per_second(rate) or 0.0
+    bits = parse_bit_rate(rate) or 0.0
     burst = max(64 * 1024, int(bits / 8 / 2000))
     words = ("tc", "qdisc", "replace", "dev", device, *parent, "tbf", "rate", f"{bits:.0f}bit")
     return (*words, "burst", f"{burst}b", "latency", _MAX_QUEUE_TIME)

@@ -14,7 +14,7 @@ from rich.table import Table
 
 from hf_decentral import files, pictures
 from hf_decentral.bench.settings import BenchmarkSettings
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 WIRE_OVER_PAYLOAD = 1514 / 1448
 """An Ethernet frame of 1514 bytes carries 1448 bytes of TCP payload (with timestamps, as Linux sends it)."""
@@ -132,16 +132,16 @@ class _VariantTimingsPerBlock:
             # Use the mean: a median would miss the bytes of a variant that communicates only sometimes.
             hosts = np.add.reduceat(sent, first_workers).mean(1).tolist()
             self.sent = max(hosts)
-            bits = [bits_per_second(rate) or math.inf for rate in rates]
+            bits = [parse_bit_rate(rate) or math.inf for rate in rates]
             framing = 1.0 if raw["framed"] else WIRE_OVER_PAYLOAD
             self.wire_seconds = framing * max(8 * own / rate for own, rate in zip(hosts, bits, strict=True))
 
 
-def _compute_extra_memory_bytes(raw_results: Mapping[str, Any], name: str) -> int:
+def _compute_extra_memory_bytes(raw_results: Mapping[str, Any], variant_name: str) -> int:
     """Return a method's peak memory above that of training without communication, on the worker where it is
     largest.
     """
-    return max(int(own[name][0]) - int(own["none"][0]) for own in raw_results["results"])
+    return max(int(own[variant_name][0]) - int(own["none"][0]) for own in raw_results["results"])
 
 
 COLUMNS = (

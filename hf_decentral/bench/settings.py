@@ -10,7 +10,7 @@ from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.names import NameRegistry, split_outside_parentheses
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 MODELS: NameRegistry[tuple[int, ...]] = NameRegistry(
     "model",
@@ -100,7 +100,7 @@ class WorkloadSettings:
                     "only the emulated accelerator can compute more slowly on purpose",
                     f"add --step-seconds 0.1 or another time, or leave {flag} out",
                 )
-        bits_per_second(self.link)
+        parse_bit_rate(self.link)
         if not self.step_seconds:
             MODELS[self.model]  # raises for an unknown name
         if self.latency and self.link == "none":
@@ -145,7 +145,7 @@ class WorkloadSettings:
         rates = [self.link] * hosts
         for given in split_outside_parentheses(self.rate_of or ""):
             host, _, rate = given.partition("=")
-            shaped = bits_per_second(self.link) is not None
+            shaped = parse_bit_rate(self.link) is not None
             if not shaped or not host.isdecimal() or int(host) >= hosts or rate in ("", "none"):
                 raise SettingsError(
                     f"--rate-of {given!r} was given",
@@ -153,7 +153,7 @@ class WorkloadSettings:
                     "with a rate",
                     "correct it or leave it out; all hosts then have the rate of --link",
                 )
-            bits_per_second(rate)
+            parse_bit_rate(rate)
             rates[int(host)] = rate
         return rates
 

@@ -15,7 +15,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.codecs.formats import QUANTIZED, check_gossip_supports
+from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name
 
 if TYPE_CHECKING:
@@ -83,11 +83,11 @@ def _build_ddp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     return WrappedModelAndOptimizer(inputs.wrap_in_ddp(inputs.argument), inputs.build_optimizer())
 
 
-def _build_half_precision_ddp(name: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
+def _build_half_precision_ddp(hook_name: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in DDP with torch's fp16 or bf16 gradient compression hook, for benchmarking."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
-    hook, wrapped = getattr(default_hooks, name), inputs.wrap_in_ddp(inputs.argument or "1mb")
+    hook, wrapped = getattr(default_hooks, hook_name), inputs.wrap_in_ddp(inputs.argument or "1mb")
     # The lambda hides the hook's name: DDP refuses the bf16 hook without NCCL, though gloo supports it.
     wrapped.register_comm_hook(None, lambda state, bucket: hook(state, bucket))
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
@@ -182,8 +182,10 @@ def _get_device_mesh(device: str, hosts: int, workers_per_host: int) -> DeviceMe
     return init_device_mesh(device, (hosts, workers_per_host), mesh_dim_names=("replicate", "shard"))
 
 
-def _apply_fsdp(inputs: VariantBuilderInputs, replicated: bool) -> DeviceMesh:
-    """Shard each layer inside its host with FSDP2; if ``replicated``, also average gradients across hosts."""
+def _apply_fsdp(inputs: VariantBuilderInputs, replicate_across_hosts: bool) -> DeviceMesh:
+    """Shard each layer inside its host with FSDP2; if ``replicate_across_hosts``, also average gradients
+    across hosts.
+    """
     from torch import nn
     from torch.distributed.fsdp import fully_shard
 
@@ -191,13 +193,13 @@ def _apply_fsdp(inputs: VariantBuilderInputs, replicated: bool) -> DeviceMesh:
     mesh = _get_device_mesh(device, inputs.workers // inputs.workers_per_host, inputs.workers_per_host)
     lists = [module for module in inputs.model.modules() if isinstance(module, nn.ModuleList)]
     for module in [*(layer for layers in lists for layer in layers), inputs.model]:
-        fully_shard(module, mesh=mesh if replicated else mesh["shard"])
+        fully_shard(module, mesh=mesh if replicate_across_hosts else mesh["shard"])
     return mesh
 
 
 def _build_hsdp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Build hybrid-sharded FSDP2: shards inside a host, and an All-Reduce of gradients between hosts."""
-    _apply_fsdp(inputs, replicated=True)
+    _apply_fsdp(inputs, replicate_across_hosts=True)
     return WrappedModelAndOptimizer(inputs.model, inputs.build_optimizer())
 
 
@@ -213,7 +215,7 @@ def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptim
     if EARLY in switches:  # a released switch; decentralize warns that it has no effect
         options["early"] = True
     if SHARDED in switches:
-        options["mesh"] = _apply_fsdp(inputs, replicated=False)["replicate"]
+        options["mesh"] = _apply_fsdp(inputs, replicate_across_hosts=False)["replicate"]
     elif inputs.apart:
         options["hosts"] = list(range(inputs.workers))
     optimizer = inputs.build_optimizer()  # after sharding, which replaces the parameters
@@ -317,7 +319,7 @@ def _split_gossip_variant_name(name: str) -> tuple[str, str, list[str]]:
     switches = [word for word in words if word in (WHOLE, SHARDED, EARLY)]
     methods = [word for word in words if word not in switches]
     for method in methods:
-        check_gossip_supports(method, f"in the variant {name!r}")
+        check_gossip_averaging(method, f"in the variant {name!r}")
         averaging.build(method)
     if len(methods) > 1:
         raise _make_variant_argument_error(name, "one averaging method at most")

@@ -53,7 +53,7 @@ def _can_split_into_two_hosts(worker_context: WorkerContext) -> bool:
     return worker_context.workers >= 4 and worker_context.workers % 2 == 0
 
 
-def _assign_multi_worker_hosts(worker_context: WorkerContext) -> tuple[int, ...]:
+def _group_workers_into_fake_hosts(worker_context: WorkerContext) -> tuple[int, ...]:
     """Assign the workers to pretend hosts, to test the code for hosts with several workers.
 
     They are split into two equal hosts if possible; otherwise all share one host.
@@ -71,7 +71,7 @@ def _measure_gossip_error(
     model = _build_model(worker_context)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     topology, hosts = (
-        ("hierarchical", _assign_multi_worker_hosts(worker_context))
+        ("hierarchical", _group_workers_into_fake_hosts(worker_context))
         if multi_worker_hosts
         else ("complete", None)
     )
@@ -97,7 +97,7 @@ def _measure_all_reduce_error(
     model = _build_model(worker_context)
     wrapped = DistributedDataParallel(model)
     handler = QuantizedAllReduce(
-        fmt, _assign_multi_worker_hosts(worker_context) if multi_worker_hosts else None
+        fmt, _group_workers_into_fake_hosts(worker_context) if multi_worker_hosts else None
     )
     handler.attach(wrapped)
     if compiled and not all(worker_context.gather(handler.compile())):
@@ -116,7 +116,7 @@ def _measure_all_reduce_error(
     return error if equal else float("inf")  # replicas would drift apart
 
 
-def _measure_fsdp_error(worker_context: WorkerContext) -> float:
+def _measure_fsdp_all_reduce_error(worker_context: WorkerContext) -> float:
     """Return the relative error of the quantized All-Reduce under FSDP2 in bf16.
 
     This catches a reduction that reads a layer's gradient buffer after FSDP2 has freed it.
@@ -163,7 +163,7 @@ CASES: Cases = {
         partial(_measure_all_reduce_error, "int4", multi_worker_hosts=True),
         FORMATS["int4"].tolerance,
     ),
-    "int8 under FSDP2 in bf16": (_measure_fsdp_error, 0.05),
+    "int8 under FSDP2 in bf16": (_measure_fsdp_all_reduce_error, 0.05),
 }
 # Last, since a process keeps its compiled quantizers.
 COMPILED: Cases = {

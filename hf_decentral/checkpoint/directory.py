@@ -13,11 +13,11 @@ import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hf_decentral.checkpoint.disks import Gather, find_writer_ranks
+from hf_decentral.checkpoint.disks import Gather, elect_one_writer_per_disk
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
     CheckpointWriter,
-    describe_load_failure,
+    format_load_error_parts,
     is_complete,
     read_manifest,
     run_on_all_ranks,
@@ -49,14 +49,14 @@ class CheckpointDir:
         """Return the path of checkpoint ``number``, which is zero-padded to ``digits`` digits in the name."""
         return self.folder / f"{self._stem}{number:0{digits}d}"
 
-    def parse_number(self, path: Path) -> int | None:
+    def parse_checkpoint_number(self, path: Path) -> int | None:
         """Return the number in a checkpoint's name, or None for any other name."""
         digits = path.name.removeprefix(self._stem)
         return int(digits) if digits != path.name and digits.isdecimal() else None
 
     def list_all(self) -> dict[int, Path]:
         """Return all checkpoints by number, oldest first, including incomplete ones."""
-        numbers = {path: self.parse_number(path) for path in self.folder.glob(f"{self._stem}*")}
+        numbers = {path: self.parse_checkpoint_number(path) for path in self.folder.glob(f"{self._stem}*")}
         return dict(sorted((n, path) for path, n in numbers.items() if n is not None and path.is_dir()))
 
     def list_complete(self) -> dict[int, Path]:
@@ -70,7 +70,9 @@ class CheckpointDir:
         :meth:`restore_backups`.
         """
         found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
-        found |= {self.parse_number(path) or 0: path for path, _ in self._list_backed_up_checkpoints()}
+        found |= {
+            self.parse_checkpoint_number(path) or 0: path for path, _ in self._list_backed_up_checkpoints()
+        }
         return found[max(found)] if found else None
 
     def _list_backed_up_checkpoints(self) -> list[tuple[Path, bool]]:
@@ -80,7 +82,7 @@ class CheckpointDir:
         """
         matches = filter(None, (_SET_ASIDE.fullmatch(path.name) for path in self.folder.glob(".*")))
         found = [(self.folder / match[1], match[2] == "former") for match in matches]
-        return sorted(entry for entry in found if self.parse_number(entry[0]) is not None)
+        return sorted(entry for entry in found if self.parse_checkpoint_number(entry[0]) is not None)
 
     def restore_backups(self, rank: int, gather: Gather, folder_name: str | None = None) -> None:
         """Restore the checkpoints that a killed process was overwriting, from their backups. Collective.
@@ -98,12 +100,16 @@ class CheckpointDir:
             exists = target.exists() or (name, in_place) in own
             tokens = set().union(*gather([read_manifest(target).get("token")] if exists else []))
             # One rank per disk: a second one could delete what the first has just restored.
-            is_writer = rank in find_writer_ranks(self.folder, rank, gather)
+            is_writer = rank in elect_one_writer_per_disk(self.folder, rank, gather)
             saving = CheckpointWriter(target, rank, gather, in_place)
             for action in (
-                (saving.discard_new_checkpoint, saving.recover) if len(tokens) > 1 else (saving.recover,)
+                (saving.discard_new_checkpoint, saving.recover_interrupted_save)
+                if len(tokens) > 1
+                else (saving.recover_interrupted_save,)
             ):
-                run_on_all_ranks(gather, action if is_writer else lambda: None, describe_load_failure(target))
+                run_on_all_ranks(
+                    gather, action if is_writer else lambda: None, format_load_error_parts(target)
+                )
 
     def find_latest_on_all_ranks(
         self, gather: Gather, is_usable: Callable[[Path], bool] = is_complete
@@ -125,7 +131,7 @@ class CheckpointDir:
         """Return the per-host checkpoint directories that a fault-tolerant (lighthouse) run has created."""
         return [CheckpointDir(path, self._prefix) for path in sorted(self.root.glob(f"{_SLOT_PREFIX}*"))]
 
-    def rotate(
+    def rotate_checkpoints(
         self, limit: int | None, best: Path | None = None, candidates: Sequence[Path] | None = None
     ) -> None:
         """Delete the oldest checkpoints until ``limit`` remain; None keeps all.

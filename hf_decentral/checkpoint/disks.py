@@ -19,15 +19,15 @@ Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns thos
 logger = logging.getLogger(__name__)
 
 
-def find_writer_ranks(folder: Path, rank: int, gather: Gather, name: str = "") -> list[int]:
+def elect_one_writer_per_disk(folder: Path, rank: int, gather: Gather, entry_name: str = "") -> list[int]:
     """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective.
 
     To learn who shares a disk, each process leaves a marker file in the folder and looks for the others'.
     Paths and host names do not show it.
 
-    ``name`` is the file or subfolder about to be written. Each distinct name gets its own writers.
+    ``entry_name`` is the file or subfolder about to be written. Each distinct name gets its own writers.
     """
-    prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(name))}-"
+    prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(entry_name))}-"
     marker = folder / f"{prefix}{rank}"
     try:
         with suppress(OSError):  # this process then counts as a writer, and its save reports the error
@@ -42,14 +42,14 @@ def find_writer_ranks(folder: Path, rank: int, gather: Gather, name: str = "") -
 
 
 @cache
-def warn_if_disks_not_shared(folder: str, disks: int, on_each_host: bool = False) -> None:
+def warn_if_disks_not_shared(folder: str, num_disks: int, on_each_host: bool = False) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
-    if disks > 1:
+    if num_disks > 1:
         where = "on every host" if on_each_host else f"by worker 0, on {socket.gethostname()}"
         logger.warning(
             "The hosts do not share %r, so each of the %d disks gets its own part of every checkpoint; "
             "resuming needs them all. The final model is saved %s.",
-            *(folder, disks, where),
+            *(folder, num_disks, where),
         )
 
 

@@ -28,8 +28,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from hf_decentral.checkpoint.disks import Gather, find_writer_ranks
-from hf_decentral.errors import CheckpointError, DecentralizedError, format_by_worker
+from hf_decentral.checkpoint.disks import Gather, elect_one_writer_per_disk
+from hf_decentral.errors import CheckpointError, DecentralizedError, join_worker_messages
 
 MANIFEST = "decentral.json"
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
@@ -45,9 +45,11 @@ class UnusableCheckpointError(Exception):
     """One rank cannot load a checkpoint. Its text becomes part of the CheckpointError on all ranks."""
 
 
-def make_mismatch_error(what: str, saved: str, expected: str) -> UnusableCheckpointError:
+def make_run_mismatch_error(setting_name: str, saved: str, expected: str) -> UnusableCheckpointError:
     """Return the error for a checkpoint that comes from a different run."""
-    return UnusableCheckpointError(f"it comes from another run: {what} was {saved}, here it is {expected}")
+    return UnusableCheckpointError(
+        f"it comes from another run: {setting_name} was {saved}, here it is {expected}"
+    )
 
 
 def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple[str, str, str]) -> T:
@@ -73,11 +75,11 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
     problems = {worker: text for worker, text in enumerate(gather(problem)) if text is not None}
     if problems:
         happened, expected, advice = error_parts
-        raise CheckpointError(f"{happened} ({format_by_worker(problems)})", expected, advice) from cause
+        raise CheckpointError(f"{happened} ({join_worker_messages(problems)})", expected, advice) from cause
     return result  # type: ignore[return-value]
 
 
-def describe_load_failure(folder: Path) -> tuple[str, str, str]:
+def format_load_error_parts(folder: Path) -> tuple[str, str, str]:
     """Return the error text for an unreadable checkpoint: the problem, what was expected, and the fix."""
     return (
         f"the checkpoint {folder} cannot be loaded",
@@ -116,7 +118,7 @@ class CheckpointWriter:
     def open(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
-        writers = find_writer_ranks(self.target.parent, self._worker, self._gather, self.target.name)
+        writers = elect_one_writer_per_disk(self.target.parent, self._worker, self._gather, self.target.name)
         self.is_writer, self.disks = self._worker in writers, len(writers)
         self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
 
@@ -124,7 +126,7 @@ class CheckpointWriter:
         """Create the empty checkpoint folder, with a marker file that flags it as unfinished."""
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
-        self.recover()
+        self.recover_interrupted_save()
         if self._in_place and (self.target / MANIFEST).is_file():
             self._back_up_previous_checkpoint()
         for path in {self._new, self.path}:
@@ -137,7 +139,7 @@ class CheckpointWriter:
         self.target.rename(self._previous)
         self._moved = True
 
-    def recover(self) -> None:
+    def recover_interrupted_save(self) -> None:
         """Clean up after a killed save: restore the previous checkpoint, or delete it if it was replaced.
 
         Hosts that share the disk may do this concurrently, so each step tolerates being done already.
@@ -152,7 +154,8 @@ class CheckpointWriter:
             self._delete_previous_checkpoint()
 
     def discard_new_checkpoint(self) -> None:
-        """Undo an overwrite: delete the new checkpoint, so that :meth:`recover` restores the old one.
+        """Undo an overwrite: delete the new checkpoint, so that :meth:`recover_interrupted_save` restores the
+        old one.
 
         It does nothing if there is no backup of an old one.
         """
@@ -185,7 +188,7 @@ class CheckpointWriter:
 
         The manifest is a JSON file with ``metadata``, the list of files and a random ID of this save.
         """
-        self.run_on_all_ranks(lambda: self._commit(metadata) if self.is_writer else None)
+        self.run_on_all_ranks(lambda: self._write_manifest_and_rename(metadata) if self.is_writer else None)
         try:
             if self.is_writer:
                 self._delete_previous_checkpoint()
@@ -193,7 +196,7 @@ class CheckpointWriter:
             logger.warning("%s is complete, but %s was not deleted: %s", self.target, self._previous, error)
         self._gather(None)
 
-    def _commit(self, metadata: dict[str, Any]) -> None:
+    def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
         """Write the manifest, flush all files to the disk, and give the folder its final name."""
         (self.path / self._token).unlink(missing_ok=True)
         files = {p.relative_to(self.path).as_posix(): p for p in sorted(self.path.rglob("*")) if p.is_file()}
@@ -275,7 +278,7 @@ def compute_checksum(path: Path) -> int:
     return value
 
 
-def verify_files(folder: Path, rank_files: Collection[str], is_local_main: bool) -> None:
+def verify_file_checksums(folder: Path, rank_files: Collection[str], is_local_main: bool) -> None:
     """Check the size and CRC-32 of the checkpoint files that this rank needs.
 
     Args:
@@ -321,7 +324,7 @@ def was_save_interrupted(folder: Path) -> bool:
     return any(folder.glob("[0-9a-f]" * 32))
 
 
-def needs_manifest(folder: Path) -> bool:
+def was_written_by_hf_decentral(folder: Path) -> bool:
     """Return whether hf_decentral, rather than the stock Trainer alone, wrote to this checkpoint.
 
     Such a checkpoint is complete only if it has a manifest, the file that a save writes last.
@@ -331,7 +334,7 @@ def needs_manifest(folder: Path) -> bool:
 
 def is_complete(folder: Path) -> bool:
     """Return whether a checkpoint, ours or the stock Trainer's, was saved completely."""
-    if needs_manifest(folder):
+    if was_written_by_hf_decentral(folder):
         return has_manifest(folder)
     try:  # the stock Trainer writes its state last, and not atomically
         json.loads((folder / "trainer_state.json").read_text(encoding="utf-8"))

@@ -25,7 +25,7 @@ from hf_decentral.checkpoint.signals import DeferredSignalHandler, shield_loader
 from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
-from hf_decentral.transport.lost import describe_cause
+from hf_decentral.transport.lost import summarize_distributed_error
 
 logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
@@ -92,7 +92,7 @@ class StopSignalCoordinator:
             )
             self._thread.start()
         StopSignalCoordinator._latest = self
-        stopping.set_signal_probe(lambda: self._answered or bool(self.signals.received))
+        stopping.set_stop_signal_callback(lambda: self._answered or bool(self.signals.received))
         atexit.register(self.close)
 
     def should_stop(self) -> bool:
@@ -129,7 +129,7 @@ class StopSignalCoordinator:
         self._ending.set()
         try:
             last_round.agree_on_pending_exchanges(_gather_from_ranks)
-            with stopping.mark_final_checkpoint_save():
+            with stopping.saving_final_checkpoint():
                 folder = save()
             if self._rank == 0:
                 name, where = signal.Signals(number).name, folder or "the checkpoint"
@@ -139,7 +139,7 @@ class StopSignalCoordinator:
             self.close()
         raise (Interrupted if number == signal.SIGINT else Preempted)(128 + number)
 
-    def postpone_signal(self) -> None:
+    def defer_signal_to_next_training(self) -> None:
         """Keep a stop signal that arrived as training ended, so that the next training stops after a step."""
         StopSignalCoordinator._postponed = self.signals.received
 
@@ -148,7 +148,7 @@ class StopSignalCoordinator:
         if self.closed:
             return
         self.closed = True
-        stopping.set_signal_probe(None)
+        stopping.set_stop_signal_callback(None)
         atexit.unregister(self.close)
         self.signals.close()
         if self._thread is not None:
@@ -182,7 +182,7 @@ class StopSignalCoordinator:
             ):
                 time.sleep(_POLL_SECONDS / 5)
         except RuntimeError as error:  # training itself does not need the store
-            self._problem = f"the launcher's store is gone ({describe_cause(error)})"
+            self._problem = f"the launcher's store is gone ({summarize_distributed_error(error)})"
         finally:
             self._decided.set()
 
@@ -204,7 +204,7 @@ class StopSignalCoordinator:
         return True
 
 
-class LoopSignalHandler:
+class AccelerateLoopSignalHandler:
     """Handles stop signals in an Accelerate loop, from the first check until ``end_training()``."""
 
     def __init__(self, accelerator: Accelerator) -> None:
@@ -224,7 +224,7 @@ class LoopSignalHandler:
             )
         if self._active is None or self._active.closed:
             self._active = StopSignalCoordinator()
-            accelerator.end_training = partial(self._end_training, accelerator.end_training)
+            accelerator.end_training = partial(self._close_and_end_training, accelerator.end_training)
         # Gradients of an unfinished accumulation window are in no checkpoint.
         if accelerator.sync_gradients and self._active.should_stop():
             self._active.save_and_exit(self.make_save_function(save))
@@ -235,7 +235,7 @@ class LoopSignalHandler:
         """Return a function that saves a checkpoint, given either such a function or a folder to save to."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 
-    def _end_training(self, original: Callable[[], None]) -> None:
+    def _close_and_end_training(self, original: Callable[[], None]) -> None:
         if self._active is not None:
             self._active.close()
         original()

@@ -24,19 +24,19 @@ class CompletedStepCounter:
         self._done = 0
         self._loaded: int | None = None
 
-    def get_first_step(self, start: int | None, total_steps: int, announce: bool) -> int:
+    def resolve_start_step(self, start: int | None, total_steps: int, log_resume: bool) -> int:
         """Return the step at which the training loop starts: ``start``, a just loaded checkpoint's, or 0."""
         loaded, self._loaded = self._loaded, None
         if start is not None or loaded is None:
             return start or 0
-        if announce and loaded:
+        if log_resume and loaded:
             message = "The checkpoint is at step %d, so %d of %d steps remain; start=0 restarts the count."
             logger.warning(message, loaded, max(0, total_steps - loaded), total_steps)
-        elif announce:
+        elif log_resume:
             logger.warning("The checkpoint holds no step, so the loop counts from 0; start= sets another.")
         return loaded
 
-    def track_steps(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
+    def iter_and_count_steps(self, steps: Iterable[int], optimizers: Iterable[Optimizer]) -> Iterator[int]:
         """Yield ``steps``, and record each as complete as soon as one of ``optimizers`` has stepped.
 
         A checkpoint that is saved later in the loop's body then resumes at the next step.

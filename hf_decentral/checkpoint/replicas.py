@@ -24,7 +24,7 @@ from hf_decentral.checkpoint.folder import (
     CheckpointWriter,
     UnusableCheckpointError,
     compute_checksum,
-    describe_load_failure,
+    format_load_error_parts,
     read_manifest,
     run_on_all_ranks,
 )
@@ -45,14 +45,14 @@ command on all hosts with:
 """
 
 
-def averaging_needs_network(handler: SyncHandler) -> bool:
+def has_multiple_gossip_workers(handler: SyncHandler) -> bool:
     """Return whether averaging the workers' weights requires sending the model over the network."""
     return bool(handler.handles) and handler.config.workers > 1
 
 
 def must_save_without_averaging(handler: SyncHandler) -> bool:
     """Return whether this is the final save after a signal, which has no time to average the weights."""
-    return stopping.is_saving_after_signal() and averaging_needs_network(handler)
+    return stopping.is_saving_after_signal() and has_multiple_gossip_workers(handler)
 
 
 def describe_shard_layout(model: nn.Module) -> State:
@@ -74,9 +74,11 @@ def describe_shard_layout(model: nn.Module) -> State:
     return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
 
 
-def gather_checksums(writer: CheckpointWriter, handler: SyncHandler, process: int) -> dict[str, Any]:
+def gather_worker_file_checksums(
+    writer: CheckpointWriter, handler: SyncHandler, process_index: int
+) -> dict[str, Any]:
     """Gather the checksum of every worker's file, and return them as a manifest entry. Collective."""
-    name, sums = WORKER.format(process), []
+    name, sums = WORKER.format(process_index), []
 
     def finish_files() -> None:
         sums.append(compute_checksum(writer.path / name))
@@ -122,16 +124,16 @@ def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accel
                 total.add(k, values, layout)
         return sums
 
-    sums = run_on_all_ranks(handler.gather, add_files, describe_load_failure(folder))
+    sums = run_on_all_ranks(handler.gather, add_files, format_load_error_parts(folder))
     with handler.translate_errors():
         return [
             total.compute_mean(None if everywhere else get_comm_device(accelerator.device)) for total in sums
         ]
 
 
-def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process: int) -> State:
+def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process_index: int) -> State:
     """Return the saved state of one process, after verifying its checksum."""
-    path = folder / WORKER.format(process)
+    path = folder / WORKER.format(process_index)
     if compute_checksum(path) != manifest[REPLICAS][path.name]:
         raise UnusableCheckpointError(f"{path.name} is damaged, or comes from another save")
     return load_memory_mapped(path)
@@ -173,16 +175,16 @@ class _StateDictAverager:
                 if part.numel():
                     total += part.to(total.dtype)
 
-    def compute_mean(self, reduce_on: torch.device | None) -> State:
+    def compute_mean(self, all_reduce_device: torch.device | None) -> State:
         """Return the mean of the added weights as a state dict on the CPU.
 
-        If ``reduce_on`` is a device, the sums of all processes are first all-reduced on it.
+        If ``all_reduce_device`` is a device, the sums of all processes are first all-reduced on it.
         """
         mean = dict(self._like)
         for name, (processes, parts) in self._terms.items():
             total = self._totals.pop(name)
-            if reduce_on is not None:
-                total = total.to(reduce_on)
+            if all_reduce_device is not None:
+                total = total.to(all_reduce_device)
                 dist.all_reduce(total)
             total = total / (processes // parts) if processes > parts else total
             mean[name] = total.to("cpu", self._like[name].dtype)

@@ -73,14 +73,14 @@ class DeferredSignalHandler:
         if self._other_wakeup != -1:
             self._writer.send(bytes([number]))
 
-    def _is_handler_of(self, signum: int) -> bool:
+    def _is_installed_for(self, signum: int) -> bool:
         return signal.getsignal(signum) is self
 
     def _listen_for_signals(self) -> None:
         """Record signals from the wakeup socket, even while the main thread is blocked."""
         first, since = 0, 0.0
         while number := self._reader.recv(1)[0]:
-            if not self._is_handler_of(number):
+            if not self._is_installed_for(number):
                 continue
             if not first:
                 first, since = number, time.monotonic()
@@ -97,7 +97,7 @@ class DeferredSignalHandler:
         if not self._previous:
             return
         for number, handler in self._previous.items():
-            if self._is_handler_of(number):
+            if self._is_installed_for(number):
                 signal.signal(number, handler)
         self._previous = {}
         if (wakeup := signal.set_wakeup_fd(-1)) != self._writer.fileno():
@@ -116,10 +116,10 @@ def shield_loader_workers_from_signals() -> None:
     would raise in the training process before it could save.
     """
     if is_save_on_signal_enabled():
-        loader_worker._worker_loop = _run_shielded_loader_worker
+        loader_worker._worker_loop = _run_loader_worker_ignoring_signals
 
 
-def _run_shielded_loader_worker(*args: Any, **kwargs: Any) -> None:
+def _run_loader_worker_ignoring_signals(*args: Any, **kwargs: Any) -> None:
     """Run a data loader worker that ignores stop signals from all but its parent."""
     if hasattr(signal, "sigwaitinfo") and psutil.Process().num_threads() == 1:
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)

@@ -50,7 +50,7 @@ def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
     return fingerprint
 
 
-def get_replica_state(accelerator: Accelerator) -> State:
+def get_model_and_optimizer_states(accelerator: Accelerator) -> State:
     """Return the state dicts of models and optimizers, which differ between workers only under gossip."""
     return {
         "models": [m.state_dict() for m in get_models(accelerator)],
@@ -58,7 +58,7 @@ def get_replica_state(accelerator: Accelerator) -> State:
     }
 
 
-def list_frozen_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
+def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
     """Return the ``state_dict()`` keys of frozen parameters, including their quantization state.
 
     Only those that are equal on all workers are listed. That excludes parameters marked as worker-local, and
@@ -100,7 +100,7 @@ def clone_state_dict(state: State) -> State:
     return deepcopy(state)
 
 
-def get_loop_state(accelerator: Accelerator) -> State:
+def get_training_loop_state(accelerator: Accelerator) -> State:
     """Return the state of schedulers, gradient scaler, loaders, accumulation and random number generators."""
     scaler = accelerator.scaler
     return {
@@ -113,7 +113,7 @@ def get_loop_state(accelerator: Accelerator) -> State:
     }
 
 
-def load_replica_state(accelerator: Accelerator, handles: list[Gossip], state: State) -> None:
+def load_model_and_optimizer_states(accelerator: Accelerator, handles: list[Gossip], state: State) -> None:
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
     for handle in handles:
         handle.discard_exchange()
@@ -146,7 +146,7 @@ def _move_state_to_device_mesh(reference: Any, state: State) -> State:
     return {name: tree_map(move_shard, state[name]) for name in ("models", "optimizers")}
 
 
-def load_loop_state(accelerator: Accelerator, state: State) -> None:
+def load_training_loop_state(accelerator: Accelerator, state: State) -> None:
     """Restore the schedulers, gradient scaler, accumulation step, loaders and random number generators.
 
     The generators come last, since loading the rest may draw from them.
@@ -166,14 +166,14 @@ def load_scheduler_and_scaler_state(accelerator: Accelerator, state: State) -> N
     accelerator.step = state["step"]
 
 
-def restart_from_weights(
+def load_weights_and_reset_optimizers(
     accelerator: Accelerator, handles: list[Gossip], weights: list[State], state: State
 ) -> None:
     """Load ``weights`` and the saved hyperparameters, and reset the optimizers' state."""
     for handle in handles:
         handle.discard_exchange()
     for model, values in zip(get_models(accelerator), weights, strict=True):
-        load_full_weights(model, values)
+        load_weights_strict(model, values)
     for prepared, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
         optimizer: Optimizer = prepared.optimizer
         fresh = {"state": {}, "param_groups": values["param_groups"]}
@@ -183,7 +183,7 @@ def restart_from_weights(
         optimizer.load_state_dict(fresh)
 
 
-def load_full_weights(model: nn.Module, values: State) -> None:
+def load_weights_strict(model: nn.Module, values: State) -> None:
     """Load unsharded weights into a model; raise KeyError if one is missing.
 
     Of tied weights, only one needs to be present.
@@ -197,7 +197,7 @@ def load_full_weights(model: nn.Module, values: State) -> None:
         raise KeyError(f"missing weights {absent}, unexpected weights {unexpected}")
 
 
-def load_partial_weights(model: nn.Module, values: State) -> None:
+def load_weights_non_strict(model: nn.Module, values: State) -> None:
     """Load full tensors into a model that may be sharded; weights that ``values`` lacks stay unchanged."""
     own_values = model.state_dict()
     values = {name: _shard_like_dtensor(own_values.get(name), value) for name, value in values.items()}

@@ -34,13 +34,13 @@ from hf_decentral.checkpoint.folder import (
     REPLICAS,
     WORKER,
     CheckpointWriter,
-    describe_load_failure,
+    format_load_error_parts,
     is_complete,
     lacks_averaged_weights,
-    make_mismatch_error,
+    make_run_mismatch_error,
     read_manifest,
     run_on_all_ranks,
-    verify_files,
+    verify_file_checksums,
 )
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
@@ -155,16 +155,18 @@ def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
     worker = choose_rank_to_load_from(plugin, folder)
     own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
-    verify_files(folder, own, is_local_main=plugin.accelerator.is_local_main_process)
+    verify_file_checksums(folder, own, is_local_main=plugin.accelerator.is_local_main_process)
 
 
-def warn_if_replicas_differ(plugin: CheckpointablePlugin, where: str) -> None:
-    """Warn on rank 0 if replicas that should be equal differ; ``where`` opens the message. Collective."""
+def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -> None:
+    """Warn on rank 0 if replicas that should be equal differ; ``message_prefix`` opens the message.
+    Collective.
+    """
     if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
         logger.warning(
             "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
             "Look for what only some workers do: skip a step, change weights, use another learning rate or "
-            "loss scale", where, drifted,
+            "loss scale", message_prefix, drifted,
         )  # fmt: skip
 
 
@@ -190,28 +192,31 @@ def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -
 
 
 def restore_worker_states(
-    plugin: CheckpointablePlugin, folder: Path, read: Callable[[], State], load: Callable[[State, bool], None]
+    plugin: CheckpointablePlugin,
+    folder: Path,
+    read_state: Callable[[], State],
+    apply_state: Callable[[State, bool], None],
 ) -> None:
     """Load every worker's saved state; warn if the run cannot resume exactly. Collective.
 
     Args:
-        read: returns this worker's saved state, after checking that it matches the run.
-        load: loads that state. Its second argument is True if each worker resumes its own replica.
+        read_state: returns this worker's saved state, after checking that it matches the run.
+        apply_state: loads that state. Its second argument is True if each worker resumes its own replica.
 
     Raises:
         CheckpointError: on every worker. If one cannot read its part, nothing is changed.
     """
-    state = run_on_all_ranks(plugin.handler.gather, read, describe_load_failure(folder))
+    state = run_on_all_ranks(plugin.handler.gather, read_state, format_load_error_parts(folder))
     manifest = read_manifest(folder)
-    check_same_checkpoint(plugin, folder, manifest.get("token"))
+    check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
     plugin.restore_auto_topology(state["optimizers"], exact)
 
     def load_on_rank() -> None:
-        load(state, exact)
+        apply_state(state, exact)
         plugin.handler.load_state_dict(state.get("owed", ()) if exact else ())
 
-    run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partial_load_failure(folder))
+    run_on_all_ranks(plugin.handler.gather, load_on_rank, format_partial_load_error_parts(folder))
     if not exact and plugin.accelerator.is_main_process:
         logger.warning(
             "%s was written by %s and is loaded by %s: every worker starts from %s; %s are reset",
@@ -225,7 +230,7 @@ def restore_worker_states(
         )
 
 
-def describe_partial_load_failure(folder: Path) -> tuple[str, str, str]:
+def format_partial_load_error_parts(folder: Path) -> tuple[str, str, str]:
     """Return the error text for a partly loaded checkpoint: the problem, what was expected, and the fix."""
     return (
         f"the checkpoint {folder} was read, but not all of it fits this run",
@@ -234,10 +239,10 @@ def describe_partial_load_failure(folder: Path) -> tuple[str, str, str]:
     )
 
 
-def check_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, token: str | None) -> None:
-    """Raise unless all workers see the same checkpoint, as told by its random ID ``token``. Collective."""
+def check_ranks_see_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, save_id: str | None) -> None:
+    """Raise unless all workers see the same checkpoint, as told by its random ID ``save_id``. Collective."""
     workers: dict[tuple[str, str], list[str]] = {}
-    for worker, save in enumerate(plugin.handler.gather((str(folder), token or "unnamed"))):
+    for worker, save in enumerate(plugin.handler.gather((str(folder), save_id or "unnamed"))):
         workers.setdefault(save, []).append(str(worker))
     if len({save for _, save in workers}) > 1:
         saves = "; ".join(
@@ -287,7 +292,7 @@ def save_state(
     metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
     if project.automatic_checkpoint_naming and saving.is_writer:
-        _get_checkpoint_dir(plugin).rotate(project.total_limit)
+        _get_checkpoint_dir(plugin).rotate_checkpoints(project.total_limit)
     project.iteration += 1
     return target
 
@@ -304,7 +309,7 @@ def _write_checkpoint_files(
             )
         layouts = [replicas.describe_shard_layout(model) for model in snapshot.get_models(accelerator)]
         writer.run_on_all_ranks(lambda: _write_worker_state(plugin, writer, {"layouts": layouts}))
-        return replicas.gather_checksums(writer, plugin.handler, accelerator.process_index)
+        return replicas.gather_worker_file_checksums(writer, plugin.handler, accelerator.process_index)
     with ExitStack() as stack:
         for model in accelerator._models:
             if plugin.handler.exchanges_parameters(model):
@@ -340,9 +345,13 @@ def _write_averaged_weights(
 def _write_worker_state(plugin: CheckpointablePlugin, writer: CheckpointWriter, extra_state: State) -> None:
     """Write this worker's training state, and the objects passed to ``register_for_checkpointing``."""
     accelerator = plugin.accelerator
-    state = snapshot.get_loop_state(accelerator) | {"progress": plugin.progress.state_dict()} | extra_state
+    state = (
+        snapshot.get_training_loop_state(accelerator)
+        | {"progress": plugin.progress.state_dict()}
+        | extra_state
+    )
     if writer.is_writer or not _has_identical_replicas(plugin.handler):
-        state |= snapshot.get_replica_state(accelerator)
+        state |= snapshot.get_model_and_optimizer_states(accelerator)
     write_worker_file(plugin, writer.path, state)
     if accelerator._custom_objects:
         custom = [registered.state_dict() for registered in accelerator._custom_objects]
@@ -399,18 +408,24 @@ def load_state(
     saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
     first = accelerator.is_local_main_process and folder.parent.is_dir()
     run_on_all_ranks(
-        plugin.handler.gather, lambda: saving.recover() if first else None, describe_load_failure(folder)
+        plugin.handler.gather,
+        lambda: saving.recover_interrupted_save() if first else None,
+        format_load_error_parts(folder),
     )
     if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
         return _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
     mean = None
     needs_mean = lacks_averaged_weights(folder) and not has_same_world_size(plugin, read_manifest(folder))
     if all(plugin.handler.gather(needs_mean)):
-        check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
+        check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
         mean = replicas.read_averaged_weights(folder, plugin.handler, accelerator)
     read = partial(_read_worker_state, plugin, folder, mean)
     restore_worker_states(plugin, folder, read, partial(_load_worker_state, plugin, folder))
-    number = _get_checkpoint_dir(plugin).parse_number(folder) if project.automatic_checkpoint_naming else None
+    number = (
+        _get_checkpoint_dir(plugin).parse_checkpoint_number(folder)
+        if project.automatic_checkpoint_naming
+        else None
+    )
     if number is not None:
         project.iteration = number + 1
 
@@ -425,7 +440,7 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
     if plugin.accelerator.is_local_main_process:
         logger.warning("The checkpoint holds a single replica; all workers continue from it.")
     load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
-    run_on_all_ranks(plugin.handler.gather, load, describe_partial_load_failure(folder))
+    run_on_all_ranks(plugin.handler.gather, load, format_partial_load_error_parts(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
@@ -437,11 +452,11 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
     accelerator, manifest = plugin.accelerator, read_manifest(folder)
     verify_worker_files(plugin, folder)
     if not plugin.accepts_topology(str(manifest.get("topology"))):
-        raise make_mismatch_error("the topology", repr(manifest.get("topology")), repr(plugin.topology))
+        raise make_run_mismatch_error("the topology", repr(manifest.get("topology")), repr(plugin.topology))
     saved, expected = manifest.get("fingerprint", {}), snapshot.build_compatibility_fingerprint(accelerator)
     for what in (*expected, *saved):
         if saved.get(what) != expected.get(what):
-            raise make_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
+            raise make_run_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
     state = read_worker_file(plugin, folder)
     if "models" not in state:
         first = load_plain(
@@ -473,12 +488,14 @@ def _load_worker_state(
     for hook in accelerator._load_model_state_pre_hook.values():
         hook(list(accelerator._models), str(folder / _HOOKS if lacks_averaged_weights(folder) else folder))
     if "weights" in state:
-        snapshot.restart_from_weights(accelerator, plugin.handler.handles, state["weights"], state)
+        snapshot.load_weights_and_reset_optimizers(
+            accelerator, plugin.handler.handles, state["weights"], state
+        )
     else:
-        snapshot.load_replica_state(accelerator, plugin.handler.handles, state)
+        snapshot.load_model_and_optimizer_states(accelerator, plugin.handler.handles, state)
     for registered, values in zip(accelerator._custom_objects, state.get("custom", ()), strict=True):
         registered.load_state_dict(values)
-    (snapshot.load_loop_state if resume_exactly else snapshot.load_scheduler_and_scaler_state)(
+    (snapshot.load_training_loop_state if resume_exactly else snapshot.load_scheduler_and_scaler_state)(
         accelerator, state
     )
     plugin.progress.load_state_dict(state.get("progress", {}))

@@ -19,7 +19,7 @@ import typer
 from rich.console import Console
 from typer.core import TyperCommand, TyperGroup
 
-from hf_decentral.launch.versions import find_versions
+from hf_decentral.launch.versions import get_package_versions
 
 console = Console()
 """Prints results to stdout."""
@@ -69,7 +69,7 @@ class _HelpWithoutMetavarMixin:
         return option
 
 
-def _with_help_mixin(command_class: type[Any]) -> Any:
+def _subclass_without_help_metavar(command_class: type[Any]) -> Any:
     return type(command_class.__name__, (_HelpWithoutMetavarMixin, command_class), {})
 
 
@@ -89,20 +89,21 @@ def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any
     invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     # Unwrap each paragraph: typer wraps it to the terminal's width.
     paragraphs = (" ".join(paragraph.split()) for paragraph in (command.__doc__ or "").split("\n\n"))
-    settings["cls"] = _with_help_mixin(settings.get("cls", TyperCommand))
+    settings["cls"] = _subclass_without_help_metavar(settings.get("cls", TyperCommand))
     app.command(name, help="\n\n".join(paragraphs), **settings)(invoke)
 
 
-def _normalize_flag(word: str) -> str:
+def _normalize_flag(flag: str) -> str:
     """Return a flag's canonical spelling: hyphens for underscores, and former names replaced."""
-    word = word.replace("_", "-")
-    return _FORMER_FLAGS.get(word, word)
+    flag = flag.replace("_", "-")
+    return _FORMER_FLAGS.get(flag, flag)
 
 
 def _print_version(requested: bool) -> None:
     if requested:
         console.out(
-            "\n".join(f"{name} {version}" for name, version in find_versions().items()), highlight=False
+            "\n".join(f"{name} {version}" for name, version in get_package_versions().items()),
+            highlight=False,
         )
         raise typer.Exit
 
@@ -118,21 +119,21 @@ def _declare_global_flags(
     """Declare the flags that come before a subcommand, such as ``--version``."""
 
 
-def build_app(requested: str = "") -> typer.Typer:
-    """Build the typer application. If ``requested`` names a subcommand, import only that one, which is
+def build_app(subcommand: str = "") -> typer.Typer:
+    """Build the typer application. If ``subcommand`` names a subcommand, import only that one, which is
     faster.
     """
     app = typer.Typer(
         name="hf-decentral",
         help=_HELP,
-        cls=_with_help_mixin(TyperGroup),
+        cls=_subclass_without_help_metavar(TyperGroup),
         no_args_is_help=True,
         context_settings={"token_normalize_func": _normalize_flag},
         add_completion=False,
         pretty_exceptions_enable=False,
     )
     app.callback()(_declare_global_flags)  # without a callback, a single verb would need no name
-    for verb in [requested] if requested in VERBS else VERBS:
+    for verb in [subcommand] if subcommand in VERBS else VERBS:
         module = import_module(f"hf_decentral.cli.{verb}")
         if hasattr(module, "register_command"):  # it has subcommands, or a parser of its own
             module.register_command(app)
@@ -142,5 +143,5 @@ def build_app(requested: str = "") -> typer.Typer:
     for command in app.registered_commands:
         command.rich_help_panel = panels[str(command.name)]
     for group in app.registered_groups:
-        group.rich_help_panel, group.cls = panels[str(group.name)], _with_help_mixin(TyperGroup)
+        group.rich_help_panel, group.cls = panels[str(group.name)], _subclass_without_help_metavar(TyperGroup)
     return app

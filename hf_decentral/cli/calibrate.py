@@ -42,9 +42,9 @@ class CalibrateCommand(CalibrationSettings):
             return
         self._check_script_arguments()
         check_output_path(Path(self.out))
-        from hf_decentral.bench.calibrate_script import calibrate_script
+        from hf_decentral.bench.calibrate_script import calibrate_with_training_script
 
-        calibrate_script(self.script, Path(self.out))
+        calibrate_with_training_script(self.script, Path(self.out))
 
     def _check_script_arguments(self) -> None:
         given = [

@@ -13,7 +13,7 @@ from rich.table import Table
 
 from hf_decentral import files
 from hf_decentral.timing.plan_report import (
-    describe_cluster,
+    format_cluster_summary,
     format_milliseconds,
     list_table_footnotes,
     plot_scaling,
@@ -49,7 +49,7 @@ class PlanCommand(PlanSettings):
     def run(self) -> None:
         """Print the recommendation and the table, and write the requested files."""
         self.check()
-        measured, notes = self.load_cluster()
+        measured, notes = self.load_cluster_profile()
         from hf_decentral.timing import prices
         from hf_decentral.timing.planning import (
             format_launch_command,
@@ -66,14 +66,18 @@ class PlanCommand(PlanSettings):
             steps=self.steps,
             global_batch=self.global_batch,
             price=self.price,
-            prices=None if self.prices is None else prices.read_step_ratios(self.prices),
+            prices=None if self.prices is None else prices.read_steps_to_loss_ratios(self.prices),
         )
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
-        show(_wrap_lines([f"recommended: {planned.recommendation.why}", "", describe_cluster(measured), ""]))
+        show(
+            _wrap_lines(
+                [f"recommended: {planned.recommendation.why}", "", format_cluster_summary(measured), ""]
+            )
+        )
         console.print(_build_table(planned, self.global_batch is not None), width=WIDTH)
         show(_wrap_lines(["", *list_table_footnotes(planned, notes)]))
         result = {

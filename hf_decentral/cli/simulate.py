@@ -49,7 +49,7 @@ class SimulateCommand(SweepSettings):
         from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
 
         store = SweepRunStore(self.output_dir)
-        for warning in self.list_ignored_flags():
+        for warning in self.list_ignored_flag_warnings():
             errors.print(warning, markup=False, soft_wrap=True)
         try:
             runs, refused = SweepRunner(self, store).run()

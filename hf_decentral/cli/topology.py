@@ -15,7 +15,7 @@ from rich.progress import track
 from rich.table import Table
 
 from hf_decentral.cli.app import add_command, console, errors
-from hf_decentral.config.flag_values import check_topologies, parse_whole_numbers, resolve_hosts
+from hf_decentral.config.flag_values import check_topology_spelling, parse_hosts_flag, parse_whole_numbers
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.files import write_json
@@ -27,13 +27,13 @@ from hf_decentral.topology.report import (
     MAX_SPECTRUM_WORKERS,
     REDUCTION_FACTOR,
     format_round,
-    ignores_hosts,
+    is_independent_of_host_layout,
     measure_rounds_to_consensus,
     summarize_topology,
 )
 from hf_decentral.topology.shards import find_sharded_rounds
-from hf_decentral.topology.spectrum import measure_contraction
-from hf_decentral.topology.traffic import count_mean_copies_sent, count_model_copies_sent
+from hf_decentral.topology.spectrum import measure_consensus_contraction
+from hf_decentral.topology.traffic import count_mean_model_copies_sent, count_model_copies_sent
 
 _MAX_LISTED = 8  # hosts, or rounds of a random topology, that are printed
 
@@ -86,7 +86,7 @@ class ShowTopologyCommand:
         mixing = spectrum(topology) if topology.workers <= MAX_SPECTRUM_WORKERS else None
         content = summarize_topology(topology, mixing)
         console.print(_build_rounds_table(topology))
-        console.print("\n".join(_describe_mixing(topology, mixing)), soft_wrap=True)
+        console.print("\n".join(_format_topology_summary(topology, mixing)), soft_wrap=True)
         if self.name is not None and self.hosts is not None:
             console.print(self._describe_hosts(self.name, topology.workers), soft_wrap=True)
         if self.png is not None:
@@ -108,16 +108,16 @@ class ShowTopologyCommand:
                 raise out_of_range("--hosts", self.hosts, "no --hosts with --matrix", advice)
             return read_topology(self.matrix, self.workers)
         workers = 8 if self.workers is None else self.workers
-        return build(str(self.name), workers, resolve_hosts(self.hosts, workers) if workers > 0 else None)
+        return build(str(self.name), workers, parse_hosts_flag(self.hosts, workers) if workers > 0 else None)
 
     def _describe_hosts(self, name: str, workers: int) -> str:
         """Describe which workers share a host, and whether the topology depends on that."""
-        hosts = resolve_hosts(self.hosts, workers)
+        hosts = parse_hosts_flag(self.hosts, workers)
         groups = group_by_host(workers, hosts)
         shown = ", ".join("{" + ",".join(map(str, group)) + "}" for group in groups[:_MAX_LISTED])
         more = ", ..." if len(groups) > _MAX_LISTED else ""
         return f"hosts: {shown}{more}" + (
-            f"; {name} does not depend on them" if ignores_hosts(name, workers, hosts) else ""
+            f"; {name} does not depend on them" if is_independent_of_host_layout(name, workers, hosts) else ""
         )
 
 
@@ -142,7 +142,7 @@ class MixingSpeedCommand:
         """Print how many rounds each topology needs to reach consensus, for each number of workers."""
         counts = parse_whole_numbers("--workers", self.workers, 1, "write for example 8,16,25")
         requested = self.topologies or names()
-        check_topologies(requested)
+        check_topology_spelling(requested)
         cells = [(name, count) for name in requested for count in counts]
         shown = track(cells, "rounds", console=errors, transient=True, disable=not errors.is_terminal)
         rows = [measure_rounds_to_consensus(name, count) for name, count in shown]
@@ -182,7 +182,7 @@ def _build_rounds_table(topology: Topology) -> Table:
     )
     shards = find_sharded_rounds(topology)
     rows = [
-        (format_round(round), mean(count_model_copies_sent(round, shards=shards.get(round.key))))
+        (format_round(round), mean(count_model_copies_sent(round, shards=shards.get(round.fingerprint))))
         for round in _select_rounds_to_show(topology)
     ]
     for (words, multiple), equal in itertools.groupby(range(len(rows)), rows.__getitem__):
@@ -195,7 +195,7 @@ def _select_rounds_to_show(topology: Topology) -> tuple[Round, ...]:
     return topology.rounds(_MAX_LISTED if topology.list_repeating_rounds() is None else None)
 
 
-def _describe_mixing(topology: Topology, mixing: Spectrum | None) -> list[str]:
+def _format_topology_summary(topology: Topology, mixing: Spectrum | None) -> list[str]:
     """Return the lines printed below a topology's rounds: legend, period, traffic, mixing speed and stable
     learning rate.
     """
@@ -205,14 +205,17 @@ def _describe_mixing(topology: Topology, mixing: Spectrum | None) -> list[str]:
         if repeats
         else "none, every step has new random rounds"
     )
-    multiple, words = count_mean_copies_sent(topology, topology.rounds()), " ".join(map(format_round, shown))
+    multiple, words = (
+        count_mean_model_copies_sent(topology, topology.rounds()),
+        " ".join(map(format_round, shown)),
+    )
     lines = [
         *(meaning for sign, meaning in _LEGEND.items() if sign in words),
         f"period: {_format_steps(topology.period) if topology.period else period}",
         f"sent by a worker: {multiple:.3g} P a step (P: the size of the parameters)",
     ]
     if not repeats:
-        left = measure_contraction(topology)
+        left = measure_consensus_contraction(topology)
         lines.append(f"mixing: a step leaves {left:.4g} of the squared consensus distance, on average")
     if mixing is None:
         return [*lines, f"mixing: computed for up to {MAX_SPECTRUM_WORKERS} workers only"]

@@ -108,7 +108,7 @@ SMALL_BUCKET_BYTES = 4096
 """Below this many bytes of parameters, padding alone can make a message larger than its input."""
 
 
-def align_bytes(size: int) -> int:
+def round_up_to_alignment(size: int) -> int:
     """Round a size up to a multiple of :data:`ALIGN_BYTES`."""
     return -(-size // ALIGN_BYTES) * ALIGN_BYTES
 
@@ -122,7 +122,7 @@ def iter_cache_sized_slices(x: Tensor) -> Iterator[slice]:
         yield slice(begin, min(begin + step, x.numel()))
 
 
-def add_unfused_(out: Tensor, values: Tensor, weight: float) -> None:
+def add_scaled_without_fma_(out: Tensor, values: Tensor, weight: float) -> None:
     """Add ``weight * values`` to ``out`` without a fused multiply-add, so that every processor rounds alike;
     ``values`` may be overwritten.
     """

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hf_decentral.codecs.base import Codec, Span, align_bytes
+from hf_decentral.codecs.base import Codec, Span, round_up_to_alignment
 from hf_decentral.codecs.sparse import count_selected_elements
 
 SIDE = 64
@@ -20,7 +20,7 @@ _VALUE_BITS = 2  # the sign, and which of the block's two magnitudes
 _SCALE_BYTES = 4  # those magnitudes, in bfloat16
 
 
-class _BlockGridRegion(NamedTuple):
+class _TiledMatrixRegion(NamedTuple):
     """A rectangular area of a weight matrix that is covered by a grid of equally shaped top-k blocks."""
 
     offset: int  # in the bucket
@@ -43,11 +43,11 @@ class BlockTopK(Codec):
     def __init__(self, density: float, layout: Sequence[Span] = ()) -> None:
         super().__init__()
         self._density = density
-        regions: dict[tuple[int, int], list[_BlockGridRegion]] = {}
+        regions: dict[tuple[int, int], list[_TiledMatrixRegion]] = {}
         for span in layout:
             for shape, region in _tile_parameter_with_blocks(*span):
                 regions.setdefault(shape, []).append(region)
-        self._batches = [_SameShapeBlockEncoder(shape, alike, density) for shape, alike in regions.items()]
+        self._batches = [_BatchedBlockTopKCodec(shape, alike, density) for shape, alike in regions.items()]
 
     def fit(self, layout: Sequence[Span]) -> Codec:
         """Return a new codec whose blocks tile the parameters at the offsets and shapes in ``layout``."""
@@ -55,7 +55,7 @@ class BlockTopK(Codec):
 
     def size(self, numel: int) -> int:
         """Return the message size in bytes: the values, indices and scales of all blocks."""
-        return align_bytes(sum(batch.nbytes for batch in self._batches))
+        return round_up_to_alignment(sum(batch.nbytes for batch in self._batches))
 
     def contraction(self, numel: int) -> float:
         """Return the worst-case share of the input's squared norm that survives compression. It is reached
@@ -77,12 +77,12 @@ class BlockTopK(Codec):
             out.index_add_(0, indices, values.to(out.dtype).mul_(weight))
         return out
 
-    def _split_message(self, message: Tensor) -> Iterator[tuple[_SameShapeBlockEncoder, Tensor]]:
+    def _split_message(self, message: Tensor) -> Iterator[tuple[_BatchedBlockTopKCodec, Tensor]]:
         sizes = [batch.nbytes for batch in self._batches]
         return zip(self._batches, message[: sum(sizes)].split_with_sizes(sizes), strict=True)
 
 
-class _SameShapeBlockEncoder:
+class _BatchedBlockTopKCodec:
     """The top-k encoder and decoder for all blocks of one shape in a bucket, which it processes as
     one batch.
 
@@ -91,7 +91,7 @@ class _SameShapeBlockEncoder:
     bitmap is set. Selecting 128 of 4,096 elements then takes 7 bits per index instead of 12.
     """
 
-    def __init__(self, shape: tuple[int, int], regions: Sequence[_BlockGridRegion], density: float) -> None:
+    def __init__(self, shape: tuple[int, int], regions: Sequence[_TiledMatrixRegion], density: float) -> None:
         self._height, self._width = shape
         self._regions = regions
         self._count = count_selected_elements(density, prod(shape))
@@ -138,7 +138,7 @@ class _SameShapeBlockEncoder:
         scales = scales.view(torch.bfloat16).view(-1, 2)
         return indices.flatten(), torch.cat([scales, -scales], 1).gather(1, fields & 3).flatten()
 
-    def _extract_blocks(self, x: Tensor, region: _BlockGridRegion) -> Tensor:
+    def _extract_blocks(self, x: Tensor, region: _TiledMatrixRegion) -> Tensor:
         shape = region.down, region.across, self._height, self._width
         strides = self._height * region.stride, self._width, region.stride, 1
         return x[region.offset :].as_strided(shape, strides).reshape(-1, self._height * self._width)
@@ -146,7 +146,7 @@ class _SameShapeBlockEncoder:
 
 def _tile_parameter_with_blocks(
     offset: int, shape: tuple[int, ...]
-) -> Iterator[tuple[tuple[int, int], _BlockGridRegion]]:
+) -> Iterator[tuple[tuple[int, int], _TiledMatrixRegion]]:
     """Tile a parameter with 64 x 64 blocks, and yield each block shape with the region that it covers.
     Vectors and thin matrices get longer blocks, and edges smaller ones.
     """
@@ -156,16 +156,16 @@ def _tile_parameter_with_blocks(
     vertical = _split_axis_into_blocks(rows, BLOCK // min(columns, SIDE))
     horizontal = _split_axis_into_blocks(columns, BLOCK // min(rows, SIDE))
     for (top, height, down), (left, width, across) in product(vertical, horizontal):
-        yield (height, width), _BlockGridRegion(offset + top * columns + left, columns, down, across)
+        yield (height, width), _TiledMatrixRegion(offset + top * columns + left, columns, down, across)
 
 
-def _split_axis_into_blocks(length: int, step: int) -> Iterator[tuple[int, int, int]]:
-    """Split ``length`` into pieces of ``step``, and yield ``(start, size, count)`` for the full pieces and
-    then for the remainder.
+def _split_axis_into_blocks(length: int, block_size: int) -> Iterator[tuple[int, int, int]]:
+    """Split ``length`` into pieces of ``block_size``, and yield ``(start, size, count)`` for the full pieces
+    and then for the remainder.
     """
-    whole, rest = divmod(length, step)
+    whole, rest = divmod(length, block_size)
     if whole:
-        yield 0, step, whole
+        yield 0, block_size, whole
     if rest:
         yield length - rest, rest, 1
 
@@ -182,8 +182,8 @@ def _quantize_to_two_bits(values: Tensor) -> tuple[Tensor, Tensor]:
     return scales.bfloat16(), 2 * (values < 0) + large
 
 
-def _unpack_bits(values: Tensor, width: int) -> Tensor:
-    shifts = torch.arange(width, dtype=values.dtype, device=values.device)
+def _unpack_bits(values: Tensor, bits_per_value: int) -> Tensor:
+    shifts = torch.arange(bits_per_value, dtype=values.dtype, device=values.device)
     return (values[..., None] >> shifts & 1).to(torch.uint8)
 
 

@@ -8,7 +8,12 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, iter_cache_sized_slices
+from hf_decentral.codecs.base import (
+    Codec,
+    add_scaled_without_fma_,
+    iter_cache_sized_slices,
+    round_up_to_alignment,
+)
 
 BLOCK = 128  # elements that share a scale: a quarter of a bit each
 _MIN_SCALE = 1e-37  # a block of zeros must not divide by zero
@@ -30,7 +35,7 @@ class Blockwise(Codec):
         block.
         """
         blocks = -(-numel // BLOCK)
-        return align_bytes(blocks * (4 + BLOCK * self._bits // 8))
+        return round_up_to_alignment(blocks * (4 + BLOCK * self._bits // 8))
 
     def contraction(self, numel: int) -> float:
         """Return the worst-case share of the input's squared norm that survives quantization. It is reached
@@ -87,7 +92,7 @@ class Blockwise(Codec):
                 blocks[:, BLOCK // 2 :].copy_(torch.bitwise_right_shift(words, 4, out=digits))
                 blocks.sub_(8)
             blocks.mul_(scales.to(out.dtype).unsqueeze(1))
-            add_unfused_(out[span], blocks.view(-1)[: span.stop - span.start], weight)
+            add_scaled_without_fma_(out[span], blocks.view(-1)[: span.stop - span.start], weight)
         return out
 
     def _split_message(self, message: Tensor, numel: int, span: slice) -> tuple[Tensor, Tensor]:

@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 PLAIN = "plain"
 
 
-class StepsToLossRatio(NamedTuple):
+class StepsToBaselineLossRatio(NamedTuple):
     """How many optimizer steps a method needs to reach the loss of uncompressed All-Reduce, as a multiple of
     the steps that All-Reduce needs.
 
@@ -40,7 +40,7 @@ class GradientFormat(NamedTuple):
         tolerance: the largest relative error that the ``doctor`` command accepts.
     """
 
-    step_ratio: StepsToLossRatio
+    step_ratio: StepsToBaselineLossRatio
     bits: int | None = None
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
@@ -48,22 +48,22 @@ class GradientFormat(NamedTuple):
 
 
 FORMATS = {
-    PLAIN: GradientFormat(StepsToLossRatio(1.0, "1", "the unit; bf16 is taken to lose nothing")),
-    "bf16": GradientFormat(StepsToLossRatio(1.0, "1", "as plain")),
+    PLAIN: GradientFormat(StepsToBaselineLossRatio(1.0, "1", "the unit; bf16 is taken to lose nothing")),
+    "bf16": GradientFormat(StepsToBaselineLossRatio(1.0, "1", "as plain")),
     "int8": GradientFormat(
-        StepsToLossRatio(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01
+        StepsToBaselineLossRatio(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01
     ),
     "int4": GradientFormat(
-        StepsToLossRatio(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
+        StepsToBaselineLossRatio(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
     ),
     "int2": GradientFormat(
-        StepsToLossRatio(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
+        StepsToBaselineLossRatio(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
         2,
         "int4",
         (39, 9),
     ),
     "int1": GradientFormat(
-        StepsToLossRatio(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
+        StepsToBaselineLossRatio(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
         1,
         "int4",
         (31, 9),
@@ -76,14 +76,14 @@ GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallba
 """The formats that gossip lacks, finest first."""
 
 
-def describe_format(name: str) -> str:
+def get_gradient_format_title(name: str) -> str:
     """Return the display title of a gradient format, such as ``"All-Reduce in 4 bits"`` for ``"int4"``."""
     if bits := QUANTIZED.get(name):
         return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 
 
-def check_all_reduce_supports(averaging: str) -> None:
+def check_all_reduce_averaging(averaging: str) -> None:
     """Raise a :class:`SettingsError` unless ``averaging`` names a gradient format that All-Reduce
     supports.
     """
@@ -95,20 +95,20 @@ def check_all_reduce_supports(averaging: str) -> None:
         )
 
 
-def check_gossip_supports(averaging: str, where: str = "for gossip") -> None:
+def check_gossip_averaging(averaging: str, error_context: str = "for gossip") -> None:
     """Raise a :class:`SettingsError` if ``averaging`` names a format that only All-Reduce supports, such as
     ``int1``.
     """
     if averaging in GRADIENT_ONLY:
         raise SettingsError(
-            f"averaging={averaging!r} was given {where}",
+            f"averaging={averaging!r} was given {error_context}",
             "it quantizes the gradients of a whole model for All-Reduce, and gossip sends weights",
             "choose topology 'allreduce' (in plain PyTorch, QuantizedAllReduce), or gossip with "
-            f"{get_gossip_format(averaging)!r}",
+            f"{get_gossip_averaging_fallback(averaging)!r}",
         )
 
 
-def get_gossip_format(averaging: str) -> str:
+def get_gossip_averaging_fallback(averaging: str) -> str:
     """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
     its fallback if only All-Reduce supports it (``int4`` for ``int1``).
     """

@@ -7,7 +7,12 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, add_unfused_, align_bytes, iter_cache_sized_slices
+from hf_decentral.codecs.base import (
+    Codec,
+    add_scaled_without_fma_,
+    iter_cache_sized_slices,
+    round_up_to_alignment,
+)
 
 
 class Half(Codec):
@@ -24,7 +29,7 @@ class Half(Codec):
 
     def size(self, numel: int) -> int:
         """Return the message size in bytes: two per element, rounded up for alignment."""
-        return align_bytes(2 * numel)
+        return round_up_to_alignment(2 * numel)
 
     def contraction(self, numel: int) -> float:
         """Return the worst-case share of the input's squared norm that survives the cast to 16 bits, for
@@ -46,7 +51,7 @@ class Half(Codec):
         half = code[: 2 * out.numel()].view(self._dtype)
         for span in iter_cache_sized_slices(out):
             buffer = self._get_scratch("out", span.stop - span.start, out, out.dtype)
-            add_unfused_(out[span], buffer.copy_(half[span]), weight)
+            add_scaled_without_fma_(out[span], buffer.copy_(half[span]), weight)
         return out
 
 

@@ -51,7 +51,7 @@ class LowBitQuantizer:
             norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
         """
         with _without_autocast(tiles):
-            used = _apply_error_feedback(tiles, residual, norms)
+            used = _add_gradients_to_residual(tiles, residual, norms)
             exponents, factors = self._compute_low_rank_factors(residual, used, scratch=tiles)
             residual.baddbmm_(*self._dequantize_factors(exponents, factors), alpha=-1)
             scales, words = self._quantize_low_rank_remainder(residual, used, scratch=tiles)
@@ -67,12 +67,12 @@ class LowBitQuantizer:
         factors = factors.view(torch.int8).view(-1, self._rank, lines)
         with _without_autocast(message):
             tiles = torch.bmm(*self._dequantize_factors(exponents[:, None], factors))
-        rows, columns = self._split_rows_and_columns(self.scales(message)[:, None].float())
+        rows, columns = self._split_row_and_column_parts(self.view_scales(message)[:, None].float())
         levels = self._levels.index_select(0, words.int().flatten()).view_as(tiles)
         tiles.addcmul_(levels.mul_(rows), columns)
         return tiles if weight == 1 else tiles.mul_(weight)
 
-    def scales(self, message: Tensor) -> Tensor:
+    def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the row and column quantization scales in a message,
         ``[tiles, height + width]``.
         """
@@ -114,7 +114,7 @@ class LowBitQuantizer:
             levels = torch.div(tiles, rows, out=scratch).div_(columns)
             levels.floor_().add_(0.5).clamp_(-self._top, self._top)
         words = (levels.view(-1, len(self._places)) @ self._places).add_(255 / 2).to(torch.uint8)
-        rows, columns = self._split_rows_and_columns(scales.float())
+        rows, columns = self._split_row_and_column_parts(scales.float())
         tiles.addcmul_(levels.mul_(rows), columns, value=-1)
         return scales, words
 
@@ -122,14 +122,14 @@ class LowBitQuantizer:
         """Convert the int8 low-rank factors of ``N`` tiles to float32 with their power-of-two exponents, and
         return the left ``[N, height, rank]`` and the right one ``[N, rank, width]``.
         """
-        return self._split_rows_and_columns(factors * (exponents.int() << _MANTISSA).view(torch.float32))
+        return self._split_row_and_column_parts(factors * (exponents.int() << _MANTISSA).view(torch.float32))
 
-    def _split_rows_and_columns(self, values: Tensor) -> tuple[Tensor, Tensor]:
+    def _split_row_and_column_parts(self, values: Tensor) -> tuple[Tensor, Tensor]:
         rows, columns = torch.split(values, self._sides, 2)
         return rows.mT, columns
 
 
-def _apply_error_feedback(tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
+def _add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: Tensor) -> Tensor:
     """Add the gradient tiles to their error-feedback ``residual`` in place, and return a mask of the tiles
     whose gradient is not zero.
 
@@ -140,9 +140,9 @@ def _apply_error_feedback(tiles: Tensor, residual: Tensor, norms: Tensor) -> Ten
     norm, left_over = (torch.linalg.vector_norm(x, dim=(1, 2), keepdim=True) for x in (tiles, residual))
     # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
     used: Tensor = norm != 0
-    limit = torch.minimum(norms / _SPIKE, left_over.div_(_HARMLESS))
-    torch.where(used, norm, norms, out=norms)
-    torch.addcmul(tiles, residual, norms >= limit, out=residual)
+    limit = torch.minimum(previous_norms / _SPIKE, left_over.div_(_HARMLESS))
+    torch.where(used, norm, previous_norms, out=previous_norms)
+    torch.addcmul(tiles, residual, previous_norms >= limit, out=residual)
     return used
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, Span, align_bytes, zero_non_finite_
+from hf_decentral.codecs.base import Codec, Span, round_up_to_alignment, zero_non_finite_
 from hf_decentral.errors import out_of_range
 
 
@@ -34,8 +34,9 @@ class LowRank(Codec):
         """Return the message size in bytes: four for each element of the factors and of the uncompressed
         parameters.
         """
-        return align_bytes(
-            4 * sum(min(self._rank * (m + n), m * n) for _, m, n in self._list_matrices(numel))
+        return round_up_to_alignment(
+            4
+            * sum(min(self._rank * (m + n), m * n) for _, m, n in self._list_matrix_offsets_and_shapes(numel))
         )
 
     def contraction(self, numel: int) -> float:
@@ -44,7 +45,7 @@ class LowRank(Codec):
         """
         shares = [
             self._rank / min(rows, columns)
-            for _, rows, columns in self._list_matrices(numel)
+            for _, rows, columns in self._list_matrix_offsets_and_shapes(numel)
             if is_worth_factorizing(self._rank, rows, columns)
         ]
         return min(shares, default=1.0)
@@ -78,16 +79,16 @@ class LowRank(Codec):
                 matrix.addmm_(left.to(out.dtype), right.to(out.dtype).T, alpha=weight)
         return out
 
-    def _list_matrices(self, numel: int) -> list[tuple[int, int, int]]:
+    def _list_matrix_offsets_and_shapes(self, numel: int) -> list[tuple[int, int, int]]:
         whole: tuple[Span, ...] = ((0, (numel,)),)
-        return list_matrices(self._layout or whole)
+        return list_matrix_offsets_and_shapes(self._layout or whole)
 
     def _split_message(self, x: Tensor, message: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor | None]]:
         """Yield, for each parameter, its matrix view of ``x`` and the views of its left and right factors in
         ``message``. For an uncompressed parameter those are its copy and None.
         """
         words, at = message.view(torch.float32), 0
-        for offset, rows, columns in self._list_matrices(x.numel()):
+        for offset, rows, columns in self._list_matrix_offsets_and_shapes(x.numel()):
             matrix = x[offset : offset + rows * columns].view(rows, columns)
             length = min(self._rank * (rows + columns), rows * columns)
             part = words[at : at + length]
@@ -105,7 +106,7 @@ def check_rank(rank: int) -> None:
         raise out_of_range("rank", rank, "1 or more", "4 is common")
 
 
-def list_matrices(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
+def list_matrix_offsets_and_shapes(layout: Sequence[Span]) -> list[tuple[int, int, int]]:
     """Return the offset, rows and columns of each parameter in a bucket; a vector is one row."""
     return [
         (offset, shape[0], math.prod(shape[1:])) if len(shape) > 1 else (offset, 1, math.prod(shape))

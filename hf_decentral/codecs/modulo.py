@@ -8,7 +8,7 @@ from copy import copy
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, align_bytes, iter_cache_sized_slices
+from hf_decentral.codecs.base import Codec, iter_cache_sized_slices, round_up_to_alignment
 
 BLOCK = 128  # elements whose digits are packed together
 
@@ -52,7 +52,7 @@ class Modulo(Codec):
 
     def size(self, numel: int) -> int:
         """Return the message size in bytes: ``bits`` per element, padded to whole blocks."""
-        return align_bytes(-(-numel // BLOCK) * BLOCK * self._bits // 8)
+        return round_up_to_alignment(-(-numel // BLOCK) * BLOCK * self._bits // 8)
 
     def contraction(self, numel: int) -> float:
         """Return 0 as the guaranteed share of the input's squared norm that survives compression, since the

@@ -102,13 +102,13 @@ class Quantizer:
         """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
         ``weight``.
         """
-        scales = self.scales(message).float()
+        scales = self.view_scales(message).float()
         if weight != 1:
             scales[:, : self._height].mul_(weight)
         words = message[:, scales.shape[1] * torch.bfloat16.itemsize :].view(len(message), -1, self._width)
         return self._dequantize(words.float(), scales, self._bits == 4)
 
-    def scales(self, message: Tensor) -> Tensor:
+    def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the row and column quantization scales in a message,
         ``[tiles, height + width]``.
         """
@@ -127,7 +127,7 @@ class Quantizer:
             self._set_kernels(torch.compile(function, dynamic=True) for function in _EAGER)
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 for count in counts:
-                    self._check_kernels(count, device)
+                    self._check_kernels_match_eager(count, device)
         except Exception as error:  # a missing or broken compiler fails in many ways
             reason = str(error).strip().partition("\n")[0]
             logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
@@ -140,12 +140,14 @@ class Quantizer:
     def _set_kernels(self, functions: Iterable[Callable[..., Tensor]]) -> None:
         self._find_absmax, self._compute_scales, self._quantize, self._dequantize = functions
 
-    def _check_kernels(self, count: int, device: torch.device) -> None:
-        """Check the compiled kernels on ``count`` random tiles: decoding must equal eager torch bit for bit,
-        and decoded values plus residual must give the input.
+    def _check_kernels_match_eager(self, num_tiles: int, device: torch.device) -> None:
+        """Check the compiled kernels on ``num_tiles`` random tiles: decoding must equal eager torch bit for
+        bit, and decoded values plus residual must give the input.
         """
         draw = torch.Generator(device).manual_seed(0)
-        tiles = torch.rand(count, self._height, self._width, generator=draw, device=device).float().sub_(0.5)
+        tiles = (
+            torch.rand(num_tiles, self._height, self._width, generator=draw, device=device).float().sub_(0.5)
+        )
         residual = torch.zeros_like(tiles)
         message = self.encode(tiles, residual)
         third = self.decode(message, 1 / 3)
@@ -165,7 +167,7 @@ class TileQuantizer(Protocol):
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
 
-    def scales(self, message: Tensor) -> Tensor:
+    def view_scales(self, message: Tensor) -> Tensor:
         """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held
         such a value.
         """

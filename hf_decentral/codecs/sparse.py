@@ -8,7 +8,7 @@ import random
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec, align_bytes, zero_non_finite_
+from hf_decentral.codecs.base import Codec, round_up_to_alignment, zero_non_finite_
 from hf_decentral.errors import out_of_range
 
 
@@ -36,7 +36,7 @@ class TopK(_Sparsifier):
         """Return the message size in bytes: four for the index and four for the value of each selected
         element.
         """
-        return align_bytes(8 * count_selected_elements(self._fraction, numel))
+        return round_up_to_alignment(8 * count_selected_elements(self._fraction, numel))
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """Write the indices and values of the largest elements of ``x`` to the message ``code``."""
@@ -67,7 +67,7 @@ class RandomK(_Sparsifier):
 
     def size(self, numel: int) -> int:
         """Return the message size in bytes: eight for the start index, and four for each selected value."""
-        return align_bytes(8 + 4 * count_selected_elements(self._fraction, numel)) if numel else 0
+        return round_up_to_alignment(8 + 4 * count_selected_elements(self._fraction, numel)) if numel else 0
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """Write a random slice of ``x`` and its start index to the message ``code``; ``tick`` is the random

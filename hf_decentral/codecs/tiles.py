@@ -72,7 +72,7 @@ class GradientChunk:
         factors = _FACTOR_BITS * (self.rank + 1) if self.rank else 0  # with their exponents
         return count * (self.bits * height * width + (SCALE_BITS + factors) * (height + width))
 
-    def iter_tile_ranges(self) -> Iterator[tuple[GradientRowRange, slice]]:
+    def iter_row_ranges_with_tiles(self) -> Iterator[tuple[GradientRowRange, slice]]:
         """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
         _, height, width = self.shape
         end = 0
@@ -80,32 +80,32 @@ class GradientChunk:
             begin, end = end, end + _ceil_div(part.height, height) * _ceil_div(part.width, width)
             yield part, slice(begin, end)
 
-    def gather(self, flat: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
+    def pack_into_tiles(self, flat: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
         """Copy this chunk's gradients from ``flat`` (flattened, by parameter name) into a new zero-padded
         tensor ``[tiles, height, width]``.
         """
         like = flat[self.parts[0].name]
         padded = sum(part.height * part.width for part in self.parts) < math.prod(self.shape)
         tiles = (like.new_zeros if padded else like.new_empty)(self.shape, dtype=dtype)
-        tiled, plain = zip(*self._iter_matching_views(tiles, flat), strict=True)
+        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles, flat), strict=True)
         torch._foreach_copy_(tiled, plain)
         return tiles
 
-    def scatter(self, tiles: Tensor, flat: Mapping[str, Tensor]) -> None:
+    def unpack_from_tiles(self, tiles: Tensor, flat: Mapping[str, Tensor]) -> None:
         """Copy this chunk's tensor ``[tiles, height, width]`` back into the flattened gradients; the inverse
-        of :meth:`gather`.
+        of :meth:`pack_into_tiles`.
         """
-        tiled, plain = zip(*self._iter_matching_views(tiles.view(self.shape), flat), strict=True)
+        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles.view(self.shape), flat), strict=True)
         torch._foreach_copy_(plain, tiled)
 
-    def _iter_matching_views(
+    def _iter_tile_and_gradient_views(
         self, tiles: Tensor, flat: Mapping[str, Tensor]
     ) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield matching views of the tiled tensor and of the flattened gradients, for copying between the
         two.
         """
         _, height, width = self.shape
-        for part, span in self.iter_tile_ranges():
+        for part, span in self.iter_row_ranges_with_tiles():
             matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
             if self.bits is None:
                 yield tiles[span].view_as(matrix), matrix
@@ -148,7 +148,9 @@ def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
     )
 
 
-def split_into_chunks(shapes: Shapes, size: int, workers: int, bits: int | None) -> list[GradientChunk]:
+def split_gradients_into_chunks(
+    shapes: Shapes, size: int, workers: int, bits: int | None
+) -> list[GradientChunk]:
     """Group a model's gradients into chunks of about ``size`` elements that are sent together. Each is cut
     into sub-matrices (tiles) of the shape that sends the fewest bytes.
 
@@ -185,24 +187,24 @@ def compute_bits_per_element(shapes: Shapes, workers: int, bits: int, on_cpu: bo
     low-rank factors, padding and unquantized vectors.
     """
     numel = sum(map(math.prod, shapes.values()))
-    chunks = split_into_chunks(shapes, choose_chunk_size(numel, on_cpu), workers, bits)
+    chunks = split_gradients_into_chunks(shapes, choose_chunk_size(numel, on_cpu), workers, bits)
     return sum(chunk.message_bits for chunk in chunks) / numel
 
 
 def _group_row_ranges_by_size(
-    matrices: Sequence[GradientRowRange], size: int
+    matrices: Sequence[GradientRowRange], group_numel: int
 ) -> Iterator[tuple[GradientRowRange, ...]]:
-    """Yield groups of gradient row ranges with about ``size`` elements each, by splitting large matrices and
-    joining small ones.
+    """Yield groups of gradient row ranges with about ``group_numel`` elements each, by splitting large
+    matrices and joining small ones.
     """
     group: list[GradientRowRange] = []
     filled = 0
     for name, _, height, width in matrices:
-        splits = max(1, round(height * width / size))
+        splits = max(1, round(height * width / group_numel))
         step = _ceil_div(height, splits * _WIDE) * _WIDE
         for first in range(0, height, step):
             part = GradientRowRange(name, first, min(step, height - first), width)
-            if group and filled + part.height * width / 2 > size:
+            if group and filled + part.height * width / 2 > group_numel:
                 yield tuple(group)
                 group, filled = [], 0
             group.append(part)
@@ -218,17 +220,17 @@ def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: i
     numel = sum(part.height * part.width for part in row_ranges)
     if bits is None:
         return GradientChunk(row_ranges, (_ceil_div(numel, workers) * workers, 1, 1), None)
-    plain = _choose_tile_shape(row_ranges, workers, max(bits, 4), rank=0)
+    plain = _build_chunk_with_best_tiling(row_ranges, workers, max(bits, 4), rank=0)
     if bits >= 4:
         return plain
-    chunk = _choose_tile_shape(row_ranges, workers, bits, _LOWEST_RANK)
+    chunk = _build_chunk_with_best_tiling(row_ranges, workers, bits, _LOWEST_RANK)
     if chunk.message_bits > _WORTHWHILE * plain.message_bits:
         return plain
     ranked = (replace(chunk, rank=rank) for rank in range(_HIGHEST_RANK, _LOWEST_RANK, -1))
     return next((higher for higher in ranked if higher.message_bits <= (bits + _OVERHEAD) * numel), chunk)
 
 
-def _choose_tile_shape(
+def _build_chunk_with_best_tiling(
     row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int, rank: int
 ) -> GradientChunk:
     """Return a :class:`GradientChunk` of these gradient row ranges, cut into sub-matrices (tiles) of the
@@ -247,12 +249,18 @@ def _choose_tile_shape(
     return min(chunks, key=lambda candidate: candidate.message_bits)
 
 
-def _list_candidate_tile_lengths(lengths: Sequence[int], unit: int) -> list[int]:
-    """Return candidate tile heights or widths: multiples of ``unit`` that split the given matrix dimensions
-    with little padding.
+def _list_candidate_tile_lengths(matrix_dims: Sequence[int], multiple_of: int) -> list[int]:
+    """Return candidate tile heights or widths: multiples of ``multiple_of`` that split the given matrix
+    dimensions with little padding.
     """
     counts = [odd << power for odd in (1, 3) for power in range(12)]
-    return sorted({unit * _ceil_div(length, unit * count) for length in {*lengths, 256} for count in counts})
+    return sorted(
+        {
+            multiple_of * _ceil_div(length, multiple_of * count)
+            for length in {*matrix_dims, 256}
+            for count in counts
+        }
+    )
 
 
 def _ceil_div(number: int, divisor: int) -> int:

@@ -9,8 +9,8 @@ from math import isfinite
 from typing import TypeVar
 
 from hf_decentral import averaging, codecs, topology
-from hf_decentral.codecs.formats import check_gossip_supports
-from hf_decentral.config.hosts import assign_hosts
+from hf_decentral.codecs.formats import check_gossip_averaging
+from hf_decentral.config.hosts import assign_workers_to_hosts
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
 from hf_decentral.names import split_outside_parentheses
 from hf_decentral.topology.base import Hosts
@@ -26,7 +26,7 @@ def parse_list(flag: str, text: str, parse: Callable[[str], T], expected: str, a
     raise out_of_range(flag, text, expected, advice)
 
 
-def parse_positive(text: str) -> float:
+def parse_positive_float(text: str) -> float:
     """Parse a finite number above 0, or raise ValueError."""
     value = float(text)
     if not (isfinite(value) and value > 0):
@@ -45,13 +45,13 @@ def parse_whole_numbers(flag: str, text: str, minimum: int, advice: str) -> list
     return parse_list(flag, text, parse, f"whole numbers, {minimum} or more", advice)
 
 
-def parse_names(flag: str, text: str, choices: Sequence[str]) -> list[str]:
+def parse_name_list(flag: str, text: str, choices: Sequence[str]) -> list[str]:
     """Split a comma-separated list of names without validating them; ``all`` gives every ``choices`` name."""
     given = parse_list(flag, text, str, "comma-separated names, or all", f"write for example {choices[0]}")
     return list(dict.fromkeys(name for part in given for name in (choices if part == "all" else [part])))
 
 
-def parse_worker_values(flag: str, text: str | None, example: str) -> dict[int, float]:
+def parse_worker_number_pairs(flag: str, text: str | None, example: str) -> dict[int, float]:
     """Parse ``WORKER=NUMBER`` pairs such as ``3=2.0,5=4`` into a dict; None gives an empty dict."""
 
     def parse(part: str) -> tuple[int, float]:
@@ -63,9 +63,9 @@ def parse_worker_values(flag: str, text: str | None, example: str) -> dict[int, 
     return dict(parse_list(flag, text, parse, "WORKER=NUMBER pairs", f"write for example {example}"))
 
 
-def resolve_hosts(hosts_value: str | None, workers: int) -> Hosts:
+def parse_hosts_flag(hosts_value: str | None, workers: int) -> Hosts:
     """Return the host of each worker for ``--hosts``, or None if the flag was left out."""
-    return None if hosts_value is None else list(assign_hosts(hosts_value, workers))
+    return None if hosts_value is None else list(assign_workers_to_hosts(hosts_value, workers))
 
 
 def check_known_name(kind: str, name: str | None, choices: Iterable[str]) -> None:
@@ -84,7 +84,7 @@ def check_flag_minimums(command: object, **minimums: int) -> None:
             raise out_of_range(flag, value, f"a whole number, {smallest} or more", "raise it")
 
 
-def check_averaging(text: str | None) -> None:
+def check_averaging_spelling(text: str | None) -> None:
     """Reject a misspelt averaging method or codec; numeric arguments are checked when it is built."""
     if ";" in (text or ""):
         raise SettingsError(
@@ -93,13 +93,13 @@ def check_averaging(text: str | None) -> None:
             "remove the semicolon and what follows it",
         )
     method, *inner = re.findall(r"(?<![\w.])[a-zA-Z_]\w*", text or "plain") or [text]
-    check_gossip_supports(str(method))
+    check_gossip_averaging(str(method))
     check_known_name("averaging", method, averaging.TABLE)
     for codec in inner:
         check_known_name("codec", codec, {*codecs.TABLE, *averaging.TABLE})
 
 
-def check_topologies(topologies: Iterable[str]) -> None:
+def check_topology_spelling(topologies: Iterable[str]) -> None:
     """Reject misspelt topologies; whether they support the number of workers is checked later."""
     for name in topologies:
         with suppress(TopologyError):

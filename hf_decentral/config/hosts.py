@@ -22,7 +22,7 @@ def parse_hosts(hosts_value: str | int | Sequence[int]) -> int | tuple[int, ...]
     return counts[0] if len(counts) == 1 and isinstance(hosts_value, str | int) else counts
 
 
-def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, ...]:
+def assign_workers_to_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, ...]:
     """Return each worker's host index for a ``hosts`` setting: ``(0, 0, 0, 0, 1, 1)`` for ``"4,2"``.
 
     A single number is a number of hosts, which get consecutive workers, as evenly as possible.
@@ -40,11 +40,13 @@ def assign_hosts(hosts: str | int | Sequence[int], workers: int) -> tuple[int, .
     return tuple(host for host, count in enumerate(counts) for _ in range(count))
 
 
-def assign_training_hosts(hosts: int | Sequence[int] | None, workers: int) -> tuple[int, ...] | None:
+def assign_training_workers_to_hosts(
+    hosts: int | Sequence[int] | None, workers: int
+) -> tuple[int, ...] | None:
     """Return each worker's host index for a training run, or None if the hosts are to be detected.
 
-    It differs from :func:`assign_hosts` in one case, kept for older scripts: ``hosts=N`` with N workers means
-    one host with N workers, and logs a warning.
+    It differs from :func:`assign_workers_to_hosts` in one case, kept for older scripts: ``hosts=N`` with N
+    workers means one host with N workers, and logs a warning.
     """
     if hosts == workers > 1:
         warn_once(
@@ -52,4 +54,4 @@ def assign_training_hosts(hosts: int | Sequence[int] | None, workers: int) -> tu
             f"hosts=1 for that, or add workers_per_host=1 for {hosts} hosts with one worker each."
         )
         hosts = 1
-    return None if hosts is None else assign_hosts(hosts, workers)
+    return None if hosts is None else assign_workers_to_hosts(hosts, workers)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name
-from hf_decentral.files import read_config
+from hf_decentral.files import read_config_dict
 from hf_decentral.log import warn_once
 
 PREFIX = "decentral_"
@@ -17,31 +17,33 @@ _SECTION = "mpirun_config"
 _ACCELERATE_KEYS = {"compute_environment", "distributed_type", "num_processes", _SECTION}
 
 
-def read_launch_file(path: Path, named_by: str) -> dict[str, Any]:
-    """Return the mapping in a YAML or JSON file; ``named_by`` tells errors where the path came from."""
+def read_launch_file(path: Path, path_origin: str) -> dict[str, Any]:
+    """Return the mapping in a YAML or JSON file; ``path_origin`` tells errors where the path came from."""
     try:
-        return read_config(path, warn_once)
+        return read_config_dict(path, warn_once)
     except ValueError as error:
         raise SettingsError(
-            f"{path} (named by {named_by}) cannot be used: {error}",
+            f"{path} (named by {path_origin}) cannot be used: {error}",
             "expected a YAML or JSON file that holds names and values",
             "fix the file or name another one",
         ) from error
 
 
-def read_settings(path: Path, named_by: str, names: Sequence[str], *, plain: bool) -> dict[str, Any]:
+def read_settings_from_file(
+    path: Path, path_origin: str, known_settings: Sequence[str], *, prefix_optional: bool
+) -> dict[str, Any]:
     """Return the ``decentral_*`` entries at the top level or under ``mpirun_config``, without the prefix.
 
     Args:
         path: a YAML or JSON file.
-        named_by: where the path came from, for error messages.
-        names: the settings that exist.
-        plain: whether a file that holds nothing but settings may omit the prefix.
+        path_origin: where the path came from, for error messages.
+        known_settings: the settings that exist.
+        prefix_optional: whether a file that holds nothing but settings may omit the prefix.
 
     Raises:
         SettingsError: an unreadable file, a misspelt or misplaced key, or a value of the wrong type.
     """
-    content = read_launch_file(path, named_by)
+    content = read_launch_file(path, path_origin)
     section = content.get(_SECTION) or {}
     if not isinstance(section, dict):
         raise SettingsError(
@@ -51,11 +53,11 @@ def read_settings(path: Path, named_by: str, names: Sequence[str], *, plain: boo
         )
     prefix = PREFIX
     entries = {key: value for key, value in (content | section).items() if str(key).startswith(PREFIX)}
-    if plain and not entries and not _ACCELERATE_KEYS & content.keys():
+    if prefix_optional and not entries and not _ACCELERATE_KEYS & content.keys():
         prefix, entries = "", content
     else:
-        _check_for_misspelt_keys(path, content, names)
-    known = [prefix + name for name in names]
+        _check_for_misspelt_keys(path, content, known_settings)
+    known = [prefix + name for name in known_settings]
     for key in entries:
         if key not in known:
             raise unknown_name(f"setting in {path}:", key, known)
@@ -83,7 +85,7 @@ def _has_usable_value(path: Path, key: str, value: Any) -> bool:
     return True
 
 
-def _iterate_keys(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
+def _iter_section_key_pairs(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield ``(section, key)`` for each key of a launch file; the section is empty at the top level."""
     for key, value in content.items():
         yield "", str(key)
@@ -91,19 +93,19 @@ def _iterate_keys(content: dict[str, Any]) -> Iterator[tuple[str, str]]:
             yield from ((str(key), str(inner)) for inner in value)
 
 
-def _check_for_misspelt_keys(path: Path, content: dict[str, Any], names: Sequence[str]) -> None:
+def _check_for_misspelt_keys(path: Path, content: dict[str, Any], known_settings: Sequence[str]) -> None:
     """Raise if a key of a launch file looks like a misspelt or misplaced setting of this package.
 
     Accelerate accepts any key inside a section, so such a setting would be silently ignored.
     """
-    for section, key in _iterate_keys(content):
+    for section, key in _iter_section_key_pairs(content):
         is_read = section in ("", _SECTION)
         if is_read and key.startswith(PREFIX):
             continue
         words = re.split(r"[\W_]+", key.strip().lower().removeprefix("hf").lstrip("_-"))
         prefixed = bool(difflib.get_close_matches(words[0], ["decentral"], cutoff=0.7))
         stem = "_".join(words[1:] if prefixed else words)
-        nearest = difflib.get_close_matches(stem, names, n=1, cutoff=0.8)
+        nearest = difflib.get_close_matches(stem, known_settings, n=1, cutoff=0.8)
         if prefixed or (nearest and (is_read or section.endswith("_config"))):
             raise SettingsError(
                 f"{key!r} {f'under {section} ' if section else ''}in {path} would be ignored",

@@ -10,11 +10,16 @@ from collections.abc import Mapping
 from typing import Any
 
 from hf_decentral.averaging.rules import parse_rules
-from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, check_all_reduce_supports, check_gossip_supports
+from hf_decentral.codecs.formats import (
+    GRADIENT_ONLY,
+    PLAIN,
+    check_all_reduce_averaging,
+    check_gossip_averaging,
+)
 from hf_decentral.config.settings import Settings, import_algorithms
-from hf_decentral.config.strategy import ALLREDUCE, AUTO, Strategy, is_auto
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, SyncStrategy, is_auto_topology
 from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
-from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_address
+from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_host_port
 
 
 def reconcile_settings(
@@ -97,20 +102,20 @@ def _merge_workers_per_host_into_hosts(values: dict[str, Any], precedence: Mappi
 
 def _resolve_auto_topology_conflicts(values: dict[str, Any], precedence: Mapping[str, int]) -> None:
     if values["write_cluster"] is not None:
-        if not is_auto(values["topology"]):
+        if not is_auto_topology(values["topology"]):
             raise SettingsError(
                 f"write_cluster={values['write_cluster']!r} was given with topology={values['topology']!r}",
                 "a run measures its cluster in first steps without exchanges, which only 'auto' takes",
                 "give topology='auto', or leave write_cluster out",
             )
         values["cluster"] = None  # the run measures it again
-    if is_auto(values["topology"]) and parse_rules(values["averaging"])[1]:
+    if is_auto_topology(values["topology"]) and parse_rules(values["averaging"])[1]:
         raise SettingsError(
             f"averaging={values['averaging']!r} was given with topology={values['topology']!r}",
             "what 'auto' predicts holds where all parameters are averaged in one way",
             "name a topology, such as 'aer', or leave the rules out",
         )
-    if values["cluster"] is not None and not is_auto(values["topology"]):
+    if values["cluster"] is not None and not is_auto_topology(values["topology"]):
         if precedence["cluster"] <= precedence["topology"]:
             raise SettingsError(
                 f"cluster={values['cluster']!r} was given with topology={values['topology']!r}",
@@ -125,8 +130,8 @@ def _resolve_averaging_conflicts(
 ) -> None:
     if values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]:
         values["averaging"], sources["averaging"] = PLAIN, "default"
-    if Strategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
-        check_all_reduce_supports(values["averaging"])
+    if SyncStrategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
+        check_all_reduce_averaging(values["averaging"])
     elif values["averaging"] in GRADIENT_ONLY:
         _switch_to_all_reduce_or_raise(values, sources)
 
@@ -136,9 +141,9 @@ def _switch_to_all_reduce_or_raise(values: dict[str, Any], sources: dict[str, st
     averaging, name = values["averaging"], values["topology"]
     for setting in ("algorithm", "write_cluster"):
         if values[setting] is not None:
-            check_gossip_supports(averaging, f"with {setting}={values[setting]!r}, which needs gossip")
+            check_gossip_averaging(averaging, f"with {setting}={values[setting]!r}, which needs gossip")
     if name != AUTO and sources["topology"] != "default":
-        check_gossip_supports(averaging, f"with topology={name!r} ({sources['topology']})")
+        check_gossip_averaging(averaging, f"with topology={name!r} ({sources['topology']})")
     values.update(topology=ALLREDUCE, cluster=None)
     sources["topology"] = f"averaging {averaging}"
 
@@ -157,7 +162,7 @@ def _complete_fault_tolerance_settings(values: dict[str, Any], sources: dict[str
             "fault-tolerant training needs lighthouse, slot and slots",
             "start each host with --lighthouse HOST:PORT --slot K --slots N",
         )
-    split_address(values["lighthouse"])
+    split_host_port(values["lighthouse"])
     if values["slot"] >= values["slots"]:
         raise out_of_range("slot", values["slot"], f"0 to {values['slots'] - 1}", "slots count from 0")
     if sources["comm_timeout"] == "default":

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
 from hf_decentral.codecs.formats import FORMATS, PLAIN
 from hf_decentral.config.hosts import parse_hosts
 from hf_decentral.config.options import option
-from hf_decentral.config.strategy import Strategy
+from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.config.values import (
     make_choice_parser,
     make_integer_parser,
     make_positive_float_parser,
     parse_averaging,
-    parse_text,
+    parse_string_setting,
     parse_topology,
 )
 from hf_decentral.engine import Order
@@ -108,15 +108,16 @@ class Settings:
     )
     cluster: str | None = option(
         "File of `hf-decentral calibrate`, from which the topology auto chooses without measuring.",
-        parse=parse_text,
+        parse=parse_string_setting,
     )
     write_cluster: str | None = option(
         "File to which the topology auto writes what it measured, for `hf-decentral plan --cluster`.",
-        parse=parse_text,
+        parse=parse_string_setting,
     )
     sources: tuple[tuple[str, str], ...] = ()
     lighthouse: str | None = option(
-        "HOST:PORT of `hf-decentral lighthouse`, with which training survives lost hosts.", parse=parse_text
+        "HOST:PORT of `hf-decentral lighthouse`, with which training survives lost hosts.",
+        parse=parse_string_setting,
     )
     slot: int | None = option(
         "With a lighthouse, the number of this host, from 0.", parse=make_integer_parser("", 0)
@@ -129,20 +130,20 @@ class Settings:
     )
 
     @cached_property
-    def strategy(self) -> Strategy:
+    def strategy(self) -> SyncStrategy:
         """How the workers synchronize (gossip, All-Reduce or both), from ``topology`` and ``averaging``."""
-        return Strategy.parse(self.topology, self.averaging)
+        return SyncStrategy.parse(self.topology, self.averaging)
 
     @property
     def has_auto_topology(self) -> bool:
         """Whether ``topology`` contains ``"auto"``, so that the run chooses it from measurements."""
-        return self.strategy.is_auto
+        return self.strategy.has_auto_topology
 
     def build_algorithm(self) -> Algorithm | None:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms().build(self.algorithm)
 
-    def is_given(self, name: str) -> bool:
+    def is_explicitly_set(self, name: str) -> bool:
         """Return whether the user or a named algorithm has set the setting ``name``."""
         return dict(self.sources).get(name, "default") != "default"
 
@@ -201,6 +202,6 @@ SettingFlags: Any = make_dataclass(
 """A base for a script's dataclass of flags. A setting is None unless given, so other sources apply."""
 
 
-def read_flags(flags: object) -> dict[str, Any]:
+def get_settings_from_flags(flags: object) -> dict[str, Any]:
     """Return this package's settings from parsed command-line flags, as the plugin's keyword arguments."""
     return {name: getattr(flags, name, None) for name in NAMES}

@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.codecs.formats import check_all_reduce_supports
-from hf_decentral.config.launch_file import PREFIX, read_settings
+from hf_decentral.codecs.formats import check_all_reduce_averaging
+from hf_decentral.config.launch_file import PREFIX, read_settings_from_file
 from hf_decentral.config.reconcile import reconcile_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.config.strategy import ALLREDUCE
@@ -48,7 +48,7 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     return Settings(**values, sources=tuple(sources.items()))
 
 
-def read_launch_settings() -> dict[str, tuple[Any, str]]:
+def read_raw_settings_with_sources() -> dict[str, tuple[Any, str]]:
     """Return the unchecked value and the source of each setting that the environment or a file names."""
     places = reversed(_read_environment_and_files(os.environ))
     found = {name: (value, source) for source, place in places for name, value in place.items()}
@@ -65,14 +65,14 @@ def check_setting_values(values: Mapping[str, Any]) -> None:
 
 def default_to_all_reduce(settings: Settings) -> Settings:
     """Return the settings with ``topology="allreduce"``, unless the user has named a topology."""
-    if settings.is_given("topology"):
+    if settings.is_explicitly_set("topology"):
         return settings
     if default := os.environ.get(_DEFAULT_AVERAGING):
-        chosen = ["topology"] if settings.is_given("averaging") else ["topology", "averaging"]
+        chosen = ["topology"] if settings.is_explicitly_set("averaging") else ["topology", "averaging"]
         sources = dict(settings.sources) | dict.fromkeys(chosen, _DEFAULT_AVERAGING)
-        averaging = settings.averaging if settings.is_given("averaging") else default
+        averaging = settings.averaging if settings.is_explicitly_set("averaging") else default
         settings = replace(settings, averaging=averaging, sources=tuple(sources.items()))
-    check_all_reduce_supports(settings.averaging)
+    check_all_reduce_averaging(settings.averaging)
     return replace(settings, topology=ALLREDUCE)
 
 
@@ -84,10 +84,19 @@ def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[st
     _check_setting_names("setting in the environment:", own, PREFIX, ("config",))
     places = [("environment", {key.removeprefix(PREFIX): value for key, value in own.items() if value})]
     if config:
-        places.append((config, read_settings(Path(config), "DECENTRAL_CONFIG", NAMES, plain=True)))
+        places.append(
+            (config, read_settings_from_file(Path(config), "DECENTRAL_CONFIG", NAMES, prefix_optional=True))
+        )
     path = find_launcher_config()
     if path is not None:
-        places.append((str(path), read_settings(path, "accelerate launch --config_file", NAMES, plain=False)))
+        places.append(
+            (
+                str(path),
+                read_settings_from_file(
+                    path, "accelerate launch --config_file", NAMES, prefix_optional=False
+                ),
+            )
+        )
     return places
 
 

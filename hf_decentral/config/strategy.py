@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from hf_decentral.codecs.formats import QUANTIZED, get_gossip_format
+from hf_decentral.codecs.formats import QUANTIZED, get_gossip_averaging_fallback
 
 ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""
@@ -15,7 +15,7 @@ AUTO = "auto"
 
 
 @dataclass(frozen=True)
-class Strategy:
+class SyncStrategy:
     """How the workers of a run synchronize.
 
     Attributes:
@@ -31,15 +31,15 @@ class Strategy:
     switch_step: int | None = None
 
     @classmethod
-    def parse(cls, topology: str, averaging: str) -> Strategy:
+    def parse(cls, topology: str, averaging: str) -> SyncStrategy:
         """Return the strategy that ``topology`` and ``averaging`` describe, without validating them."""
         if topology == ALLREDUCE:
             return cls(gradient_format=averaging)
-        first, step = split_all_reduce_switch(topology)
+        first, step = split_topology_and_switch_step(topology)
         return (
             cls(first, averaging)
             if step is None
-            else cls(first, get_gossip_format(averaging), averaging, step)
+            else cls(first, get_gossip_averaging_fallback(averaging), averaging, step)
         )
 
     @property
@@ -53,12 +53,12 @@ class Strategy:
         return self.gradient_format in QUANTIZED
 
     @property
-    def is_auto(self) -> bool:
+    def has_auto_topology(self) -> bool:
         """Whether the topology contains ``"auto"``, so that the run chooses it from measurements."""
-        return is_auto(self.gossip_topology or "")
+        return is_auto_topology(self.gossip_topology or "")
 
 
-def split_all_reduce_switch(topology: str) -> tuple[str, int | None]:
+def split_topology_and_switch_step(topology: str) -> tuple[str, int | None]:
     """Return the first topology of a schedule, and the step at which it switches to All-Reduce, or None.
 
     For example, ``"then(ring, 500, allreduce)"`` gives ``("ring", 500)``.
@@ -67,7 +67,7 @@ def split_all_reduce_switch(topology: str) -> tuple[str, int | None]:
     return (topology, None) if parts is None else (parts[1], int(parts[2]))
 
 
-def is_auto(topology: str) -> bool:
+def is_auto_topology(topology: str) -> bool:
     """Return whether a topology is yet to be chosen, as ``"auto"`` or ``"every(4, auto)"`` is."""
     return AUTO in re.findall(r"\w+", topology)
 

@@ -7,8 +7,8 @@ from typing import Any
 
 from hf_decentral import averaging, topology
 from hf_decentral.averaging.rules import parse_rules
-from hf_decentral.codecs.formats import GRADIENT_ONLY, check_gossip_supports
-from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_all_reduce_switch
+from hf_decentral.codecs.formats import GRADIENT_ONLY, check_gossip_averaging
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_topology_and_switch_step
 from hf_decentral.errors import out_of_range, unknown_name
 
 Parser = Callable[[str, Any], Any]
@@ -50,7 +50,7 @@ def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
     return parse
 
 
-def parse_text(name: str, value: Any) -> str:
+def parse_string_setting(name: str, value: Any) -> str:
     """Convert the value of a free-text setting to a string."""
     return str(value)
 
@@ -60,7 +60,7 @@ def parse_topology(name: str, value: Any) -> str:
     text = str(value).strip().lower()
     if "(" not in text:
         return str(make_choice_parser(lambda: [ALLREDUCE, AUTO, *topology.names()])(name, value))
-    first, switch_step = split_all_reduce_switch(text)
+    first, switch_step = split_topology_and_switch_step(text)
     canonical = topology.build(first, 1).name
     return canonical if switch_step is None else f"then({canonical}, {switch_step}, {ALLREDUCE})"
 
@@ -74,6 +74,6 @@ def parse_averaging(name: str, value: Any) -> str:
     if method in GRADIENT_ONLY and not rules:
         return method
     for each in (method, *(rule.averaging for rule in rules)):
-        check_gossip_supports(each, "with rules for some parameters")
+        check_gossip_averaging(each, "with rules for some parameters")
         averaging.build(each)
     return "; ".join((method, *filter(None, map(str.strip, str(value).split(";")[1:]))))

@@ -14,10 +14,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import find_own_address, open_store
+from hf_decentral.elastic.group import find_own_address, start_tcp_store_server
 from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, HostStatus, has_loopback_address
 from hf_decentral.errors import SettingsError
-from hf_decentral.network import get_source_address, split_address
+from hf_decentral.network import get_local_address_for_host, split_host_port
 
 _CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
 _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step
@@ -39,7 +39,7 @@ class ReachabilityTester:
         self._open_store(find_own_address(config.lighthouse))
 
     def _open_store(self, address: str) -> None:
-        store, self._status.store = open_store(address)
+        store, self._status.store = start_tcp_store_server(address)
         self._stores.append(store)  # a group may be forming on an earlier one
 
     def update_connection_tests(self, host_statuses: Sequence[HostStatus]) -> None:
@@ -56,9 +56,9 @@ class ReachabilityTester:
             threading.Thread(
                 target=self._test_connection, args=arguments, name="hf_decentral probe", daemon=True
             ).start()
-        self.publish_results()
+        self.publish_connection_results()
 
-    def publish_results(self) -> None:
+    def publish_connection_results(self) -> None:
         """Write the results of finished connection tests into the status that the other hosts read."""
         self._status.reached = {store: test[0] for store, test in self._tests.items() if test}
 
@@ -66,7 +66,7 @@ class ReachabilityTester:
         for attempt in range(_TRIES):
             time.sleep(_RETRY_SECONDS if attempt else 0)
             try:
-                socket.create_connection(split_address(store), self._timeout).close()
+                socket.create_connection(split_host_port(store), self._timeout).close()
                 problem = ""
                 break
             except (OSError, SettingsError) as error:
@@ -85,7 +85,9 @@ class ReachabilityTester:
             with suppress(OSError, ValueError):
                 if not has_loopback_address(host):
                     # Numeric only: looking up a name would hold up the quorum.
-                    own = get_source_address(str(ipaddress.ip_address(split_address(host.store)[0])))
+                    own = get_local_address_for_host(
+                        str(ipaddress.ip_address(split_host_port(host.store)[0]))
+                    )
                     if not ipaddress.ip_address(own).is_loopback:
                         self._open_store(own)
                         return
@@ -105,12 +107,12 @@ class JoinFailureTracker:
         self._failures: dict[int, tuple[int, float]] = {}  # their number, and the time of the last
         self._joined_at: dict[int, int] = {}
 
-    def count_failed_join(self, slots: Iterable[int]) -> None:
+    def record_failed_join(self, slots: Iterable[int]) -> None:
         """Count one failed join for each of these slots (host indices)."""
         now = time.monotonic()
         self._failures = self._failures | {s: (self._failures.get(s, (0, now))[0] + 1, now) for s in slots}
 
-    def watch_new_members(self, slots: Iterable[int], step: int) -> None:
+    def record_join_step(self, slots: Iterable[int], step: int) -> None:
         """Record that the hosts with these indices (``slots``) joined at ``step``. If one is lost in its
         first steps, that counts as a failed join.
         """
@@ -122,11 +124,11 @@ class JoinFailureTracker:
         """
         return slot in self._joined_at
 
-    def check_new_members_survived(self, step: int, live: Collection[int]) -> None:
+    def record_lost_joiners_as_failed(self, step: int, live: Collection[int]) -> None:
         """Count a failed join for each just-joined host that is not in ``live``, and stop watching those that
         have survived their first steps.
         """
-        self.count_failed_join(slot for slot in self._joined_at if slot not in live)
+        self.record_failed_join(slot for slot in self._joined_at if slot not in live)
         self._joined_at = {
             s: at for s, at in self._joined_at.items() if s in live and step < at + _TRIAL_STEPS
         }
@@ -134,7 +136,7 @@ class JoinFailureTracker:
             s: entry for s, entry in self._failures.items() if s not in live or self.has_just_joined(s)
         }
 
-    def publish_results(self) -> None:
+    def publish_failed_join_counts(self) -> None:
         """Write the counts of failed joins into the status that the other hosts read.
 
         A host that has failed too often is refused; after a waiting period it is allowed one more attempt.

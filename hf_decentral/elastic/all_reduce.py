@@ -17,7 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.elastic.buffers import PersistentBuffers
-from hf_decentral.elastic.gradient_mean import GradientAverager, HostScalars, get_or_create_grad
+from hf_decentral.elastic.gradient_mean import GradientAverager, HostStepMetadata, get_or_create_grad
 from hf_decentral.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.engine import replicas
@@ -78,7 +78,7 @@ class ElasticAllReduce(ElasticHandler):
         self._buffers = PersistentBuffers(self.models)
         params: list[Any] = list(self._params.values())
         self._hooks += [
-            p.register_post_accumulate_grad_hook(self._average_after_extra_backward) for p in params
+            p.register_post_accumulate_grad_hook(self._reaverage_after_plain_backward) for p in params
         ]
         if self.config.workers == 1:
             self._hooks += [
@@ -102,7 +102,9 @@ class ElasticAllReduce(ElasticHandler):
 
         def attempt() -> float:
             own = torch.tensor(count, dtype=torch.float64, device="cpu")
-            return float(self._membership.wait([self._membership.group.gather(own)])[0].mean())
+            return float(
+                self._membership.wait_for_jobs([self._membership.group.start_all_gather(own)])[0].mean()
+            )
 
         return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))
 
@@ -121,7 +123,7 @@ class ElasticAllReduce(ElasticHandler):
             getattr(model, "require_backward_grad_sync", True) for model in self.models
         )
         with super().backward(sync_gradients):
-            overlaps = sync_gradients and self._overlaps and self._host.leads
+            overlaps = sync_gradients and self._overlaps and self._local_group.leads
             self._gradient_hooks.mean = self._get_gradient_averager() if overlaps else None
             self._in_backward = True
             try:
@@ -129,26 +131,28 @@ class ElasticAllReduce(ElasticHandler):
             finally:
                 self._gradient_hooks.mean, self._in_backward = None, False
             if sync_gradients:
-                self._average_gradients()
+                self._average_and_broadcast_gradients()
             self._reduced = sync_gradients
 
-    def _average_gradients(self) -> None:
+    def _average_and_broadcast_gradients(self) -> None:
         own, self._losses, self._queued = float(sum(self._losses)), [], False
         host_loss = sum(self.gather(own)) / self.config.workers
-        names, loss, checks = self._run_on_first_process(partial(self._average_between_hosts, host_loss))
-        self._host.broadcast_([get_or_create_grad(self._params[name]) for name in names])
+        names, loss, checks = self._run_on_first_process(
+            partial(self._average_gradients_with_retry, host_loss)
+        )
+        self._local_group.broadcast_([get_or_create_grad(self._params[name]) for name in names])
         self.loss_offset += loss - own
         if checks:
             self._wants_check = False
             self._repair_replicas()
 
-    def _average_between_hosts(self, loss: float) -> tuple[list[str], float, bool]:
+    def _average_gradients_with_retry(self, loss: float) -> tuple[list[str], float, bool]:
         mean, buffers = self._membership.run_collective_with_retry(partial(self._try_average_gradients, loss))
         _copy_values_into(self._buffers.list_tensors(), buffers)
         mean_loss = sum(note.loss for note in mean.notes) / len(mean.notes)
         return mean.write_mean_gradients(), mean_loss, any(note.wants_check for note in mean.notes)
 
-    def _average_after_extra_backward(self, _: Tensor) -> None:
+    def _reaverage_after_plain_backward(self, _: Tensor) -> None:
         """Average the gradients again if the script calls a plain ``loss.backward()`` after they were
         averaged, as in adversarial training.
         """
@@ -156,7 +160,7 @@ class ElasticAllReduce(ElasticHandler):
             return
         self._queued, engine = True, Variable._execution_engine
         # Queued twice, to run after DDP's own callback, which writes the mean of this host.
-        engine.queue_callback(lambda: engine.queue_callback(self._average_gradients))
+        engine.queue_callback(lambda: engine.queue_callback(self._average_and_broadcast_gradients))
 
     def _get_gradient_averager(self) -> GradientAverager:
         group = self._membership.group
@@ -173,9 +177,12 @@ class ElasticAllReduce(ElasticHandler):
             self._overlaps = False
             raise GroupBrokenError("a gradient changed after it was sent; all are now sent after backward")
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
-        jobs, buffers = mean.finish(HostScalars(rate, loss, self._wants_check)), self._buffers.list_tensors()
+        jobs, buffers = (
+            mean.submit_remaining_gradients(HostStepMetadata(rate, loss, self._wants_check)),
+            self._buffers.list_tensors(),
+        )
         jobs.append(mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None)
-        *_, first_hosts_buffers = self._membership.wait(jobs)
+        *_, first_hosts_buffers = self._membership.wait_for_jobs(jobs)
         self._warn_if_learning_rates_differ([note.learning_rate for note in mean.notes])
         return mean, first_hosts_buffers
 
@@ -213,33 +220,37 @@ class ElasticAllReduce(ElasticHandler):
         """Overwrite weights that differ between processes or hosts with those of the first live host.
         Collective.
         """
-        own = replicas.compute_fingerprints(self._params.values())
-        inside = replicas.find_drift(self._params, self.gather(own))
-        if inside and self._host.leads:
-            replicas.warn_of_repair(inside, self._step, f"processes {inside.replicas}", "this host's first")
+        own = replicas.compute_param_fingerprints(self._params.values())
+        inside = replicas.find_replica_drift(self._params, self.gather(own))
+        if inside and self._local_group.leads:
+            replicas.warn_replicas_resynchronized(
+                inside, self._step, f"processes {inside.replicas}", "this host's first"
+            )
         names = {
             *self._run_on_first_process(partial(self._resync_weights_between_hosts, own)),
             *(inside.names if inside else ()),
         }
-        self._host.broadcast_([p.data for name, p in self._params.items() if name in names])
+        self._local_group.broadcast_([p.data for name, p in self._params.items() if name in names])
 
-    def _resync_weights_between_hosts(self, fingerprints: Tensor) -> list[str]:
+    def _resync_weights_between_hosts(self, weight_checksums: Tensor) -> list[str]:
         membership = self._membership
 
         def attempt() -> tuple[list[int], replicas.ReplicaDrift | None, list[Tensor] | None]:
             group, slots = membership.group, membership.slots
-            drift = replicas.find_drift(self._params, *membership.wait([group.gather(fingerprints)]))
+            drift = replicas.find_replica_drift(
+                self._params, *membership.wait_for_jobs([group.start_all_gather(weight_checksums)])
+            )
             if drift is None:
                 return slots, None, None
             sending = group.broadcast([self._params[name] for name in drift.names], MessageTag.BUFFERS)
-            return slots, drift, membership.wait([sending])[0]
+            return slots, drift, membership.wait_for_jobs([sending])[0]
 
         slots, drift, values = membership.run_collective_with_retry(attempt)
         if drift is None:
             return []
         _copy_values_into([self._params[name] for name in drift.names], values)
         differing = [slots[rank] for rank in drift.replicas]
-        replicas.warn_of_repair(drift, self._step, f"slots {differing}", f"slot {slots[0]}")
+        replicas.warn_replicas_resynchronized(drift, self._step, f"slots {differing}", f"slot {slots[0]}")
         return drift.names
 
     def leave(self) -> None:

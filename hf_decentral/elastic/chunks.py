@@ -22,7 +22,7 @@ def allocate_transfer_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
     return torch.zeros(count, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
 
 
-def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
+def _split_into_chunk_views(tensor: Tensor) -> Iterator[Tensor]:
     """Split a tensor into views of at most ``CHUNK_BYTES`` each.
 
     The split depends only on the shape, since strides may differ between hosts.
@@ -33,10 +33,10 @@ def _split_tensor(tensor: Tensor) -> Iterator[Tensor]:
         yield from torch.split(tensor, rows)
     else:
         for row in tensor:
-            yield from _split_tensor(row)
+            yield from _split_into_chunk_views(row)
 
 
-def split_into_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
+def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
     """Split tensors into chunks for sending, and assign the chunks to the fixed-size ``buffers`` in rotation.
     No data is copied.
 
@@ -45,7 +45,9 @@ def split_into_chunks(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tu
     """
     chunk: Chunk = []
     number = end = 0
-    for part in (part for tensor in tensors if tensor.numel() for part in _split_tensor(tensor.detach())):
+    for part in (
+        part for tensor in tensors if tensor.numel() for part in _split_into_chunk_views(tensor.detach())
+    ):
         start = end + -end % _ALIGNMENT
         if start + part.nbytes > CHUNK_BYTES:
             yield buffers[number, :end], chunk
@@ -61,7 +63,7 @@ def hash_tensors(tensors: list[Tensor]) -> Iterator[int]:
     buffers = allocate_transfer_buffers(1, tensors)
     for tensor in tensors:
         hashed = hashlib.sha256()
-        for data, chunk in split_into_chunks([tensor], buffers):
+        for data, chunk in assign_chunks_to_buffers([tensor], buffers):
             data.zero_()  # the gaps between parts
             for part, place in chunk:
                 place.copy_(part)

@@ -27,6 +27,6 @@ class ElasticConfig:
     join_timeout: float = JOIN_TIMEOUT
 
     @property
-    def majority(self) -> int:
+    def min_live_hosts(self) -> int:
         """The smallest number of live hosts with which training continues: more than half of all."""
         return self.slots // 2 + 1

@@ -36,10 +36,11 @@ def describe_model_configs(model: nn.Module) -> dict[str, str]:
                     configs[id(config)] = config
     fields: dict[str, list[Any]] = {}
     for config in configs.values():
-        for name, value in _get_config_fields(config.to_dict()):
+        for name, value in _iter_comparable_config_fields(config.to_dict()):
             fields.setdefault(name, []).append(value)
     return {
-        f"the model's {name}": _format_value(each if each[1:] else each[0]) for name, each in fields.items()
+        f"the model's {name}": _format_as_json_or_hash(each if each[1:] else each[0])
+        for name, each in fields.items()
     }
 
 
@@ -48,13 +49,16 @@ def compute_json_hash(value: Any) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:8]
 
 
-def _get_config_fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
+def _iter_comparable_config_fields(config: Mapping[Any, Any]) -> Iterator[tuple[str, Any]]:
     for name, value in config.items():
         if name not in _INCIDENTAL:
-            yield str(name), dict(_get_config_fields(value)) if isinstance(value, Mapping) else value
+            yield (
+                str(name),
+                dict(_iter_comparable_config_fields(value)) if isinstance(value, Mapping) else value,
+            )
 
 
-def _format_value(value: Any) -> str:
+def _format_as_json_or_hash(value: Any) -> str:
     text = json.dumps(value, sort_keys=True, default=_to_comparable_json)
     return text if len(text) <= _LONGEST else f"hash {compute_json_hash(text)}"
 

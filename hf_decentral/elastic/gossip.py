@@ -19,7 +19,7 @@ from hf_decentral.elastic.group import (
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
-    yield_mean_exchanges,
+    iter_all_reduce_mean_collectives,
 )
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.staging import PinnedMemoryStager
@@ -47,9 +47,9 @@ class ElasticGossip(ElasticHandler):
         super().begin_step(step)
         self._due = True
 
-    def _begin_step(self, step: int) -> None:
+    def _begin_step_on_first_process(self, step: int) -> None:
         self._check_params_finite(step)  # before this host can become a donor
-        super()._begin_step(step)
+        super()._begin_step_on_first_process(step)
         # Survivors may be a few steps apart. Those behind catch up alone.
         if step > self._membership.formed_at:
             group = self._membership.group
@@ -94,7 +94,7 @@ class ElasticGossip(ElasticHandler):
     def _prepare_optimizer_step(self) -> None:
         due, self._due = self._due, False
         if due and self._run_on_first_process(self._average_params_with_neighbours):
-            self._host.broadcast_(list(self._params.values()))
+            self._local_group.broadcast_(list(self._params.values()))
 
     @torch.no_grad()
     def _average_params_with_neighbours(self) -> bool:
@@ -106,9 +106,9 @@ class ElasticGossip(ElasticHandler):
         if round is None or round[0] is not self._membership.group:
             return False
         try:
-            (change,) = self._membership.wait([round[1]])
+            (change,) = self._membership.wait_for_jobs([round[1]])
         except GroupBrokenError as error:
-            self._membership.regroup(str(error))
+            self._membership.form_new_group(str(error))
             return False
         for p, part in _split_into_param_shapes(change, list(self._params.values())):
             p.add_(part)
@@ -119,7 +119,7 @@ class ElasticGossip(ElasticHandler):
         if self.joined:
             self._prepare_optimizer_step()
             self._run_on_first_process(self._average_params_over_hosts)
-            self._host.broadcast_(self._list_tensors_to_average())
+            self._local_group.broadcast_(self._list_tensors_to_average())
 
     def _list_tensors_to_average(self) -> list[Tensor]:
         buffers = [
@@ -132,7 +132,7 @@ class ElasticGossip(ElasticHandler):
         self._prepare_optimizer_step()
         tensors = self._list_tensors_to_average()
         super().finish()
-        self._host.broadcast_(tensors)
+        self._local_group.broadcast_(tensors)
 
     def _wait_for_others_to_finish(self) -> None:
         self._membership.wait_for_all_to_finish()  # or an early end could meet the mean of a later evaluation
@@ -154,9 +154,11 @@ class ElasticGossip(ElasticHandler):
             chunks = torch.split(
                 flat if finite else flat.zero_(), choose_unquantized_chunk_size(flat, group.size)
             )
-            membership.wait(
+            membership.wait_for_jobs(
                 [
-                    group.reduce(yield_mean_exchanges(p, group.size, p.dtype), MessageTag.MEAN, p)
+                    group.start_all_reduce(
+                        iter_all_reduce_mean_collectives(p, group.size, p.dtype), MessageTag.MEAN, p
+                    )
                     for p in chunks
                 ]
             )
@@ -202,7 +204,7 @@ def _exchange_weights(
         }
     inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
     outbox = [(peer, chunk) for peer in round.receivers(group.rank) for chunk in torch.split(sent, size)]
-    group.finish(group.post_sends_and_receives(MessageTag.ROUND, inbox, outbox))
+    group.wait_for_works(group.post_sends_and_receives(MessageTag.ROUND, inbox, outbox))
     with staging.on_side_stream():
         change = torch.zeros_like(flat_params, dtype=torch.float32)
         for peer, weight in round.rows[group.rank]:

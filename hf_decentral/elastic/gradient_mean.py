@@ -18,14 +18,14 @@ from hf_decentral.elastic.group import (
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
-    yield_mean_exchanges,
+    iter_all_reduce_mean_collectives,
 )
 from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
 from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
 
 
-class HostScalars(NamedTuple):
+class HostStepMetadata(NamedTuple):
     """The scalars that a host sends with its gradients."""
 
     learning_rate: float
@@ -40,9 +40,10 @@ class GradientAverager:
     changes. After a failed exchange they would count part of the retried gradient twice.
 
     Attributes:
-        means: the averaged gradients as flat tensors by name; valid once the jobs of :meth:`finish` are done.
+        means: the averaged gradients as flat tensors by name; valid once the jobs of
+            :meth:`submit_remaining_gradients` are done.
         used: for each parameter, whether any host had a gradient for it.
-        notes: the :class:`HostScalars` that each host passed to :meth:`finish`.
+        notes: the :class:`HostStepMetadata` that each host passed to :meth:`submit_remaining_gradients`.
         stale: whether a gradient changed after it was submitted, so that this attempt's result is invalid.
     """
 
@@ -52,7 +53,7 @@ class GradientAverager:
         flat = next(iter(params.values())).new_empty(sum(sizes), dtype=torch.float32)
         self.means = dict(zip(self._params, torch.split(flat, sizes), strict=True))
         self.used: list[bool] = []
-        self.notes: list[HostScalars] = []
+        self.notes: list[HostStepMetadata] = []
         self.stale, self._flat = False, flat
         self._reduction: QuantizedReducer | None = None
         self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
@@ -64,16 +65,19 @@ class GradientAverager:
             self._plan_unquantized_chunks(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
         self._reset_pending_gradients()
 
-    def _plan_quantized_chunks(self, bits: int, device: torch.device, fuse: bool) -> None:
+    def _plan_quantized_chunks(self, bits: int, device: torch.device, compile_kernels: bool) -> None:
         shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
         reduction = self._reduction = QuantizedReducer(
             shapes, bits, WorkerPosition(self.group.rank, self.group.size), device
         )
-        if fuse:
+        if compile_kernels:
             reduction.compile_quantizers()
         for chunk in reduction.chunks:
             self._chunks.append(
-                ([p.name for p in chunk.parts], partial(reduction.iter_collectives, chunk, self.means))
+                (
+                    [p.name for p in chunk.parts],
+                    partial(reduction.iter_all_reduce_collectives, chunk, self.means),
+                )
             )
         order = {name: index for index, name in enumerate(shapes)}
         self._chunks.sort(key=lambda chunk: max(order[name] for name in chunk[0]))
@@ -89,7 +93,12 @@ class GradientAverager:
             self._chunks.append(
                 (
                     inside,
-                    partial(yield_mean_exchanges, flat[start : start + size], self.group.size, wire_dtype),
+                    partial(
+                        iter_all_reduce_mean_collectives,
+                        flat[start : start + size],
+                        self.group.size,
+                        wire_dtype,
+                    ),
                 )
             )
 
@@ -116,11 +125,11 @@ class GradientAverager:
         self._uncopied.append((name, gradient, wait_until_ready))
         # In a fixed order, since hosts may use different parameters.
         while self._unsent and self._offered.issuperset(self._unsent[0][0]):
-            steps = self._copy_then_reduce(self._uncopied, self._unsent.popleft()[1]())
-            self._jobs.append(self.group.reduce(steps, MessageTag.GRADIENTS, self._flat))
+            steps = self._copy_gradients_then_reduce(self._uncopied, self._unsent.popleft()[1]())
+            self._jobs.append(self.group.start_all_reduce(steps, MessageTag.GRADIENTS, self._flat))
             self._uncopied = []
 
-    def _copy_then_reduce(
+    def _copy_gradients_then_reduce(
         self, gradients: list[tuple[str, Tensor | None, Job | None]], collectives: Steps
     ) -> Steps:
         for name, gradient, ready in gradients:
@@ -132,7 +141,7 @@ class GradientAverager:
                 self.means[name].view_as(gradient).copy_(gradient)
         yield from collectives
 
-    def finish(self, scalars: HostScalars) -> list[Job]:
+    def submit_remaining_gradients(self, scalars: HostStepMetadata) -> list[Job]:
         """Submit the remaining gradients for averaging, send this host's scalars (``scalars``) to the others,
         and return the background jobs to wait for.
         """
@@ -146,15 +155,15 @@ class GradientAverager:
         )
         jobs = [
             *self._jobs,
-            self.group.reduce(self._gather_scalars_and_grad_flags(used), MessageTag.GRADIENTS),
+            self.group.start_all_reduce(self._gather_scalars_and_grad_flags(used), MessageTag.GRADIENTS),
         ]
         self._reset_pending_gradients()
         return jobs
 
     def _gather_scalars_and_grad_flags(self, local_values: Tensor) -> Steps:
         received = yield CollectiveRequest(CollectiveKind.GATHER, local_values)
-        fields = len(HostScalars._fields)
-        self.notes = [HostScalars(*row) for row in received[:, :fields].tolist()]
+        fields = len(HostStepMetadata._fields)
+        self.notes = [HostStepMetadata(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()
 
     @torch.no_grad()
@@ -163,7 +172,7 @@ class GradientAverager:
         one.
         """
         if self._reduction is not None:
-            self._reduction.end_step(self._reduction.checksum)
+            self._reduction.reset_residuals_on_overflow(self._reduction.checksum)
         names = [name for name, used in zip(self.means, self.used, strict=True) if used]
         for name in names:
             get_or_create_grad(self._params[name]).copy_(self.means[name].view_as(self._params[name]))

@@ -19,10 +19,10 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LaunchError
-from hf_decentral.network import get_source_address, join_address, split_address
+from hf_decentral.network import get_local_address_for_host, join_host_port, split_host_port
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps
-from hf_decentral.transport.lost import describe_cause
+from hf_decentral.transport.lost import summarize_distributed_error
 
 Job = Callable[..., Any]
 """Waits for background work and returns its result, like ``Future.result``."""
@@ -52,7 +52,7 @@ def find_own_address(lighthouse: str) -> str:
         if interface:
             addresses = {entry.family: entry.address for entry in psutil.net_if_addrs()[interface][::-1]}
             return str(addresses.get(socket.AF_INET) or addresses[socket.AF_INET6])
-        return get_source_address(split_address(lighthouse)[0])
+        return get_local_address_for_host(split_host_port(lighthouse)[0])
     except (OSError, KeyError) as error:
         where = f"on GLOO_SOCKET_IFNAME={interface}" if interface else f"that reaches {lighthouse} ({error})"
         raise LaunchError(
@@ -62,12 +62,12 @@ def find_own_address(lighthouse: str) -> str:
         ) from error
 
 
-def open_store(host: str) -> tuple[Any, str]:
+def start_tcp_store_server(host: str) -> tuple[Any, str]:
     """Return a TCPStore that listens only on this address, and its ``HOST:PORT``."""
     listener = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     port = listener.getsockname()[1]
     store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
-    return store, join_address(host, port)
+    return store, join_host_port(host, port)
 
 
 @contextmanager
@@ -75,7 +75,7 @@ def _translate_gloo_errors() -> Iterator[None]:
     try:
         yield
     except RuntimeError as error:
-        raise GroupBrokenError(describe_cause(error)) from None
+        raise GroupBrokenError(summarize_distributed_error(error)) from None
 
 
 def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> Job:
@@ -142,7 +142,7 @@ class HostGroup:
             options = gloo._Options()
             options._devices, options._threads = [gloo.create_device(hostname=address)], 1
             options._timeout = timedelta(seconds=min(self._timeout, _CONNECT_SECONDS))
-            client = TCPStore(*split_address(store), is_master=False, timeout=options._timeout)
+            client = TCPStore(*split_host_port(store), is_master=False, timeout=options._timeout)
             self._gloo = gloo(PrefixStore(name, client), self.rank, self.size, options)
         if self._closed:
             self._gloo = None
@@ -166,7 +166,7 @@ class HostGroup:
                 self.sent_bytes[tag] += tensor.nbytes
         return works
 
-    def finish(self, works: list[Any], timeout: float | None = None) -> None:
+    def wait_for_works(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed; raise GroupBrokenError if one fails or
         times out.
         """
@@ -184,9 +184,9 @@ class HostGroup:
         works = self._next_barrier.pop(tag, None) or self.post_sends_and_receives(tag, first)
         # Before sending: then no peer has left yet.
         self._next_barrier[tag] = self.post_sends_and_receives(tag, following)
-        self.finish(works + self.post_sends_and_receives(tag, outbox=own), timeout)
+        self.wait_for_works(works + self.post_sends_and_receives(tag, outbox=own), timeout)
 
-    def gather(self, tensor: Tensor) -> Job:
+    def start_all_gather(self, tensor: Tensor) -> Job:
         """Start an all-gather of a small CPU tensor; return a function that waits for all tensors, stacked by
         rank.
         """
@@ -197,7 +197,7 @@ class HostGroup:
                 [(peer, every[peer]) for peer in self.peers],
                 [(peer, tensor) for peer in self.peers],
             )
-            self.finish(self.post_sends_and_receives(MessageTag.SMALL, inbox, outbox))
+            self.wait_for_works(self.post_sends_and_receives(MessageTag.SMALL, inbox, outbox))
             return every
 
         return self.run_in_background(exchange)
@@ -215,19 +215,19 @@ class HostGroup:
         def transfer() -> list[Tensor] | None:
             chunks = torch.split(data, _CHUNK_BYTES)
             if not self.rank:
-                self.finish(
+                self.wait_for_works(
                     self.post_sends_and_receives(
                         tag, outbox=[(peer, c) for c in chunks for peer in self.peers]
                     )
                 )
                 return None
-            self.finish(self.post_sends_and_receives(tag, inbox=[(0, chunk) for chunk in chunks]))
+            self.wait_for_works(self.post_sends_and_receives(tag, inbox=[(0, chunk) for chunk in chunks]))
             parts = zip(tensors, torch.split(data, [t.nbytes for t in tensors]), strict=True)
             return [part.clone().view(t.dtype).view(t.shape) for t, part in parts]  # cloned for alignment
 
         return self.run_in_background(transfer)
 
-    def reduce(self, steps: Steps, tag: MessageTag, like: Tensor | None = None) -> Job:
+    def start_all_reduce(self, steps: Steps, tag: MessageTag, like: Tensor | None = None) -> Job:
         """Run an All-Reduce in the background, and return a function that waits for it.
 
         The generator ``steps`` yields its collectives: one gather, or a scatter and then a gather of equal
@@ -250,7 +250,7 @@ class HostGroup:
         if self._closed:
             raise GroupBrokenError("the group was closed")
         if flight := previous():
-            self.finish(flight.works)
+            self.wait_for_works(flight.works)
         with staging.on_side_stream():
             try:
                 if flight:
@@ -285,7 +285,7 @@ class HostGroup:
         for peer in self.peers:
             # Gloo's abort() leaves the sockets open, but a receive that times out closes them all.
             with suppress(GroupBrokenError):
-                self.finish(self.check_connection(peer), 0.001)
+                self.wait_for_works(self.check_connection(peer), 0.001)
         self._closed, self._gloo = True, None
         self._next_barrier.clear()
         self._threads = [BackgroundThread() for _ in self._threads]
@@ -298,7 +298,7 @@ def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
-def yield_mean_exchanges(values: Tensor, hosts: int, wire_dtype: torch.dtype) -> Steps:
+def iter_all_reduce_mean_collectives(values: Tensor, hosts: int, wire_dtype: torch.dtype) -> Steps:
     """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts, sent as
     dtype ``wire_dtype``.
 

@@ -19,11 +19,11 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import MessageTag, yield_mean_exchanges
+from hf_decentral.elastic.group import MessageTag, iter_all_reduce_mean_collectives
 from hf_decentral.elastic.host import LocalProcessGroup
-from hf_decentral.elastic.membership import HostFinishedEarly, HostMembership
+from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_step_loop_error
+from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_non_elastic_loop_error
 from hf_decentral.engine.parameters import get_params
 from hf_decentral.engine.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
@@ -61,7 +61,7 @@ class ElasticHandler(SyncHandler):
         self.tally.faults = HostFaultCounts()
 
     @cached_property
-    def _host(self) -> LocalProcessGroup:
+    def _local_group(self) -> LocalProcessGroup:
         return LocalProcessGroup(self.config.workers)
 
     @property
@@ -104,12 +104,12 @@ class ElasticHandler(SyncHandler):
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
-        with state.guard_partial_load():
+        with state.forbid_saving_if_load_fails():
             step, self.started_run = self._run_on_first_process(
                 lambda: self._membership.join(step, saved_step)
             )
-            if self._host.run_on_first_process(lambda: state.received):
-                self._host.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
+            if self._local_group.run_on_first_process(lambda: state.received):
+                self._local_group.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
         for held in objects.values():
             if isinstance(held, GradScaler) and held.is_enabled():
                 held._per_optimizer_states.clear()  # of the step in which this host was left behind
@@ -118,13 +118,15 @@ class ElasticHandler(SyncHandler):
         self.joined = True
         return step
 
-    def _create_training_state(self, objects: Mapping[str, Any], run: Mapping[str, object]) -> TrainingState:
+    def _create_training_state(
+        self, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
+    ) -> TrainingState:
         model = nn.ModuleList(map(_unwrap_model, self.models))
         trained = self._get_trained_param_ids()
         self._params = {name: p for name, p in model.named_parameters() if id(p) in trained}
         _check_parameters_supported(model, self._params, len(trained))
-        state = TrainingState(model, self.optimizers, objects)
-        if self._host.leads:
+        state = TrainingState(model, self.optimizers, stateful)
+        if self._local_group.leads:
             settings = {
                 "the protocol version": _PROTOCOL,
                 "--slots": self.elastic.slots,
@@ -133,7 +135,7 @@ class ElasticHandler(SyncHandler):
                 "the number of processes": self.config.workers,
                 **state.describe_for_comparison(),
                 "the number of trained weights": sum(p.numel() for p in self._params.values()),
-                **run,
+                **shared_settings,
             }
             texts = {subject: str(value) for subject, value in settings.items()}
             size = sum(p.nbytes for p in self._params.values())
@@ -170,14 +172,14 @@ class ElasticHandler(SyncHandler):
                 return None, [], stop.code
 
         try:
-            result, self.slots, status = self._host.run_on_first_process(attempt)
+            result, self.slots, status = self._local_group.run_on_first_process(attempt)
         except LeftBehind:
             self.joined, self.slots = False, []
             raise
         if status:
             save, self.joined = self.save_on_signal if self.joined else None, False
             folder = save and save()
-            if self._host.leads:
+            if self._local_group.leads:
                 outcome = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
                 logger.warning("Stopped by a signal while waiting for other hosts. %s.", outcome)
             raise Preempted(status)
@@ -193,9 +195,9 @@ class ElasticHandler(SyncHandler):
                 "with a lighthouse the trained parameters stay the same, so that a restarted host fits in",
                 "train each phase as a run of its own",
             )
-        self._run_on_first_process(lambda: self._begin_step(step))
+        self._run_on_first_process(lambda: self._begin_step_on_first_process(step))
 
-    def _begin_step(self, step: int) -> None:
+    def _begin_step_on_first_process(self, step: int) -> None:
         self._membership.begin_step(step)
 
     def backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
@@ -203,7 +205,7 @@ class ElasticHandler(SyncHandler):
         alone.
         """
         if not self.joined:
-            raise make_step_loop_error()
+            raise make_non_elastic_loop_error()
         return super().backward(sync_gradients)
 
     def mean(self, value: float) -> float:
@@ -214,8 +216,12 @@ class ElasticHandler(SyncHandler):
 
         def attempt() -> float:
             group, own = self._membership.group, torch.tensor([value], dtype=torch.float64, device="cpu")
-            self._membership.wait(
-                [group.reduce(yield_mean_exchanges(own, group.size, own.dtype), MessageTag.MEAN)]
+            self._membership.wait_for_jobs(
+                [
+                    group.start_all_reduce(
+                        iter_all_reduce_mean_collectives(own, group.size, own.dtype), MessageTag.MEAN
+                    )
+                ]
             )
             return float(own)
 
@@ -232,7 +238,7 @@ class ElasticHandler(SyncHandler):
         self._membership.ending = True
         try:
             self._wait_for_others_to_finish()
-        except HostFinishedEarly:
+        except HostFinishedBeforeMajority:
             self._membership.leave_and_invalidate_state()
             logger.warning("Slot %d stops early. The others continue, and publish.", self.elastic.slot)
 
@@ -261,7 +267,7 @@ class ElasticHandler(SyncHandler):
         self.leave()
         super().reset()
 
-    def read_counters(self) -> TrafficCounters:
+    def read_traffic_counters(self) -> TrafficCounters:
         """Return this host's bytes sent and seconds waited, and for comparison what DDP would send per byte
         of gradients with as many workers.
         """

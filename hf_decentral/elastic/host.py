@@ -20,17 +20,17 @@ from hf_decentral.transport import messages
 T = TypeVar("T")
 
 
-class _HostChannel:
+class _IntraHostChannel:
     """Carries the training state between the processes of a host."""
 
     def __init__(self, group: Any, on_progress: Callable[[], None] = lambda: None) -> None:
         self._group, self._on_progress = group, on_progress
 
-    def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+    def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         works = [self._group.recv([tensor], peer, 0) for peer, tensor in inbox]
         return works + [self._group.send([tensor], peer, 0) for peer, tensor in outbox]
 
-    def finish(self, works: list[Any]) -> None:
+    def wait_for_works(self, works: list[Any]) -> None:
         for work in works:
             work.wait()
         self._on_progress()
@@ -73,10 +73,10 @@ class LocalProcessGroup:
             return
         if self.leads:
             transfer.send_state(
-                _HostChannel(self._group, on_progress), range(1, dist.get_world_size()), state
+                _IntraHostChannel(self._group, on_progress), range(1, dist.get_world_size()), state
             )
         else:
-            transfer.receive_state(_HostChannel(self._group), 0, state)
+            transfer.receive_state(_IntraHostChannel(self._group), 0, state)
 
     @torch.no_grad()
     def broadcast_(self, tensors: Sequence[Tensor]) -> None:

@@ -15,7 +15,7 @@ from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.network import join_address, split_address
+from hf_decentral.network import join_host_port, split_host_port
 
 _HEARTBEAT_SECONDS = 0.2
 _REQUEST, _QUORUM = timedelta(seconds=2), timedelta(seconds=4)
@@ -66,12 +66,12 @@ def serve_lighthouse(bind: str, heartbeat_timeout: float) -> Iterator[str]:
 
     Port 0 picks a free port.
     """
-    host, port = split_address(bind, "--bind")
+    host, port = split_host_port(bind, "--bind")
     coordination = require_torchft()
     try:
         # With these limits a quorum is simply all live hosts. The hosts check for a majority of their slots.
         server = coordination.LighthouseServer(
-            bind=join_address(host, port),
+            bind=join_host_port(host, port),
             min_replicas=1,
             join_timeout_ms=_DAY_MS,
             heartbeat_timeout_ms=round(heartbeat_timeout * 1000),
@@ -83,7 +83,7 @@ def serve_lighthouse(bind: str, heartbeat_timeout: float) -> Iterator[str]:
             "give another one with --bind",
         ) from error
     try:
-        yield join_address(host, int(server.address().rpartition(":")[2]))
+        yield join_host_port(host, int(server.address().rpartition(":")[2]))
     finally:
         server.shutdown()
 
@@ -93,7 +93,7 @@ class LighthouseConnection:
 
     def __init__(self, address: str, name: str) -> None:
         self._connect = require_torchft().LighthouseClient
-        self._url, self._name = f"http://{join_address(*split_address(address))}", name
+        self._url, self._name = f"http://{join_host_port(*split_host_port(address))}", name
         self._client: Any = None
         self._closed = threading.Event()
         self._thread = threading.Thread(

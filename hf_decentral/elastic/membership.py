@@ -29,14 +29,20 @@ import torch
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import transfer
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import GroupBrokenError, HostGroup, Job, MessageTag, yield_mean_exchanges
+from hf_decentral.elastic.group import (
+    GroupBrokenError,
+    HostGroup,
+    Job,
+    MessageTag,
+    iter_all_reduce_mean_collectives,
+)
 from hf_decentral.elastic.monitor import QuorumMonitor
 from hf_decentral.elastic.quorum import Commit, HostStatus, NextGroupPlan, list_hosts_ready_to_join
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.tally import StepStatistics
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
-from hf_decentral.network import split_address
-from hf_decentral.transport.link_test import LinkBandwidth, measure_link
+from hf_decentral.network import split_host_port
+from hf_decentral.transport.link_test import LinkBandwidth, measure_link_bandwidth
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -45,7 +51,7 @@ _SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun 
 _ATTEMPTS, _NEWCOMER_ATTEMPTS, _ENDING_ATTEMPTS = 6, 3, 2  # so that the others outlast these two kinds
 
 
-class HostFinishedEarly(Exception):
+class HostFinishedBeforeMajority(Exception):
     """Raised when this host has taken its last step but a majority of hosts still trains. Handled
     internally.
     """
@@ -104,7 +110,7 @@ class HostMembership:
         self.status.step, self.status.saved, self._waiting_since = step, saved_step, time.monotonic()
         self.status.mixed, self._attempts = self._state.mixed, 0
         try:
-            self.regroup(between_steps=True)
+            self.form_new_group(between_steps=True)
         except BaseException:
             self.leave_and_invalidate_state()  # the caller may live on, and the others must not wait for it
             self.status.group = self.status.request = ""
@@ -118,10 +124,10 @@ class HostMembership:
         self._monitor.active_at = self._waiting_since = time.monotonic()
         self.status.compute_seconds = float(self._tally.get_totals().compute_seconds)
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
-        self._monitor.joins.check_new_members_survived(step, self.slots)
+        self._monitor.joins.record_lost_joiners_as_failed(step, self.slots)
         newcomers = list_hosts_ready_to_join(self._monitor.hosts)
-        if newcomers or self._has_member_left() or self.group.size < self.config.majority:
-            self.regroup(between_steps=True)
+        if newcomers or self._has_member_left() or self.group.size < self.config.min_live_hosts:
+            self.form_new_group(between_steps=True)
 
     @contextmanager
     def extend_stall_deadline(self) -> Iterator[None]:
@@ -140,7 +146,7 @@ class HostMembership:
         """
         self._monitor.active_at = time.monotonic()
 
-    def wait(self, jobs: Iterable[Job]) -> list[Any]:
+    def wait_for_jobs(self, jobs: Iterable[Job]) -> list[Any]:
         """Wait for the group's background jobs and return their results; raise GroupBrokenError as soon as a
         host leaves.
         """
@@ -157,8 +163,8 @@ class HostMembership:
                 return job(_POLL_SECONDS)
             if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
                 _raise_if_sigterm_received()
-            if self.ending and len(self.find_hosts_at_later_step()) >= self.config.majority:
-                raise HostFinishedEarly
+            if self.ending and len(self.find_hosts_at_later_step()) >= self.config.min_live_hosts:
+                raise HostFinishedBeforeMajority
             if self._has_member_left():
                 raise GroupBrokenError("another host has left the group")
             live = {host.name for host in self._monitor.hosts}
@@ -184,24 +190,26 @@ class HostMembership:
     def wait_for_all_to_finish(self) -> None:
         """Wait until all live hosts have taken their last step."""
         self.run_collective_with_retry(
-            lambda: self.wait([self.group.run_in_background(partial(self.group.barrier, MessageTag.END))])
+            lambda: self.wait_for_jobs(
+                [self.group.run_in_background(partial(self.group.barrier, MessageTag.END))]
+            )
         )
 
-    def run_collective_with_retry(self, attempt: Callable[[], T]) -> T:
-        """Run the collective ``attempt`` and return its result, retrying on a new group whenever a host
+    def run_collective_with_retry(self, collective_fn: Callable[[], T]) -> T:
+        """Run the collective ``collective_fn`` and return its result, retrying on a new group whenever a host
         fails.
 
-        ``attempt`` must leave its inputs unchanged.
+        ``collective_fn`` must leave its inputs unchanged.
         """
         while True:
             commit = self._make_next_commit_id(self.status.step, self.status.committed)
             try:
-                result = attempt()
+                result = collective_fn()
                 self._confirm_collective_on_all_hosts(commit)
                 return result
             except GroupBrokenError as error:
                 cause = str(error)
-            self.regroup(cause)
+            self.form_new_group(cause)
             if commit in self._adopted:
                 return result
 
@@ -215,10 +223,10 @@ class HostMembership:
         If the barrier fails on only some hosts, they already have the result and can still apply it.
         """
         self.status.prepared = commit
-        self.wait([self.group.run_in_background(partial(self.group.barrier, MessageTag.BARRIER))])
+        self.wait_for_jobs([self.group.run_in_background(partial(self.group.barrier, MessageTag.BARRIER))])
         self.status.committed = commit
 
-    def regroup(self, cause: str = "", between_steps: bool = False) -> None:
+    def form_new_group(self, cause: str = "", between_steps: bool = False) -> None:
         """Close the current group and form a new one from the live hosts, sending the training state to
         joining ones.
 
@@ -243,14 +251,14 @@ class HostMembership:
             if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS):
                 raise self._make_unreachable_error(plan, cause)
             try:
-                self._form_group(plan)
+                self._connect_planned_group(plan)
                 break
             except GroupBrokenError as error:
                 cause = str(error)
             if plan.joiners:
                 self._record_failed_join(plan, cause)
                 began = time.monotonic()
-        self._report_new_group(plan, cause, time.monotonic() - paused_at)
+        self._log_membership_change(plan, cause, time.monotonic() - paused_at)
 
     def _leave_if_failing_since_join(self, cause: str) -> None:
         """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
@@ -272,16 +280,16 @@ class HostMembership:
         slots = [host.slot for host in plan.joiners]
         logger.warning("Step %d: %s could not join (%s).", plan.step, _format_host_indices(slots), cause)
         if self.config.slot not in slots:
-            self._monitor.joins.count_failed_join(slots)
+            self._monitor.joins.record_failed_join(slots)
 
-    def _wait_for_group_plan(self, began: float) -> NextGroupPlan:
+    def _wait_for_group_plan(self, start_time: float) -> NextGroupPlan:
         report_at = _REPORT_SECONDS
         while True:
             with suppress(Empty):
                 answer = self._monitor.answers.get(timeout=_SIGNAL_SECONDS)
                 break
             _raise_if_sigterm_received()
-            if (waited := time.monotonic() - began) > self.patience:
+            if (waited := time.monotonic() - start_time) > self.patience:
                 raise self._make_no_majority_error()
             if waited > report_at:
                 logger.warning("Slot %d is waiting: %s.", self.config.slot, self._describe_live_hosts())
@@ -300,21 +308,23 @@ class HostMembership:
             )
         return answer
 
-    def _form_group(self, plan: NextGroupPlan) -> None:
+    def _connect_planned_group(self, plan: NextGroupPlan) -> None:
         status, rank = self.status, self._names.index(self.status.name)
         if plan.committed and status.prepared == plan.committed:
             status.committed = plan.committed
             self._adopted.append(plan.committed)
         self._sent_before = self.sent_bytes
         group = self.group = HostGroup(rank, len(self._names), self.config.comm_timeout)
-        address = split_address(status.store)[0]
-        self.wait([group.run_in_background(partial(group.connect, plan.donor.store, plan.name, address))])
+        address = split_host_port(status.store)[0]
+        self.wait_for_jobs(
+            [group.run_in_background(partial(group.connect, plan.donor.store, plan.name, address))]
+        )
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
         self._confirm_collective_on_all_hosts(self._make_next_commit_id(plan.step, plan.committed))
         if plan.committed:
-            self._monitor.joins.watch_new_members((host.slot for host in plan.joiners), plan.step)
+            self._monitor.joins.record_join_step((host.slot for host in plan.joiners), plan.step)
         self.formed_at = plan.step
 
     def _measure_or_reuse_link_speed(self, plan: NextGroupPlan) -> None:
@@ -324,12 +334,18 @@ class HostMembership:
         group = self.group
 
         def average_(values: torch.Tensor) -> None:
-            self.wait([group.reduce(yield_mean_exchanges(values, group.size, values.dtype), MessageTag.MEAN)])
+            self.wait_for_jobs(
+                [
+                    group.start_all_reduce(
+                        iter_all_reduce_mean_collectives(values, group.size, values.dtype), MessageTag.MEAN
+                    )
+                ]
+            )
 
         if not plan.committed and group.size > 1:
             counted = list(group.sent_bytes), self.waited_seconds
             self.status.link = list(
-                measure_link(average_, group.size, self._model_bytes, torch.device("cpu"))
+                measure_link_bandwidth(average_, group.size, self._model_bytes, torch.device("cpu"))
             )
             group.sent_bytes, self.waited_seconds = counted
         self.status.link = self.status.link or plan.donor.link
@@ -339,7 +355,7 @@ class HostMembership:
 
     def _transfer_state(self, plan: NextGroupPlan, own_status: HostStatus) -> None:
         began = self._waiting_since = time.monotonic()
-        channel = transfer.GroupChannel(self.group, self._wait_for_transfer_job, self.config.comm_timeout)
+        channel = transfer.InterHostChannel(self.group, self._wait_for_transfer_job, self.config.comm_timeout)
         try:
             if own_status is plan.donor:
                 self._send_state(plan)
@@ -358,14 +374,14 @@ class HostMembership:
     def _send_state(self, plan: NextGroupPlan) -> None:
         ranks = [plan.members.index(host) for host in plan.joiners]
         idle_ranks = [rank for rank in self.group.peers if rank not in ranks]
-        channel = transfer.GroupChannel(
+        channel = transfer.InterHostChannel(
             self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
         )
         slots = _format_host_indices(host.slot for host in plan.joiners)
         logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
         try:
             transfer.send_state(channel, ranks, self._state)
-        except (GroupBrokenError, HostFinishedEarly):
+        except (GroupBrokenError, HostFinishedBeforeMajority):
             raise
         except Exception as error:  # such as a state_dict() that fails; training does not depend on it
             if not plan.committed:
@@ -373,7 +389,7 @@ class HostMembership:
             raise GroupBrokenError(f"slot {self.config.slot} cannot send its state: {error!r}") from None
         channel.notify_idle_hosts(is_done=True)
 
-    def _receive_state(self, plan: NextGroupPlan, channel: transfer.GroupChannel) -> None:
+    def _receive_state(self, plan: NextGroupPlan, channel: transfer.InterHostChannel) -> None:
         status, donor = self.status, plan.donor
         if status.step > donor.step:
             logger.warning("Slot %d goes back from step %d to the live run's.", status.slot, status.step)
@@ -384,7 +400,7 @@ class HostMembership:
             status.mixed = self._state.mixed
         status.step = donor.step
 
-    def _report_new_group(self, plan: NextGroupPlan, cause: str, seconds: float) -> None:
+    def _log_membership_change(self, plan: NextGroupPlan, cause: str, seconds: float) -> None:
         before, self.slots = self.slots, [host.slot for host in plan.members]
         news = []
         if left := set(before) - set(self.slots):
@@ -414,9 +430,9 @@ class HostMembership:
             return f"the lighthouse at {config.lighthouse} does not answer"
         seen = f"the lighthouse sees {_format_host_indices(slots)}"
         started = any(host.committed for host in self._monitor.hosts)
-        if not started and config.majority <= len(set(slots)) < config.slots:
+        if not started and config.min_live_hosts <= len(set(slots)) < config.slots:
             return f"{seen}; training starts without the rest after {config.comm_timeout:g} s"
-        return f"{seen}; training needs {config.majority} of {config.slots}"
+        return f"{seen}; training needs {config.min_live_hosts} of {config.slots}"
 
     def _make_no_majority_error(self) -> PeerLost:
         return PeerLost(

@@ -78,8 +78,8 @@ class QuorumMonitor:
                 now = time.monotonic()
                 self.status.overdue = now - self._waiting_since > self._config.comm_timeout
                 self.status.stalled = now - self.active_at > self._config.comm_timeout
-                self.joins.publish_results()
-                self._reachability.publish_results()
+                self.joins.publish_failed_join_counts()
+                self._reachability.publish_connection_results()
                 status = asdict(self.status)
             statuses = quorum.parse_statuses(self._client.exchange_statuses(status))
             self._reachability.update_connection_tests(statuses)
@@ -97,7 +97,7 @@ class QuorumMonitor:
             self._wake.wait(_URGENT_SECONDS if self.status.request else _CALM_SECONDS)
 
     def _handle_host_statuses(self, statuses: list[HostStatus]) -> None:
-        hosts, refused = quorum.admit_hosts(statuses)
+        hosts, refused = quorum.split_admitted_and_refused_hosts(statuses)
         self.hosts, self.last_seen = hosts, hosts or self.last_seen
         if not quorum.has_majority(hosts) and not any(host.committed for host in hosts):
             self._waiting_since = time.monotonic()  # latecomers get their time from a majority on
@@ -113,10 +113,10 @@ class QuorumMonitor:
         if me.name in refused:
             if self._refusals[me.name] > _REFUSALS:
                 self._answer_group_request(refused[me.name])
-        elif me.committed and not quorum.has_latest_commit(me, hosts):
+        elif me.committed and not quorum.has_latest_collective_result(me, hosts):
             self._answer_group_request(None)
         elif (plan := quorum.plan_next_group(hosts)) and me in plan.members:
-            if not (refusal := quorum.find_overwrite_error(plan)):
+            if not (refusal := quorum.find_checkpoint_overwrite_error(plan)):
                 self.status.group, self.hosts = plan.name, []  # later quorums show who uses the new group
             self._answer_group_request(refusal or plan)
 

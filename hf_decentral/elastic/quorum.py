@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, MismatchError
-from hf_decentral.network import is_loopback, split_address
+from hf_decentral.network import is_loopback, split_host_port
 
 MAX_FAILED_JOINS = 3  # of a slot, after which it is refused
 REFUSAL_TIMEOUTS = 5  # in multiples of comm_timeout
@@ -89,7 +89,9 @@ def parse_statuses(messages: Iterable[Any]) -> list[HostStatus]:
     return hosts
 
 
-def admit_hosts(hosts: Sequence[HostStatus]) -> tuple[list[HostStatus], dict[str, DecentralizedError]]:
+def split_admitted_and_refused_hosts(
+    hosts: Sequence[HostStatus],
+) -> tuple[list[HostStatus], dict[str, DecentralizedError]]:
     """Decide which hosts may take part in the run. Return the admitted hosts sorted by index (slot), and an
     error for each refused host by name.
     """
@@ -142,7 +144,7 @@ def _make_repeated_join_failure_error(host: HostStatus) -> LaunchError:
 def has_loopback_address(host: HostStatus) -> bool:
     """Return whether a host advertises an address that only its own machine can reach."""
     with suppress(ValueError):
-        return is_loopback(split_address(host.store)[0])
+        return is_loopback(split_host_port(host.store)[0])
     return False
 
 
@@ -214,7 +216,7 @@ def _would_overwrite_later_checkpoint(host: HostStatus, live: HostStatus) -> boo
     return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
 
 
-def find_overwrite_error(plan: NextGroupPlan) -> CheckpointError | None:
+def find_checkpoint_overwrite_error(plan: NextGroupPlan) -> CheckpointError | None:
     """Return a CheckpointError if a new run would overwrite later results on any member's disk, or
     else None.
     """
@@ -224,15 +226,15 @@ def find_overwrite_error(plan: NextGroupPlan) -> CheckpointError | None:
     return _make_checkpoint_overwrite_error(ahead, f"the run would start at step {plan.step}")
 
 
-def _make_checkpoint_overwrite_error(host: HostStatus, position: str) -> CheckpointError:
+def _make_checkpoint_overwrite_error(host: HostStatus, run_step_text: str) -> CheckpointError:
     return CheckpointError(
-        f"{position}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
+        f"{run_step_text}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
         "a restart does not replace them",
         "continue with resume_from_checkpoint=True, give another output_dir, or delete them",
     )
 
 
-def has_latest_commit(host: HostStatus, hosts: Sequence[HostStatus]) -> bool:
+def has_latest_collective_result(host: HostStatus, hosts: Sequence[HostStatus]) -> bool:
     """Return whether a host has the result of the run's latest collective."""
     latest = max(other.committed for other in hosts)
     return bool(latest) and latest in (host.committed, host.prepared)
@@ -251,7 +253,7 @@ def plan_next_group(hosts: Sequence[HostStatus]) -> NextGroupPlan | None:
     if not has_majority(waiting):
         return None
     latest = max(host.committed for host in hosts)
-    current = [host for host in waiting if has_latest_commit(host, hosts)] if latest else waiting
+    current = [host for host in waiting if has_latest_collective_result(host, hosts)] if latest else waiting
     overdue = any(host.overdue for host in current)
     awaited = [h for h in hosts if not latest or h.committed or h.prepared or h.group]
     if not current or not all(host.request or (host.stalled and overdue) for host in awaited):

@@ -90,13 +90,13 @@ class TrainingState:
         model = f"{numbers} numbers in {len(weights)} tensors (layout {compute_json_hash(repr(layout))})"
         return {"the model": model, **describe_model_configs(self._model), **kinds}
 
-    def hash_weights(self) -> Iterator[int]:
+    def iter_weight_hashes(self) -> Iterator[int]:
         """Yield a 56-bit hash of each weight."""
         return hash_tensors(list(self.get_weights().values()))
 
     def compute_weight_hashes(self) -> Tensor:
         """Return the hashes of all weights."""
-        return torch.tensor(list(self.hash_weights()))
+        return torch.tensor(list(self.iter_weight_hashes()))
 
     def split_structure_and_tensors(self, weight_mask: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
         """Prepare the state for sending: return its serialized structure without tensor data, and the
@@ -114,7 +114,7 @@ class TrainingState:
         return messages.encode([weights, dict(zip(self._objects, states, strict=True))]), sections
 
     @torch.no_grad()
-    def load(self, structure: bytes, receive_into: Fill) -> None:
+    def load_from_donor(self, structure: bytes, receive_into: Fill) -> None:
         """Replace this state by another host's, after checking that its serialized structure ``structure``
         fits.
 
@@ -130,7 +130,7 @@ class TrainingState:
         for name, held in self._objects.items():
             tensors: list[Tensor] = []
             with _reraise_as_mismatch_error():
-                state = _allocate_placeholder_tensors(states[name], tensors, held)
+                state = _replace_placeholders_with_empty(states[name], tensors, held)
             receive_into(tensors, total)
             with _reraise_as_mismatch_error():
                 if isinstance(held, Optimizer):
@@ -140,27 +140,29 @@ class TrainingState:
         receive_into([own[name] for name in weights], total)
         self.mixed, self.received = False, True
 
-    def _check_received_shapes(self, weights: Any, states: Any, local_weights: Mapping[str, Tensor]) -> int:
+    def _check_received_shapes(
+        self, received_weights: Any, received_states: Any, local_weights: Mapping[str, Tensor]
+    ) -> int:
         """Check that received weight and optimizer shapes match this host's; return the total bytes of their
         tensors.
         """
-        for name, weight in weights.items():
+        for name, weight in received_weights.items():
             if (weight.shape, weight.dtype) != (local_weights[name].shape, local_weights[name].dtype):
                 raise make_state_mismatch_error(f"{name!r} is {list(weight.shape)} of {weight.dtype}")
-        if list(states) != list(self._objects):
-            raise make_state_mismatch_error(f"it consists of {list(states)}")
+        if list(received_states) != list(self._objects):
+            raise make_state_mismatch_error(f"it consists of {list(received_states)}")
         for name, held in self._objects.items():
             if isinstance(held, Optimizer):
-                _check_moment_shapes(held, states[name])
+                _check_moment_shapes(held, received_states[name])
         found: list[_TensorPlaceholder] = []
-        _map_nested([weights, states], _TensorPlaceholder, found.append)
+        _map_nested([received_weights, received_states], _TensorPlaceholder, found.append)
         total = sum(placeholder.shape.numel() * placeholder.dtype.itemsize for placeholder in found)
         if total > self.max_bytes or any(length < 0 for each in found for length in each.shape):
             raise make_state_mismatch_error(f"it has {total} bytes, and this model allows {self.max_bytes}")
         return total
 
     @contextmanager
-    def guard_partial_load(self) -> Iterator[None]:
+    def forbid_saving_if_load_fails(self) -> Iterator[None]:
         """Return a context for joining a run that keeps a half-received state from being saved.
 
         If the block fails after changing the training state, ``state_dict()`` of the models and optimizers
@@ -220,7 +222,7 @@ def _replace_tensors_with_placeholders(state: Any, tensors: list[Tensor]) -> Any
     return _map_nested(state, Tensor, take)
 
 
-def _allocate_placeholder_tensors(state: Any, tensors: list[Tensor], owner: Any) -> Any:
+def _replace_placeholders_with_empty(state: Any, tensors: list[Tensor], stateful: Any) -> Any:
     """Return a copy of a received state dict with each placeholder replaced by an empty tensor; append those
     to ``tensors``.
     """
@@ -236,9 +238,9 @@ def _allocate_placeholder_tensors(state: Any, tensors: list[Tensor], owner: Any)
 
         return _map_nested(part, _TensorPlaceholder, make)
 
-    if not isinstance(owner, Optimizer):
+    if not isinstance(stateful, Optimizer):
         return allocate(state, None)
-    params = get_params(owner)
+    params = get_params(stateful)
     return {
         key: {k: allocate(moments, params[k]) for k, moments in part.items()}
         if key == "state"
@@ -260,11 +262,11 @@ def _check_moment_shapes(optimizer: Optimizer, state: dict[str, Any]) -> None:
                 raise make_state_mismatch_error(f"{name} of parameter {index} is {list(moments[name].shape)}")
 
 
-def _uses_stock_load_state_dict(owner: Any) -> bool:
+def _uses_stock_load_state_dict(stateful: Any) -> bool:
     """Return whether an object is an optimizer with torch's own ``load_state_dict``, which ignores its old
     state.
     """
-    return isinstance(owner, Optimizer) and type(owner).load_state_dict is Optimizer.load_state_dict
+    return isinstance(stateful, Optimizer) and type(stateful).load_state_dict is Optimizer.load_state_dict
 
 
 def _load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, split_into_chunks
+from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, assign_chunks_to_buffers
 from hf_decentral.elastic.group import HostGroup, Job, Messages, MessageTag
 from hf_decentral.elastic.state import TrainingState, make_state_mismatch_error
 
@@ -30,16 +30,16 @@ _REPORT_SECONDS = 5.0
 class TensorChannel(Protocol):
     """The interface for ordered point-to-point sends and receives of contiguous CPU tensors between ranks."""
 
-    def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+    def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         """Start non-blocking receives and sends of ``(rank, tensor)`` pairs, and return their work
         handles.
         """
 
-    def finish(self, works: list[Any]) -> None:
+    def wait_for_works(self, works: list[Any]) -> None:
         """Block until the given sends and receives have completed."""
 
 
-class GroupChannel:
+class InterHostChannel:
     """Carries the training state between hosts. On the sender, it also reports progress to the hosts that
     only wait.
 
@@ -55,19 +55,19 @@ class GroupChannel:
         self._group, self._wait, self._timeout, self._idle_ranks = group, wait, timeout, idle_ranks
         self._told_at = time.monotonic()
 
-    def post(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
+    def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
         """Start non-blocking receives and sends of ``(rank, tensor)`` pairs, and return their work
         handles.
         """
-        self._report_progress()
+        self._notify_idle_hosts_if_due()
         return self._group.post_sends_and_receives(MessageTag.STATE, inbox, outbox)
 
-    def finish(self, works: list[Any], timeout: float | None = None) -> None:
+    def wait_for_works(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed."""
-        self._report_progress()
-        self._wait(self._group.run_in_background(partial(self._group.finish, works, timeout)))
+        self._notify_idle_hosts_if_due()
+        self._wait(self._group.run_in_background(partial(self._group.wait_for_works, works, timeout)))
 
-    def _report_progress(self) -> None:
+    def _notify_idle_hosts_if_due(self) -> None:
         if self._idle_ranks and time.monotonic() - self._told_at > self._timeout / 4:
             self.notify_idle_hosts(is_done=False)
 
@@ -76,7 +76,11 @@ class GroupChannel:
         advances.
         """
         self._told_at = time.monotonic()
-        self.finish(self.post(outbox=[(rank, _make_int_tensor(is_done)) for rank in self._idle_ranks]))
+        self.wait_for_works(
+            self.post_sends_and_receives(
+                outbox=[(rank, _make_int_tensor(is_done)) for rank in self._idle_ranks]
+            )
+        )
 
     def wait_for_transfer_end(self, donor: int) -> None:
         """Wait while rank ``donor`` sends the training state to other hosts; fail if it stops reporting
@@ -84,7 +88,7 @@ class GroupChannel:
         """
         done = _make_int_tensor(False)
         while not done:
-            self.finish(self.post([(donor, done)]), 2 * self._timeout)
+            self.wait_for_works(self.post_sends_and_receives([(donor, done)]), 2 * self._timeout)
 
 
 def _make_int_tensor(value: int) -> Tensor:
@@ -98,17 +102,17 @@ class _InFlightMessageLimiter:
         self._channel = channel
         self._posted: deque[list[Any]] = deque()
 
-    def post(self, inbox: Messages = (), outbox: Messages = ()) -> None:
+    def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> None:
         """Start receives and sends; if too many are in flight, wait for the oldest so that its buffer can be
         reused.
         """
-        self._posted.append(self._channel.post(inbox, outbox))
+        self._posted.append(self._channel.post_sends_and_receives(inbox, outbox))
         if len(self._posted) == _WINDOW:
-            self._channel.finish(self._posted.popleft())
+            self._channel.wait_for_works(self._posted.popleft())
 
     def drain(self) -> None:
         while self._posted:
-            self._channel.finish(self._posted.popleft())
+            self._channel.wait_for_works(self._posted.popleft())
 
 
 @torch.no_grad()
@@ -117,22 +121,24 @@ def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingStat
     base model.
     """
     window, hashes = _InFlightMessageLimiter(channel), []
-    for own in state.hash_weights():
+    for own in state.iter_weight_hashes():
         theirs = [_make_int_tensor(0) for _ in ranks]
         hashes.append((own, theirs))
-        window.post(zip(ranks, theirs, strict=True))
+        window.post_sends_and_receives(zip(ranks, theirs, strict=True))
     window.drain()
     outline, sections = state.split_structure_and_tensors(
         [any(int(other) != own for other in theirs) for own, theirs in hashes]
     )
-    window.post(outbox=[(rank, _make_int_tensor(len(outline))) for rank in ranks])
+    window.post_sends_and_receives(outbox=[(rank, _make_int_tensor(len(outline))) for rank in ranks])
     window.drain()
     buffers = allocate_transfer_buffers(_WINDOW, state.get_weights().values())
     for tensors in ([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], *sections):
-        for data, chunk in split_into_chunks(tensors, buffers):
+        for data, chunk in assign_chunks_to_buffers(tensors, buffers):
             for part, place in chunk:
                 place.copy_(part)
-            window.post([(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks])
+            window.post_sends_and_receives(
+                [(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks]
+            )
         window.drain()
 
 
@@ -142,9 +148,9 @@ def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> N
     ``state.mixed`` stays True to mark the state as inconsistent.
     """
     window, header = _InFlightMessageLimiter(channel), _make_int_tensor(0)
-    for own in state.hash_weights():
-        window.post(outbox=[(donor, _make_int_tensor(own))])
-    window.post([(donor, header)])
+    for own in state.iter_weight_hashes():
+        window.post_sends_and_receives(outbox=[(donor, _make_int_tensor(own))])
+    window.post_sends_and_receives([(donor, header)])
     window.drain()
     if not 0 < (size := int(header)) <= state.max_bytes:
         raise make_state_mismatch_error(
@@ -155,7 +161,7 @@ def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> N
     )
     outline = torch.empty(size, dtype=torch.uint8, device="cpu")
     receiver.receive_into([outline], size)
-    state.load(outline.numpy().tobytes(), receiver.receive_into)
+    state.load_from_donor(outline.numpy().tobytes(), receiver.receive_into)
 
 
 class _ChunkReceiver:
@@ -170,11 +176,11 @@ class _ChunkReceiver:
         the progress log.
         """
         acknowledgements = _InFlightMessageLimiter(self._channel)
-        for chunk in self._receive_chunks(split_into_chunks(tensors, self._buffers)):
+        for chunk in self._receive_chunks(assign_chunks_to_buffers(tensors, self._buffers)):
             for part, place in chunk:
                 part.copy_(place)
                 self._bytes += part.nbytes
-            acknowledgements.post(outbox=[(self._donor, _make_int_tensor(0))])
+            acknowledgements.post_sends_and_receives(outbox=[(self._donor, _make_int_tensor(0))])
             if time.monotonic() - self._reported_at > _REPORT_SECONDS:
                 logger.warning(
                     "Receiving the training state: %.0f of %.0f MB.", self._bytes / 1e6, total / 1e6
@@ -187,11 +193,11 @@ class _ChunkReceiver:
 
         def take() -> Chunk:
             works, chunk = posted.popleft()
-            self._channel.finish(works)
+            self._channel.wait_for_works(works)
             return chunk
 
         for data, chunk in chunks:
-            posted.append((self._channel.post([(self._donor, data)]), chunk))
+            posted.append((self._channel.post_sends_and_receives([(self._donor, data)]), chunk))
             if len(posted) == _WINDOW:
                 yield take()
         while posted:

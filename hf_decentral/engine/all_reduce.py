@@ -72,7 +72,7 @@ class QuantizedAllReduce:
 
     1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
     2. The gradients are split into fixed chunks. When a chunk is complete,
-    ``QuantizedReducer.iter_collectives`` for it is
+    ``QuantizedReducer.iter_all_reduce_collectives`` for it is
        submitted to the ``CollectivePipeline``, and backward continues.
     3. Each chunk takes two all-to-alls between hosts, and two more inside hosts of several workers; see
        ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
@@ -170,7 +170,7 @@ class QuantizedAllReduce:
             first = own.to(own.device if mesh is None else mesh.device_type).contiguous()
             self._pipeline.broadcast_(first)
             own.copy_(first)
-        self._pipeline.connect(first)
+        self._pipeline.init_nccl_communicators(first)
         self._numel = _count_trainable_elements(model)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
@@ -210,7 +210,7 @@ class QuantizedAllReduce:
         self._numel = _count_trainable_elements(model.module)
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
-        self._pipeline.connect(like)
+        self._pipeline.init_nccl_communicators(like)
         self._build_gradient_reduction("", {name: self._shapes[name] for name in reduced}, like.device)
 
     def compile(self) -> bool:
@@ -268,11 +268,11 @@ class QuantizedAllReduce:
         gradients = _split_by_parameter(buffer, sizes)
         for name, parameter in zip(names, bucket.parameters(), strict=True):
             reduction.warn_if_gradient_masked(name, parameter, gradients[name])
-        self._gradients.update(self._add_unsent_gradients(gradients))
+        self._gradients.update(self._add_carried_over_gradients(gradients))
         chunks, self._unsent = self._unsent, []
         for chunk in chunks:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
-                self._pipeline.submit(reduction.iter_collectives(chunk, self._gradients), buffer)
+                self._pipeline.submit(reduction.iter_all_reduce_collectives(chunk, self._gradients), buffer)
             else:
                 self._unsent.append(chunk)
         future = make_gradient_future(buffer)
@@ -284,18 +284,20 @@ class QuantizedAllReduce:
             self._gradients, self._buckets = {}, []
         return future
 
-    def _finish_ddp_backward(self, like: Tensor) -> None:
+    def _finish_ddp_backward(self, device_like: Tensor) -> None:
         # Wait inside the hook, since an error in a future would reach the user as a failed cast.
         self._pipeline.wait()
-        self._reductions[""].end_step(self._reductions[""].checksum)
+        self._reductions[""].reset_residuals_on_overflow(self._reductions[""].checksum)
         if self._gradients.keys() != self._reductions[""].sizes.keys():
             # Parameters were frozen or unfrozen between wrapping and attaching. Averaging twice does no harm.
             self._build_gradient_reduction(
-                "", {n: s for n, s in self._shapes.items() if n in self._gradients}, like.device
+                "", {n: s for n, s in self._shapes.items() if n in self._gradients}, device_like.device
             )
             for chunk in self._reductions[""].chunks:
-                self._pipeline.submit(self._reductions[""].iter_collectives(chunk, self._gradients), like)
-            self._finish_ddp_backward(like)
+                self._pipeline.submit(
+                    self._reductions[""].iter_all_reduce_collectives(chunk, self._gradients), device_like
+                )
+            self._finish_ddp_backward(device_like)
 
     def _reduce_fsdp_gradients(self, module: str, buffer: Tensor) -> None:
         """Average one module's gradient shards over the workers (model replicas); FSDP2 calls this after
@@ -327,9 +329,9 @@ class QuantizedAllReduce:
             )
         if module not in self._reductions or self._reductions[module].sizes != sizes:
             self._build_gradient_reduction(module, shapes, buffer.device)
-        reduction, gradients = self._reductions[module], self._add_unsent_gradients(gradients)
+        reduction, gradients = self._reductions[module], self._add_carried_over_gradients(gradients)
         for chunk in reduction.chunks:
-            self._pipeline.submit(reduction.iter_collectives(chunk, gradients), buffer)
+            self._pipeline.submit(reduction.iter_all_reduce_collectives(chunk, gradients), buffer)
         self._pipeline.wait()
         self._step_ended = False
         Variable._execution_engine.queue_callback(self._finish_fsdp_backward)
@@ -343,7 +345,7 @@ class QuantizedAllReduce:
             own = torch.stack([reduction.checksum for reduction in self._reductions.values()]).sum(0)
             checksums = self._pipeline.gather_shards(own)
             for reduction in self._reductions.values():
-                reduction.end_step(checksums)
+                reduction.reset_residuals_on_overflow(checksums)
 
     def _build_gradient_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
         """Create the :class:`QuantizedReducer` that averages a module's gradients of the given shapes,
@@ -362,7 +364,7 @@ class QuantizedAllReduce:
             self._stored_residuals = reduction.load_residuals(self._stored_residuals)
         self._reductions[module] = reduction
 
-    def _add_unsent_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _add_carried_over_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
         """Add to each gradient, in place, the amount that earlier backward passes have not sent yet. That is
         a stored quantization residual (rounding error), or gradients accumulated without All-Reduce.
         """

@@ -17,7 +17,7 @@ from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handshake import (
     SettingRows,
     broadcast_from_first_worker,
-    build_on_all_ranks,
+    build_and_compare_across_ranks,
     describe_parameters,
 )
 from hf_decentral.engine.hooks import install_hooks
@@ -27,14 +27,14 @@ from hf_decentral.engine.parameters import (
     get_trainable_params,
     reshard_fsdp_modules,
 )
-from hf_decentral.engine.plan import GossipPlan, Order, make_plan
+from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.engine.registry import HANDLE, find_handle, list_handles
-from hf_decentral.engine.step import assign_rules
+from hf_decentral.engine.step import assign_averaging_rules
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.transport import InMemoryTransport, ProcessTransport, Transport, find_hosts
-from hf_decentral.transport.groups import track_groups
+from hf_decentral.transport.groups import create_and_track_process_groups
 from hf_decentral.transport.processes import open_transport
 
 if TYPE_CHECKING:
@@ -87,10 +87,12 @@ def decentralize(
 
     def build() -> Gossip:  # a failure on one worker is raised on all
         found = hosts or find_hosts(transport)
-        plan = make_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
+        plan = make_gossip_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
         return _create_gossip_handle(optimizer, model, transport, plan)
 
-    handle = build_on_all_ranks(transport, build, lambda handle: _list_settings_to_compare(handle, model))
+    handle = build_and_compare_across_ranks(
+        transport, build, lambda handle: _list_settings_to_compare(handle, model)
+    )
     _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer
 
@@ -144,7 +146,7 @@ def switch_topology(
 
     def build() -> GossipPlan:
         how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
-        plan = make_plan(topology, *how)
+        plan = make_gossip_plan(topology, *how)
         _check_same_rule_patterns(plan, old)
         plan.check_optimizer(handle.optimizer)
         if average:
@@ -153,7 +155,9 @@ def switch_topology(
 
     # Workers that are about to load a checkpoint may be at different steps.
     now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
-    plan = build_on_all_ranks(transport, build, lambda plan: plan.settings_to_compare + now)
+    plan = build_and_compare_across_ranks(
+        transport, build, lambda plan: plan.settings_all_workers_must_share + now
+    )
     _create_groups_for_topology(transport, plan.topology)
     handle.average_parameters() if average else handle.discard_exchange()
     with torch.inference_mode(False), torch.no_grad():
@@ -201,7 +205,7 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
 
 def _create_groups_for_topology(transport: Transport, topology: Topology) -> None:
     if isinstance(transport, ProcessTransport):
-        track_groups(partial(transport.prepare, topology), transport)
+        create_and_track_process_groups(partial(transport.prepare, topology), transport)
     else:
         transport.prepare(topology)
 
@@ -239,7 +243,7 @@ def _create_gossip_handle(
             "look at model.named_parameters(), and write '*' for any letters, as in '*.experts.*'; with "
             "Accelerate, prepare all models that have such names in one call",
         )
-    assign_rules(optimizer, model, plan.rules)
+    assign_averaging_rules(optimizer, model, plan.rules)
     names = {id(p): n for n, p in model.named_parameters()} if model is not None else {}
 
     def describe(p: Tensor) -> str:
@@ -265,7 +269,7 @@ def _create_gossip_handle(
 def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> SettingRows:
     optimizer = handle.optimizer
     return (
-        *handle.plan.settings_to_compare,
+        *handle.plan.settings_all_workers_must_share,
         ("the optimizer", repr(type(optimizer).__name__)),
         *describe_parameters(get_trainable_params(optimizer), handle.describe_parameter),
         *(
@@ -289,13 +293,15 @@ def _find_frozen_params_and_buffers(optimizer: Optimizer, model: nn.Module | Non
     return {n: t for n, t in named.items() if not is_worker_local(t)}
 
 
-def _attach_gossip_to_optimizer(handle: Gossip, model: nn.Module | None, guard: bool | None) -> None:
+def _attach_gossip_to_optimizer(
+    handle: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None
+) -> None:
     """Start gossip for an optimizer: make the workers' weights equal, then attach the :class:`Gossip` handle
     and its step hooks. Collective.
     """
     _synchronize_initial_weights(handle, model)
     setattr(handle.optimizer, HANDLE, handle)
-    install_hooks(handle, model, guard)
+    install_hooks(handle, model, skip_nonfinite_grads)
 
 
 @torch.no_grad()

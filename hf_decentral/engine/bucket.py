@@ -14,9 +14,9 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging import Exchange, State
 from hf_decentral.averaging.rules import get_tensor_rule_index
-from hf_decentral.engine.parameters import count_shard_replicas, is_dense, to_local
+from hf_decentral.engine.parameters import count_copies_within_worker, is_non_overlapping_and_dense, to_local
 from hf_decentral.errors import ParameterError
-from hf_decentral.transport import Pending, ProcessTransport, Send, Transport
+from hf_decentral.transport import PendingExchange, ProcessTransport, Send, Transport
 
 MAX_BUCKETS = 32  # buckets of one dtype
 _ALIGN_BYTES = 64  # a cache line, and the widest vector register
@@ -35,7 +35,7 @@ class BucketTransfer:
         step: the optimizer step that this exchange belongs to.
         index: the bucket's position among the optimizer's buckets.
         background: run the generator on a thread or side stream, overlapped with compute.
-        held: send nothing until :meth:`release` or :meth:`wait` is called.
+        held: send nothing until :meth:`start_if_held` or :meth:`wait` is called.
     """
 
     def __init__(
@@ -51,12 +51,12 @@ class BucketTransfer:
         self._exchange, self._x, self._transport = exchange, x, transport
         self.step, self._index, self._background = step, index, background
         self._join: Callable[..., None] | None = None
-        self._pending: Pending | None = None
+        self._pending: PendingExchange | None = None
         self.held = True
         if not held:
-            self.release()
+            self.start_if_held()
 
-    def release(self) -> None:
+    def start_if_held(self) -> None:
         """Start sending the bucket, if the transfer was created with ``held=True`` and has not started."""
         if not self.held:
             return
@@ -71,11 +71,11 @@ class BucketTransfer:
 
     def wait(self) -> None:
         """Wait until the bucket's messages are sent and received, without writing the average yet."""
-        self.release()
+        self.start_if_held()
         if self._join is not None:
             self._join()
         if self._pending is not None:
-            self._pending.settle()
+            self._pending.wait_for_transfer()
 
     def result(self) -> Tensor:
         """Wait for the exchange, let the averaging method finish, and return the flat bucket tensor, which
@@ -91,7 +91,7 @@ class BucketTransfer:
                 return self._x if average is self._x else self._x.copy_(average)
             received = self._start_send(cast("Send", request)).result()
 
-    def _start_send(self, request: Send) -> Pending:
+    def _start_send(self, request: Send) -> PendingExchange:
         with record_function("hf_decentral: begin"):
             return self._transport.start(request, self.step, self._index)
 
@@ -127,7 +127,7 @@ class Bucket:
 
     def __init__(self, tied: list[list[Tensor]], stack: int, shard_count: int = 1) -> None:
         self.tied = tied
-        self.copies = count_shard_replicas(tied[0][0], shard_count)
+        self.copies = count_copies_within_worker(tied[0][0], shard_count)
         self.rule = get_tensor_rule_index(tied[0][0])
         self._stack = stack
         params = self._params
@@ -140,7 +140,9 @@ class Bucket:
         self.layout = list(zip(offsets, shapes, strict=True))
         # Keep each parameter's memory format, such as channels-last.
         self._strides = [
-            p.stride() if is_dense(p) and not stack else p.new_empty(shape, device="meta").stride()
+            p.stride()
+            if is_non_overlapping_and_dense(p) and not stack
+            else p.new_empty(shape, device="meta").stride()
             for p, shape in zip(params, shapes, strict=True)
         ]
         self.x = params[0].detach().new_zeros(rows, total)
@@ -189,21 +191,24 @@ class Bucket:
         """Return whether the parameters have changed since they were sent."""
         return not all(torch.equal(p, view) for p, view in zip(self._params, self._views, strict=True))
 
-    def apply_average(self, transfer: BucketTransfer, state: State, land: Land | None = None) -> None:
+    def apply_average(
+        self, transfer: BucketTransfer, state: State, update_params_fn: Land | None = None
+    ) -> None:
         """Wait for this bucket's exchange, and update the parameters with the resulting average.
 
         Args:
             state: the averaging method's state for this bucket.
-            land: the averaging method's function that updates the parameters; None adds ``average - sent``.
+            update_params_fn: the averaging method's function that updates the parameters; None adds ``average
+                - sent``.
         """
         transfer.wait()
         try:
             with record_function("hf_decentral: combine"):
-                if land is None:
+                if update_params_fn is None:
                     self._add_averaging_update(transfer)
                 else:
                     average, current = transfer.result(), self.flatten_params()
-                    land(current, average, state)
+                    update_params_fn(current, average, state)
                     self.copy_to_params(current)
         except ParameterError:  # the method refused what arrived, so the next step starts a new round
             self.transfer = None
@@ -241,7 +246,7 @@ class ParameterBuckets(list[Bucket]):
         groups = split_into_buckets(params, max(1, stack), megabytes, shard_count)
         super().__init__(Bucket(tied, stack, shard_count) for tied in groups)
 
-    def matches(self, params: Sequence[Tensor]) -> bool:
+    def matches_param_layout(self, params: Sequence[Tensor]) -> bool:
         """Return whether the buckets still hold these parameters, with the same shapes, dtypes and ties."""
         if [id(p) for p in params] != [id(p) for p in self.params]:
             return False
@@ -276,7 +281,7 @@ def split_into_buckets(
     kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for k, p in enumerate(reversed(params)):  # in the order of the backward pass
         tied = kinds.setdefault(
-            (p.device, p.dtype, count_shard_replicas(p, shard_count), get_tensor_rule_index(p)), {}
+            (p.device, p.dtype, count_copies_within_worker(p, shard_count), get_tensor_rule_index(p)), {}
         )
         own = to_local(p)
         tied.setdefault((own.data_ptr(), 0) if own.numel() else (0, k + 1), []).append(p)

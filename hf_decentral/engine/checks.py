@@ -91,9 +91,9 @@ def _count_spanned_bytes(p: Tensor) -> int:
     return (last + 1) * p.element_size()
 
 
-def _make_unsupported_parameter_error(name: str, what: str, advice: str) -> ParameterError:
+def _make_unsupported_parameter_error(name: str, problem: str, advice: str) -> ParameterError:
     """Return the error for a parameter that cannot be exchanged."""
-    return ParameterError(f"{name} is {what}", "expected a dense tensor of its own", advice)
+    return ParameterError(f"{name} is {problem}", "expected a dense tensor of its own", advice)
 
 
 def _make_memory_overlap_error(first_name: str, second_name: str) -> ParameterError:

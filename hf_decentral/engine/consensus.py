@@ -51,7 +51,7 @@ def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
     return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
 
 
-def average_over_shards(values: Tensor, transport: Transport) -> Tensor:
+def average_within_sharded_worker(values: Tensor, transport: Transport) -> Tensor:
     """Average a small tensor over the processes that share this worker's sharded model; the result is bitwise
     equal on all of them. Collective.
     """
@@ -67,14 +67,14 @@ def average_(tensor: Tensor, transport: Transport) -> None:
     """
     rows = view_with_worker_axis(tensor, transport)
     mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
-    rows.copy_(mean if is_dtensor(tensor) else average_over_shards(mean, transport))
+    rows.copy_(mean if is_dtensor(tensor) else average_within_sharded_worker(mean, transport))
 
 
 def average_diverged_tensors(model: nn.Module, transport: Transport) -> None:
     """Average those tensors of a model that gossip does not cover and that differ between workers, such as
     BatchNorm's statistics. Collective.
     """
-    for tensor in find_diverged(model, transport):
+    for tensor in find_diverged_tensors(model, transport):
         average_(tensor, transport)
 
 
@@ -157,7 +157,7 @@ def _average_optimizer_state_entry(
     return local_value
 
 
-def find_diverged(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
+def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
     """Return a model's tensors that differ between workers and that gossip does not average. Collective.
 
     Examples are BatchNorm's statistics, an EMA teacher, and a layer that was merged with an adapter.
@@ -217,7 +217,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
                 own = bucket.flatten_params()
                 stack.callback(bucket.copy_to_params, own)
                 bucket.copy_to_params(owner.transport.average_(own.clone()))
-        for tensor in find_diverged(model, handles[0].transport) if handles else ():
+        for tensor in find_diverged_tensors(model, handles[0].transport) if handles else ():
             stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
             average_(tensor, handles[0].transport)
         yield model

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 MakeContext = Callable[[], AbstractContextManager[None]]
 
 
-def wrap_pre_forward(model: nn.Module, make_context: MakeContext) -> None:
+def wrap_ddp_pre_forward(model: nn.Module, make_context: MakeContext) -> None:
     """Make a DDP model run its communication before each forward pass (such as the broadcast of buffers)
     inside the context that ``make_context()`` returns; do nothing for other models.
     """

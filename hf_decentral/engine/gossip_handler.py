@@ -16,7 +16,7 @@ from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import decentralize
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.handshake import broadcast_from_first_worker, check_agreement
+from hf_decentral.engine.handshake import broadcast_from_first_worker, check_worker_settings_match
 from hf_decentral.engine.parameters import find_trained_models
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
@@ -47,7 +47,7 @@ class GossipHandler(SyncHandler):
             model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
             options = vars(self.config) | self._options()
             del options["workers"]
-            options["averaging"] = rules.select_rules_for_model(options["averaging"], model, models)
+            options["averaging"] = rules.drop_rules_of_other_models(options["averaging"], model, models)
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
@@ -65,12 +65,12 @@ class GossipHandler(SyncHandler):
         if self.config.workers == 1 or self.exchanges_parameters(model):
             return
         # The model's optimizer may be prepared later.
-        rules.tag_tensors_with_rules(model, (), rules.parse_rules(self.config.averaging)[1])
-        registry.notify_rules_changed()
+        rules.assign_averaging_rules_to_tensors(model, (), rules.parse_rules(self.config.averaging)[1])
+        registry.notify_averaging_rules_changed()
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
         tensors = {name: tensor for name, tensor in named.items() if not rules.is_worker_local(tensor)}
         shapes = [(f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}") for name, t in tensors.items()]
-        check_agreement(
+        check_worker_settings_match(
             self.transport, (("the number of parameters and buffers", str(len(tensors))), *shapes)
         )
         broadcast_from_first_worker(self.transport, list(tensors.values()))

@@ -23,14 +23,14 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_gradient_future
-from hf_decentral.engine.ddp import time_ddp_all_reduce_wait, wrap_pre_forward
+from hf_decentral.engine.ddp import time_ddp_all_reduce_wait, wrap_ddp_pre_forward
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.handshake import broadcast_from_first_worker
 from hf_decentral.engine.parameters import find_trained_models, get_trainable_params, to_local
 from hf_decentral.engine.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_hosts
-from hf_decentral.transport.groups import destroy_unused_groups, track_groups
+from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
 
 if TYPE_CHECKING:
     from hf_decentral.engine.handle import Gossip
@@ -96,12 +96,12 @@ class AllReduceHandler(SyncHandler):
         pass, and repair any difference.
         """
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
-        if not model._join_config.enable and self._advance_replica_check_counter(model):
+        if not model._join_config.enable and self._count_step_and_is_check_due(model):
             engine = Variable._execution_engine
             # Queued twice, to run after DDP has waited for its buckets.
             engine.queue_callback(lambda: engine.queue_callback(partial(self._repair_replicas, model)))
 
-    def _advance_replica_check_counter(self, model: nn.Module) -> bool:
+    def _count_step_and_is_check_due(self, model: nn.Module) -> bool:
         """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
         it.
         """
@@ -130,12 +130,12 @@ class AllReduceHandler(SyncHandler):
         ignored = getattr(model, "parameters_to_ignore", ())
         named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
         params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
-        fingerprints = self.transport.gather(replicas.compute_fingerprints(params.values()))
-        if drift := replicas.find_drift(params, fingerprints):
+        fingerprints = self.transport.gather(replicas.compute_param_fingerprints(params.values()))
+        if drift := replicas.find_replica_drift(params, fingerprints):
             broadcast_from_first_worker(self.transport, [params[name].data for name in drift.names])
             if self.transport.local == (0,):
                 step = self._reductions[model]
-                replicas.warn_of_repair(drift, step, f"workers {drift.replicas}", "worker 0")
+                replicas.warn_replicas_resynchronized(drift, step, f"workers {drift.replicas}", "worker 0")
 
     @contextmanager
     def backward(self, sync_gradients: bool) -> Iterator[None]:
@@ -146,7 +146,7 @@ class AllReduceHandler(SyncHandler):
             yield
             if sync_gradients and self.config.mesh is not None:
                 for model in map(_unwrap_compiled, self.models):
-                    if model in self._reducers and self._advance_replica_check_counter(model):
+                    if model in self._reducers and self._count_step_and_is_check_due(model):
                         self._repair_replicas(model)
 
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
@@ -167,12 +167,12 @@ class AllReduceHandler(SyncHandler):
 
     def _should_quantize(self) -> bool:
         hosts = self.find_worker_hosts()
-        return self.config.averaging in QUANTIZED and should_quantize(hosts)
+        return self.config.averaging in QUANTIZED and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
-        reducer = track_groups(
+        reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, self.find_worker_hosts(), timeout, config.mesh)
         )
         self._reducers[_unwrap_compiled(model)] = reducer
@@ -183,7 +183,7 @@ class AllReduceHandler(SyncHandler):
         worker stops responding.
         """
         super().prepare_model(model)
-        wrap_pre_forward(model, self._time_ddp_buffer_broadcast)
+        wrap_ddp_pre_forward(model, self._time_ddp_buffer_broadcast)
         self._has_ddp |= isinstance(_unwrap_compiled(model), DistributedDataParallel)
 
     @contextmanager
@@ -198,12 +198,12 @@ class AllReduceHandler(SyncHandler):
         if self._has_ddp and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
             self._times_ddp |= time_ddp_all_reduce_wait(loss, self.stopwatch)
 
-    def read_counters(self) -> TrafficCounters:
+    def read_traffic_counters(self) -> TrafficCounters:
         """Return the bytes sent and seconds waited so far, including gradient traffic. Unquantized gradients
         are estimated as a ring All-Reduce.
         """
-        sent, waited, share, averaged = super().read_counters()
-        reducers = self.reducers
+        sent, waited, share, averaged = super().read_traffic_counters()
+        reducers = self.quantized_all_reduces
         sent += share * self._gradient_bytes + sum(
             own.count_bytes_sent_to(self.tally.remote or ()) for own in reducers
         )
@@ -241,7 +241,7 @@ class AllReduceHandler(SyncHandler):
     @_disable_dynamo
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._warn_if_step_in_no_sync(optimizer)
-        if self.reducers:
+        if self.quantized_all_reduces:
             return  # it counts its own bytes
         for p in get_trainable_params(optimizer):
             self._gradient_bytes += to_local(p).numel() * min(
@@ -261,14 +261,14 @@ class AllReduceHandler(SyncHandler):
         groups.
         """
         self._accumulate_traffic_totals()
-        for reducer in self.reducers:
+        for reducer in self.quantized_all_reduces:
             reducer.close()
         for model in self.models:
             self._reducers.pop(_unwrap_compiled(model), None)
         super().close()
 
     @property
-    def reducers(self) -> list[QuantizedAllReduce]:
+    def quantized_all_reduces(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
         return [
             self._reducers[model] for model in map(_unwrap_compiled, self.models) if model in self._reducers
@@ -283,20 +283,20 @@ class AllReduceHandler(SyncHandler):
         return super().sent_bytes + ring
 
     def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
-        return [*self.handles, *self.reducers]
+        return [*self.handles, *self.quantized_all_reduces]
 
     def state_dict(self) -> list[dict[str, Tensor]]:
         """Return each model's quantization residuals (rounding errors carried into the next step) for a
         checkpoint.
         """
-        return [reducer.state_dict() for reducer in self.reducers]
+        return [reducer.state_dict() for reducer in self.quantized_all_reduces]
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore the quantization residuals (rounding errors carried into the next step) from a checkpoint,
         or clear them if it has none.
         """
         residuals = iter(state)
-        for reducer in self.reducers:
+        for reducer in self.quantized_all_reduces:
             reducer.load_state_dict(next(residuals, {}))
 
 
@@ -333,15 +333,15 @@ class _CommHookState:
         return {}  # DDP pickles its hooks, but its copy does not call them
 
 
-def _call_weak_method(method: Callable[[], Any], model: Callable[[], Any]) -> None:
-    if (alive := method()) is not None:
-        alive(model())
+def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:
+    if (alive := method_ref()) is not None:
+        alive(model_ref())
 
 
 def _unwrap_compiled(model: nn.Module) -> nn.Module:
     return getattr(model, "_orig_mod", model)
 
 
-def should_quantize(hosts: Hosts) -> bool:
+def may_span_multiple_hosts(hosts: Hosts) -> bool:
     """Return whether gradients should be quantized: True unless all workers are known to share one host."""
     return hosts is None or len(set(hosts)) > 1

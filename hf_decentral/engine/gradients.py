@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.averaging import Averaging, State
 from hf_decentral.engine.bucket import Bucket, ParameterBuckets
-from hf_decentral.engine.consensus import average_over_shards
+from hf_decentral.engine.consensus import average_within_sharded_worker
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
@@ -48,7 +48,7 @@ class BucketLearningRates:
         return vector
 
 
-def correct_gradients(
+def apply_averaging_gradient_hook(
     method: Averaging,
     buckets: ParameterBuckets,
     states: Sequence[State],
@@ -77,7 +77,7 @@ def correct_gradients(
             method.measure(*args) / bucket.copies for bucket, args in zip(buckets, arguments, strict=True)
         ]
         total = torch.stack([part.to(measured[0].device) for part in measured]).sum(0)
-        total = average_over_shards(total, transport) * len(transport.shard_group)
+        total = average_within_sharded_worker(total, transport) * len(transport.shard_group)
         for _, x, state in arguments:
             state.local.measured = total.to(x.device)
     for bucket, (g, x, state) in zip(buckets, arguments, strict=True):

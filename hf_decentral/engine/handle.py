@@ -76,7 +76,7 @@ class Gossip(GossipStep):
             self.combine_weights()
             self.discard_exchange()
             reshard_fsdp_modules(self._fsdp_modules)
-            buckets = self._update_buckets()
+            buckets = self._rebuild_buckets_if_stale()
             for bucket in buckets:
                 bucket.copy_to_params(self.transport.average_(bucket.flatten_params()))
             if model is not None:
@@ -90,7 +90,7 @@ class Gossip(GossipStep):
         if self._buckets is not None and self._phase is GossipExchangeStatus.IN_FLIGHT:
             return self._buckets
         with torch.inference_mode(False), torch.no_grad():
-            return self._update_buckets()
+            return self._rebuild_buckets_if_stale()
 
     @contextmanager
     def suspend(self) -> Iterator[None]:
@@ -190,7 +190,7 @@ class Gossip(GossipStep):
         for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
             # Save what was sent only if it may differ from the parameters, which are saved anyway.
             if bucket.in_flight_step is not None and (
-                self.plan.extra_delay or bucket.params_changed_since_send()
+                self.plan.extra_delay_steps or bucket.params_changed_since_send()
             ):
                 in_flight[index] = {"begun": bucket.in_flight_step, "sent": bucket.x}
         return {
@@ -232,8 +232,8 @@ class Gossip(GossipStep):
         if self._schedule is not None:
             self._schedule.load_state_dict(state.get("schedule", {}))
         self._states.load_state_dict(state.get("states"))
-        if self._states.needs_weight_average:
+        if self._states.is_missing_from_checkpoint:
             self._buckets = None  # new buckets start from the mean of all workers
         elif self._buckets is not None:
-            self._states.prepare(self._buckets)
+            self._states.create_or_validate(self._buckets)
         self._phase = GossipExchangeStatus.COMBINED if state.get("combined") else GossipExchangeStatus.READY

@@ -22,12 +22,16 @@ from hf_decentral.engine import consensus, registry, replicas
 from hf_decentral.engine.parameters import get_trainable_params
 from hf_decentral.engine.tally import StepStatistics, TrafficCounters
 from hf_decentral.errors import LaunchError
-from hf_decentral.files import get_manual_path
+from hf_decentral.files import get_docs_page_path
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import ProcessTransport, find_hosts, messages
-from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
-from hf_decentral.transport.processes import compute_ring_traffic_factor, gather_processes, open_transport
+from hf_decentral.transport.lost import WorkerStatusStore, is_connection_error, summarize_distributed_error
+from hf_decentral.transport.processes import (
+    compute_ring_traffic_factor,
+    gather_from_all_processes,
+    open_transport,
+)
 from hf_decentral.transport.stopwatch import Stopwatch
 
 if TYPE_CHECKING:
@@ -60,11 +64,11 @@ class _CumulativeTrafficCounter:
         self._counter, self._kept = counter, 0.0
         self._included: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
 
-    def read(self, senders: Sequence[object]) -> float:
+    def get_total(self, senders: Sequence[object]) -> float:
         return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
 
-    def retain(self, senders: Sequence[object]) -> None:
-        self._kept = self.read(senders)
+    def accumulate_before_drop(self, senders: Sequence[object]) -> None:
+        self._kept = self.get_total(senders)
         self._included.update({sender: getattr(sender, self._counter) for sender in senders})
 
 
@@ -129,17 +133,17 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_counters)
+        self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
 
     def prepare_model(self, model: nn.Module) -> None:
         """Register a new model for synchronization; call it after preparing the model's optimizers."""
         mark_ddp_ignored_tensors(model)
-        registry.notify_rules_changed()
+        registry.notify_averaging_rules_changed()
         self.models.append(model)
 
     def reset(self) -> None:
-        """Drop the references to models and optimizers. Those that the caller keeps stay synchronized."""
+        """Drop the references to models and optimizers. Their hooks stay, so the caller can train on."""
         self._accumulate_traffic_totals()
         while self._step_hooks:
             self._step_hooks.pop().remove()
@@ -188,11 +192,11 @@ class SyncHandler:
 
     def average_parameters(self, model: nn.Module) -> None:
         """Give every worker the mean of all workers' values of a model, permanently. Collective."""
-        if self.find_diverged(model, whole=True):
+        if self.find_diverged_tensors(model, whole=True):
             for handle in self.handles:
                 handle.average_parameters(model)
 
-    def find_diverged(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
+    def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
         """Return a model's tensors that differ between workers and that gossip does not average, such as
         BatchNorm's statistics. Collective.
 
@@ -200,7 +204,7 @@ class SyncHandler:
             whole: also check the parameters that gossip averages.
         """
         handles = self.handles if self.config.workers > 1 else []
-        return consensus.find_diverged(model, handles[0].transport, whole) if handles else []
+        return consensus.find_diverged_tensors(model, handles[0].transport, whole) if handles else []
 
     def mean(self, value: float) -> float:
         """Return the mean of a number over all processes, bitwise equal on all. Collective."""
@@ -219,14 +223,14 @@ class SyncHandler:
     @property
     def sent_bytes(self) -> float:
         """Bytes that this process has sent."""
-        return self._sent.read(self._list_traffic_sources())
+        return self._sent.get_total(self._list_traffic_sources())
 
     @property
     def waited_seconds(self) -> float:
         """Seconds that this process has waited for others."""
-        return self._waited.read(self._list_traffic_sources())
+        return self._waited.get_total(self._list_traffic_sources())
 
-    def read_counters(self) -> TrafficCounters:
+    def read_traffic_counters(self) -> TrafficCounters:
         """Return the bytes that this process has sent to remote workers and the seconds it has waited so far,
         for the report at the end of the run.
         """
@@ -254,8 +258,8 @@ class SyncHandler:
         """Add the bytes sent and seconds waited by the current optimizers and reducers to the running totals,
         before those objects are dropped.
         """
-        self._sent.retain(self._list_traffic_sources())
-        self._waited.retain(self._list_traffic_sources())
+        self._sent.accumulate_before_drop(self._list_traffic_sources())
+        self._waited.accumulate_before_drop(self._list_traffic_sources())
 
     # ---- checkpoints ----
 
@@ -284,9 +288,13 @@ class SyncHandler:
         )
         params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
-        every = self.gather((shard, replicas.compute_fingerprints(params.values())))
+        every = self.gather((shard, replicas.compute_param_fingerprints(params.values())))
         first = dict(reversed(every))
-        found = [k for k, (part, own) in enumerate(every) if replicas.find_drift(params, [first[part], own])]
+        found = [
+            k
+            for k, (part, own) in enumerate(every)
+            if replicas.find_replica_drift(params, [first[part], own])
+        ]
         if found:
             self.request_replica_check()
         return found
@@ -314,7 +322,7 @@ class SyncHandler:
         Collective.
         """
         if (transport := self._find_open_transport()) is not None:
-            return gather_processes(transport, value)
+            return gather_from_all_processes(transport, value)
         with self.translate_errors():
             return gather_from_all_ranks(value) if self.config.workers > 1 else [value]
 
@@ -330,7 +338,7 @@ class SyncHandler:
                 raise transport.translate_error(error) from error
             others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
             raise WorkerStatusStore(dist.get_rank(), "before").make_peer_lost_error(
-                others, -1, describe_cause(error)
+                others, -1, summarize_distributed_error(error)
             ) from error
 
     def _find_open_transport(self) -> ProcessTransport | None:
@@ -350,7 +358,7 @@ def describe_workers(workers: int, processes: int) -> str:
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 
 
-def make_step_loop_error() -> LaunchError:
+def make_non_elastic_loop_error() -> LaunchError:
     """Return the error for fault-tolerant training with a loop that does not take its step numbers from
     ``plugin.steps()`` or ``plugin.batches()``.
     """
@@ -358,5 +366,5 @@ def make_step_loop_error() -> LaunchError:
         "a lighthouse was given to a training loop that counts its own steps",
         "a host that joins must continue at the step of the others",
         "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
-        f"{get_manual_path('fault_tolerance.md')} shows; Trainer scripts need no change",
+        f"{get_docs_page_path('fault_tolerance.md')} shows; Trainer scripts need no change",
     )

@@ -13,10 +13,10 @@ from torch import Tensor
 
 from hf_decentral.engine.checks import Describe
 from hf_decentral.engine.consensus import view_with_worker_axis
-from hf_decentral.engine.parameters import is_dense
+from hf_decentral.engine.parameters import is_non_overlapping_and_dense
 from hf_decentral.errors import (
     MismatchError,
-    format_by_worker,
+    join_worker_messages,
     shorten_duplicate_error,
     worker_mismatch_error,
 )
@@ -32,7 +32,7 @@ def describe_parameters(params: Sequence[Tensor], get_name: Describe) -> Setting
     """
     rows = [("the number of trainable parameters", str(len(params)))]
     for p in params:
-        strides = list(p.stride()) if is_dense(p) else []
+        strides = list(p.stride()) if is_non_overlapping_and_dense(p) else []
         rows.append((f"the shape of {get_name(p)}", f"{list(p.shape)} of {p.dtype} with strides {strides}"))
     return tuple(rows)
 
@@ -47,7 +47,9 @@ def broadcast_from_first_worker(transport: Transport, tensors: Sequence[Tensor])
             rows.copy_(dense)
 
 
-def check_agreement(transport: Transport, settings: SettingRows, error: Exception | None = None) -> None:
+def check_worker_settings_match(
+    transport: Transport, settings: SettingRows, error: Exception | None = None
+) -> None:
     """Check that all workers were set up with the same settings, and that none has failed. Collective.
 
     Args:
@@ -67,13 +69,13 @@ def check_agreement(transport: Transport, settings: SettingRows, error: Exceptio
     problems = {k: text for k, (_, text) in enumerate(reports) if text is not None}
     if problems:
         failed = MismatchError(
-            f"another worker could not begin ({format_by_worker(problems)})",
+            f"another worker could not begin ({join_worker_messages(problems)})",
             "all workers begin together",
             "fix that worker's error and start again",
         )
         shorten_duplicate_error(min(problems), failed)
         raise failed
-    disagreement = _find_mismatch([rows for rows, _ in reports])
+    disagreement = _find_settings_mismatch([rows for rows, _ in reports])
     if disagreement is not None:
         if transport.local[0]:
             shorten_duplicate_error(0, disagreement)
@@ -84,13 +86,13 @@ def _merge_shard_reports(processes: list[tuple[SettingRows, str | None]]) -> tup
     """Merge the ``(settings, error text)`` reports of the processes of one sharded worker into a single
     report; differing settings count as an error.
     """
-    disagreement = _find_mismatch([rows for rows, _ in processes])
+    disagreement = _find_settings_mismatch([rows for rows, _ in processes])
     problems = [text for _, text in processes if text is not None]
     own = str(disagreement).replace("worker", "process") if disagreement is not None else None
     return processes[0][0], problems[0] if problems else own
 
 
-def build_on_all_ranks(
+def build_and_compare_across_ranks(
     transport: Transport, build_fn: Callable[[], T], list_settings: Callable[[T], SettingRows]
 ) -> T:
     """Call ``build_fn`` on every rank, and return its result or raise on all of them. Collective.
@@ -105,13 +107,13 @@ def build_on_all_ranks(
     try:
         value = build_fn()
     except Exception as error:  # whatever it is, the others must not wait for this worker
-        check_agreement(transport, (), error)
+        check_worker_settings_match(transport, (), error)
         raise
-    check_agreement(transport, list_settings(value))
+    check_worker_settings_match(transport, list_settings(value))
     return value
 
 
-def _find_mismatch(settings: list[SettingRows]) -> MismatchError | None:
+def _find_settings_mismatch(settings: list[SettingRows]) -> MismatchError | None:
     """Return the error for the first setting that differs between workers, or None."""
     first_difference: Any = next((rows for rows in zip(*settings, strict=False) if len(set(rows)) > 1), None)
     if first_difference is None:
@@ -129,5 +131,5 @@ def check_same_on_all_workers(subject: str, values: Sequence[str]) -> None:
     """Raise a :class:`MismatchError` about ``subject`` unless ``values``, one from each worker, are all
     equal.
     """
-    if (mismatch := _find_mismatch([((subject, value),) for value in values])) is not None:
+    if (mismatch := _find_settings_mismatch([((subject, value),) for value in values])) is not None:
         raise mismatch

@@ -31,7 +31,7 @@ _SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an
 _DISABLING = ("torch._compile", "torch._dynamo.eval_frame")  # the modules of _disable_dynamo's frames
 
 
-class ModelHook:
+class CopySafeModuleHook:
     """A module hook that does nothing in a pickled or deep-copied model, since a copy does not gossip."""
 
     def __init__(self, callback: Callable[..., None]) -> None:
@@ -77,16 +77,16 @@ class GossipHooks:
         ]
         if model is not None:
             reload = model.register_load_state_dict_post_hook(
-                ModelHook(lambda *_: gossip.after_weights_load())
+                CopySafeModuleHook(lambda *_: gossip.after_weights_load())
             )  # type: ignore[no-untyped-call]
             loading = model.register_load_state_dict_pre_hook(
-                ModelHook(lambda *_: gossip.before_weights_load())
+                CopySafeModuleHook(lambda *_: gossip.before_weights_load())
             )  # type: ignore[no-untyped-call]
             self._handles += [reload, loading]
             if gossip.plan.order is Order.CTA:
                 # Before the hook with which FSDP2 gathers the parameters.
                 average = model.register_forward_pre_hook(
-                    ModelHook(lambda *_: gossip.average_with_neighbours()), prepend=True
+                    CopySafeModuleHook(lambda *_: gossip.average_with_neighbours()), prepend=True
                 )
                 self._handles.append(average)
         self._scaled: bool | None = getattr(optimizer, _SCALING, None)
@@ -122,7 +122,7 @@ class GossipHooks:
     def _run_gossip_before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        caller = find_step_frame()
+        caller = find_optimizer_step_frame()
         if self._outermost is not None and _is_called_from(caller, self._outermost):
             return  # step() of a class that calls super().step(): one step, one round
         if not optimizer.state and _is_state_initialization_step(caller):
@@ -146,7 +146,7 @@ class GossipHooks:
     def _run_gossip_after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        if find_step_frame() is self._outermost:
+        if find_optimizer_step_frame() is self._outermost:
             self._outermost = None
             with torch.no_grad():
                 self._gossip.after_step()
@@ -170,12 +170,12 @@ class GossipHooks:
         self._gossip.skipped += 1
 
 
-def install_hooks(gossip: Gossip, model: nn.Module | None, guard: bool | None) -> None:
+def install_hooks(gossip: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None) -> None:
     """Register the optimizer and model hooks that run gossip in every optimizer step."""
-    gossip.bind_model(model, GossipHooks(gossip, model, guard).remove)
+    gossip.bind_model(model, GossipHooks(gossip, model, skip_nonfinite_grads).remove)
 
 
-def find_step_frame() -> FrameType:
+def find_optimizer_step_frame() -> FrameType:
     """Return the stack frame of the ``optimizer.step()`` call that is running the current hook, so that
     nested calls can be told apart.
     """

@@ -28,7 +28,7 @@ def abort_slow_exchanges(seconds: float) -> None:
 
 def _interrupt_transport(handle: Gossip) -> None:
     if isinstance(handle.transport, ProcessTransport):
-        handle.transport.interrupt()
+        handle.transport.abort_gossip_exchanges()
 
 
 def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
@@ -39,7 +39,9 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     it could not finish otherwise. If any worker has abandoned one, all abandon it.
     """
     handles = registry.get_handles_by_id()
-    transfers = {(n, k): own for n, handle in handles.items() for k, own in handle.transfers.items()}
+    transfers = {
+        (n, k): own for n, handle in handles.items() for k, own in handle.in_flight_transfers.items()
+    }
     own_started = {key for key, transfer in transfers.items() if not transfer.held}
     started, given_up = zip(*gather((own_started, {n: h.gave_up for n, h in handles.items()})), strict=True)
     for number, handle in handles.items():
@@ -56,6 +58,6 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
             )
     anywhere = set().union(*started)
     for number, handle in handles.items():
-        for index, transfer in handle.transfers.items():
+        for index, transfer in handle.in_flight_transfers.items():
             if (number, index) in anywhere:
-                transfer.release()
+                transfer.start_if_held()

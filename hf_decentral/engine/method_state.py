@@ -12,12 +12,12 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging import State
-from hf_decentral.averaging.base import GossipPlan, complex_parameters_error
+from hf_decentral.averaging.base import GossipPlan, make_complex_parameters_error
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.errors import checkpoint_mismatch_error
-from hf_decentral.topology.traffic import count_mean_copies_sent
+from hf_decentral.topology.traffic import count_mean_model_copies_sent
 
 logger = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ class PerBucketAveragingStates:
         self._missing = False
 
     @property
-    def needs_weight_average(self) -> bool:
+    def is_missing_from_checkpoint(self) -> bool:
         """Whether the loaded checkpoint had no averaging state, so that the workers must average their
         weights before new state is created.
         """
@@ -54,7 +54,7 @@ class PerBucketAveragingStates:
         self.states = []
         self._missing = False
 
-    def prepare(self, buckets: ParameterBuckets) -> None:
+    def create_or_validate(self, buckets: ParameterBuckets) -> None:
         """Create each bucket's averaging state, or validate a loaded one. Creating it needs equal weights on
         all workers.
 
@@ -62,12 +62,12 @@ class PerBucketAveragingStates:
             MismatchError: the loaded state belongs to other parameters or to another topology.
             SettingsError: the parameters are complex, and the method needs real ones.
         """
-        plans = [self._plan.for_rule(bucket.rule) for bucket in buckets]
+        plans = [self._plan.get_plan_for_parameter_rule(bucket.rule) for bucket in buckets]
         if any(
             plan.method.needs_real_parameters and b.x.is_complex()
             for plan, b in zip(plans, buckets, strict=True)
         ):
-            raise complex_parameters_error()
+            raise make_complex_parameters_error()
         if self.stateless:
             self.states = [State() for _ in buckets]
             return
@@ -96,13 +96,14 @@ class PerBucketAveragingStates:
             for rule in {bucket.rule for bucket in buckets}:
                 pairs = zip(buckets, self.states, strict=True)
                 _warn_if_compression_sends_more(
-                    self._plan.for_rule(rule), [pair for pair in pairs if pair[0].rule == rule]
+                    self._plan.get_plan_for_parameter_rule(rule),
+                    [pair for pair in pairs if pair[0].rule == rule],
                 )
 
     def reset(self, buckets: ParameterBuckets) -> None:
         """Recreate each bucket's averaging state; call it after the workers' weights were made equal."""
         self.clear()
-        self.prepare(buckets)
+        self.create_or_validate(buckets)
 
     def state_dict(self) -> list[dict[str, Any]]:
         """Return the averaging method's state of each parameter bucket, for a checkpoint."""
@@ -126,8 +127,8 @@ def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bu
     if message is None or parameter_bytes < SMALL_BUCKET_BYTES or not active:
         return
     message_bytes = sum(message(bucket.x, state) for bucket, state in buckets)
-    compressed = message_bytes * count_mean_copies_sent(plan.topology, active, compressed=True)
-    plain = parameter_bytes * count_mean_copies_sent(plan.topology, active)
+    compressed = message_bytes * count_mean_model_copies_sent(plan.topology, active, compressed=True)
+    plain = parameter_bytes * count_mean_model_copies_sent(plan.topology, active)
     if compressed > plain:
         _log_compression_overhead(plan.averaging, plan.topology.name, compressed / 1e6, plain / 1e6)
 

@@ -32,7 +32,7 @@ def to_local(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def count_shard_replicas(p: Tensor, shard_count: int) -> int:
+def count_copies_within_worker(p: Tensor, shard_count: int) -> int:
     """Return how many processes of a sharded worker hold identical data of a parameter: 1 if it is fully
     sharded, ``shard_count`` (the processes per worker) if it is replicated.
     """
@@ -42,7 +42,7 @@ def count_shard_replicas(p: Tensor, shard_count: int) -> int:
     return shard_count // prod(map(p.device_mesh.size, sharded_axes))
 
 
-def is_dense(p: Tensor) -> bool:
+def is_non_overlapping_and_dense(p: Tensor) -> bool:
     """Return whether a tensor fills its memory without gaps, in any order of axes."""
     expected = 1
     for stride, n in sorted((s, n) for s, n in zip(p.stride(), p.shape, strict=True) if n > 1):

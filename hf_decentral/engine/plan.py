@@ -10,16 +10,16 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.averaging.rules import parse_rules
-from hf_decentral.codecs.formats import check_gossip_supports
+from hf_decentral.codecs.formats import check_gossip_averaging
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
 from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.combinators import insert_local_steps
 
-__all__ = ["GossipPlan", "Order", "make_overlap_error", "make_plan"]
+__all__ = ["GossipPlan", "Order", "make_delay_too_long_error", "make_gossip_plan"]
 
 
-def make_plan(
+def make_gossip_plan(
     topology: str | Topology,
     order: str,
     averaging: str,
@@ -48,13 +48,13 @@ def make_plan(
         raise out_of_range("bucket_mb", bucket_mb, "megabytes, more than 0", "leave it out for 4")
     method, rules = parse_rules(averaging)
     for name in (method, *(rule.averaging for rule in rules)):
-        check_gossip_supports(name)
+        check_gossip_averaging(name)
     plan = GossipPlan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
-    _check_plan(plan)
+    _check_plan_settings_compatible(plan)
     return _add_per_rule_subplans(plan)
 
 
-def _check_plan(plan: GossipPlan) -> None:
+def _check_plan_settings_compatible(plan: GossipPlan) -> None:
     """Check that a gossip plan's topology, averaging method, step order and delay are compatible."""
     if plan.method.repeats and plan.topology.list_repeating_rounds() is None:
         raise SettingsError(
@@ -84,7 +84,7 @@ def _add_per_rule_subplans(plan: GossipPlan) -> GossipPlan:
             topology = plan.topology if rule.steps == 1 else insert_local_steps(rule.steps, plan.topology)
             other = replace(plan, topology=topology, averaging=rule.averaging, rules=())
             others[number] = replace(other, method=methods.build(rule.averaging))
-            _check_plan(others[number])
+            _check_plan_settings_compatible(others[number])
     # A method that supplies the momentum would leave worker-local parameters without any.
     for one in (plan, *others.values()) if others or (plan.rules and plan.method.single) else ():
         if not one.method.works_with_parameter_rules:
@@ -101,28 +101,28 @@ def _check_delay(plan: GossipPlan, delay: int) -> None:
     method must allow it, and each exchange must end before the next begins.
     """
     order, topology = plan.order, plan.topology
-    least, most = order.least_delay, " and no more" if plan.order is Order.CTA else " or more"
+    least, most = order.min_delay_steps, " and no more" if plan.order is Order.CTA else " or more"
     if not isinstance(delay, int) or delay < least or (order is Order.CTA and delay):
         raise SettingsError(
             f"delay={delay!r} was given with order={order.value!r}",
             f"expected a whole number of steps, {least}{most}",
             f"give delay={least}, or use order='awc' for exchanges that overlap with compute",
         )
-    if plan.extra_delay and not plan.method.delays:
+    if plan.extra_delay_steps and not plan.method.delays:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with delay={delay}",
             f"expected delay={least}: the method's state must be that of the latest step",
             "leave delay out, or use averaging 'plain'",
         )
-    for part in (topology, *topology.phases) if plan.extra_delay else ():
+    for part in (topology, *topology.phases) if plan.extra_delay_steps else ():
         rounds = part.rounds(2 * (part.period or 64))
-        begun = [step for step, round in enumerate(rounds) if not round.idle]
+        begun = [step for step, round in enumerate(rounds) if not round.is_idle]
         closest = min((b - a for a, b in pairwise(begun)), default=delay)
         if closest < delay or topology.least:
-            raise make_overlap_error(topology.name, delay)
+            raise make_delay_too_long_error(topology.name, delay)
 
 
-def make_overlap_error(topology: str, delay: int) -> SettingsError:
+def make_delay_too_long_error(topology: str, delay: int) -> SettingsError:
     """Return the error for a ``delay`` so long that the topology's next gossip round would begin before the
     previous one is applied.
     """

@@ -1,7 +1,7 @@
 """The arithmetic of the quantized All-Reduce, shared by real processes and simulated workers.
 
 Gradients are split into chunks, and every host owns one shard of each chunk. For one chunk,
-:meth:`QuantizedReducer.iter_collectives` yields these collectives::
+:meth:`QuantizedReducer.iter_all_reduce_collectives` yields these collectives::
 
     hop             between          sends                          the receiver then
     SCATTER_INSIDE  a host's workers float32, a part to each        sums its part exactly
@@ -75,7 +75,7 @@ class QuantizedReducer:
         chunks: the pieces into which the gradients are split; each is sent as one message.
         sizes: the number of elements of each gradient.
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
-            :meth:`end_step`.
+            :meth:`reset_residuals_on_overflow`.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class QuantizedReducer:
             )
         self._position, self._workers = position, position.hosts * position.workers_per_host
         size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
-        self.chunks = tiling.split_into_chunks(
+        self.chunks = tiling.split_gradients_into_chunks(
             shapes, size, self._workers, bits if position.hosts > 1 else None
         )
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
@@ -143,13 +143,13 @@ class QuantizedReducer:
                 )
         return fused
 
-    def iter_collectives(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> Steps:
+    def iter_all_reduce_collectives(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> Steps:
         """Average one chunk of the gradients over the workers, as a generator that yields each collective to
         run and is sent its result.
         """
         _, hosts, _, workers_per_host = self._position
         quantizer = self._quantizers.get(chunk)
-        tiles = chunk.gather(gradients, torch.float32)
+        tiles = chunk.pack_into_tiles(gradients, torch.float32)
         if workers_per_host > 1:
             tiles = _sum_over_senders(
                 (yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), workers_per_host
@@ -166,9 +166,11 @@ class QuantizedReducer:
         message = yield CollectiveRequest(CollectiveKind.GATHER, message)
         if workers_per_host > 1:
             message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
-        self.checksum.add_((quantizer.scales(message) if quantizer else message).sum())
+        self.checksum.add_((quantizer.view_scales(message) if quantizer else message).sum())
         weight = 1 / self._workers
-        chunk.scatter(quantizer.decode(message, weight) if quantizer else message * weight, gradients)
+        chunk.unpack_from_tiles(
+            quantizer.decode(message, weight) if quantizer else message * weight, gradients
+        )
 
     def _quantize_outgoing_shards(self, chunk: GradientChunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
         """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
@@ -201,7 +203,7 @@ class QuantizedReducer:
         ]
         return self._quantizers[chunk].encode(tiles, *state)
 
-    def end_step(self, checksums: Tensor) -> None:
+    def reset_residuals_on_overflow(self, checksums: Tensor) -> None:
         """Finish a step's reduction: zero the error-feedback residuals if any of ``checksums`` (sums over the
         averaged gradients) is not finite, since the optimizer skips such a step.
         """
@@ -217,11 +219,11 @@ class QuantizedReducer:
         """
         flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            chunk.scatter(self._expand_to_chunk_layout(residual), flat)
+            chunk.unpack_from_tiles(self._zero_pad_to_full_chunk(residual), flat)
         for chunk, norms in self._norms.items():
             flat |= {
                 key: x.clone()
-                for key, x in _split_norms_by_parameter(chunk, self._expand_to_chunk_layout(norms)).items()
+                for key, x in _split_norms_by_parameter(chunk, self._zero_pad_to_full_chunk(norms)).items()
             }
         return flat
 
@@ -244,12 +246,16 @@ class QuantizedReducer:
                 )
             flat[name].copy_(residuals[name].flatten())
         for chunk, residual in self._residuals.items():
-            tiles = chunk.gather(flat, residual.dtype).view(-1, *residual.shape)
+            tiles = chunk.pack_into_tiles(flat, residual.dtype).view(-1, *residual.shape)
             residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
             tiles[self._position.local] = 0.0
-            chunk.scatter(tiles, flat)
+            chunk.unpack_from_tiles(tiles, flat)
         self._load_quantization_block_norms(residuals)
-        rest = {key: flat.get(key, x) for key, x in residuals.items() if parse_norms_key(key) not in flat}
+        rest = {
+            key: flat.get(key, x)
+            for key, x in residuals.items()
+            if get_param_name_from_norms_key(key) not in flat
+        }
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
     def _load_quantization_block_norms(self, saved_norms: Mapping[str, Tensor]) -> None:
@@ -258,13 +264,13 @@ class QuantizedReducer:
         """
         for chunk, own in self._norms.items():
             estimate = torch.linalg.vector_norm(self._residuals[chunk], dim=(2, 3), keepdim=True)
-            norms = self._expand_to_chunk_layout(estimate)
+            norms = self._zero_pad_to_full_chunk(estimate)
             for key, part in _split_norms_by_parameter(chunk, norms).items():
                 if key in saved_norms:
                     part.copy_(saved_norms[key])
             own.copy_(self._swap_own_and_last_shard(norms[self._position.local]))
 
-    def _expand_to_chunk_layout(self, local_state: Tensor) -> Tensor:
+    def _zero_pad_to_full_chunk(self, local_state: Tensor) -> Tensor:
         """Expand this worker's quantization state (residuals or norms) to the layout of a whole gradient
         chunk, with zeros for what the host's other workers hold.
         """
@@ -286,11 +292,11 @@ def _split_norms_by_parameter(chunk: GradientChunk, norms: Tensor) -> dict[str, 
     """
     return {
         f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:norms": norms.view(-1)[span]
-        for part, span in chunk.iter_tile_ranges()
+        for part, span in chunk.iter_row_ranges_with_tiles()
     }
 
 
-def parse_norms_key(key: str) -> str | None:
+def get_param_name_from_norms_key(key: str) -> str | None:
     """Return the parameter name from a checkpoint key of saved gradient norms (``name:...:norms``); None for
     any other key.
     """
@@ -327,7 +333,10 @@ class SimulatedAllReduce:
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
         for chunk in self.workers[0].chunks:
             simulate_collectives(
-                [worker.iter_collectives(chunk, own) for worker, own in zip(self.workers, rows, strict=True)]
+                [
+                    worker.iter_all_reduce_collectives(chunk, own)
+                    for worker, own in zip(self.workers, rows, strict=True)
+                ]
             )
         for worker in self.workers:
-            worker.end_step(worker.checksum)
+            worker.reset_residuals_on_overflow(worker.checksum)

@@ -56,7 +56,7 @@ def find_handle(optimizer: Any) -> Any:
     return None
 
 
-def notify_rules_changed() -> None:
+def notify_averaging_rules_changed() -> None:
     """Make every decentralized optimizer recheck at its next step which parameters it averages, after the
     per-parameter averaging rules have changed.
     """
@@ -76,7 +76,9 @@ def _close_at_exit() -> None:
         handle.transport.shorten_deadline(_EXIT_WAIT_SECONDS)
     for handle in handles:
         try:
-            if not any(transfer.held for transfer in handle.transfers.values()):  # held after a signal
+            if not any(
+                transfer.held for transfer in handle.in_flight_transfers.values()
+            ):  # held after a signal
                 handle.finish_exchange()
             handle.transport.close(handle.step)
         except DecentralizedError as error:

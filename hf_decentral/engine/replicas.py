@@ -43,7 +43,7 @@ def is_replica_check_due(step: int) -> bool:
 
 
 @torch.no_grad()
-def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
+def compute_param_fingerprints(params: Iterable[Tensor]) -> Tensor:
     """Return a small fingerprint of each parameter for comparing replicas: its norm and the sums of equal
     slices of it, as ``[parameters, 1 + slices]`` on the CPU.
     """
@@ -58,7 +58,7 @@ def compute_fingerprints(params: Iterable[Tensor]) -> Tensor:
     return stacked.nan_to_num_(_NOT_FINITE, _NOT_FINITE, -_NOT_FINITE)
 
 
-def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> ReplicaDrift | None:
+def find_replica_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> ReplicaDrift | None:
     """Return which replicas and parameters differ from the first replica, judged by each replica's parameter
     fingerprints; None if all agree up to rounding.
     """
@@ -74,7 +74,9 @@ def find_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tensor]) -> 
     return ReplicaDrift(replicas, [name for name in largest if largest[name] > 0], worst, largest[worst])
 
 
-def warn_of_repair(drift: ReplicaDrift, step: int, differing: str, source: str) -> None:
+def warn_replicas_resynchronized(
+    drift: ReplicaDrift, step: int, drifted_replicas: str, source_replica: str
+) -> None:
     """Warn that some replicas' weights had drifted apart, naming them and the replica whose weights replaced
     theirs.
     """
@@ -82,5 +84,5 @@ def warn_of_repair(drift: ReplicaDrift, step: int, differing: str, source: str) 
         "Step %d: the weights of %s differed from those of %s, and were replaced by them (%d parameters; "
         "most %r, by %.1e of its norm). Unequal hardware can cause this. Otherwise look for what only some "
         "workers do: skip a step, change weights or gradients, use another learning rate or loss scale.",
-        *(step, differing, source, len(drift.names), drift.worst, drift.distance),
+        *(step, drifted_replicas, source_replica, len(drift.names), drift.worst, drift.distance),
     )

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
-from hf_decentral.transport import Pending, Send, Transport
+from hf_decentral.transport import PendingExchange, Send, Transport
 from hf_decentral.transport.combine import HALF_DTYPES
 
 SKETCH_WIDTH = 256
@@ -40,10 +40,10 @@ class AdaptiveGossipSchedule:
         self._topology = topology
         self._transport = transport
         self._idle = Round.identity(topology.workers)
-        self._mean = Round.average([range(topology.workers)], topology.workers)
+        self._mean = Round.from_averaging_groups([range(topology.workers)], topology.workers)
         self._sketcher = RandomProjection()
         self._sketch: Tensor | None = None
-        self._pending: Pending | None = None
+        self._pending: PendingExchange | None = None
         self._step = -1
         self._round = self._idle
         self._rounds_begun = 0
@@ -96,10 +96,10 @@ class AdaptiveGossipSchedule:
         sketch[:, SKETCH_WIDTH] = sketch[:, :SKETCH_WIDTH].square().sum(1)
         self._pending = self._transport.start(Send(self._mean, sketch), step, len(flat_buckets))
 
-    def wait(self) -> None:
+    def wait_for_pending_messages(self) -> None:
         """Wait until the messages that estimate the consensus distance are sent and received."""
         if self._pending is not None:
-            self._pending.settle()
+            self._pending.wait_for_transfer()
 
     def state_dict(self, step: int, is_averaged: bool) -> dict[str, Any]:
         """Return the number of gossip rounds so far and the estimated distance between workers, for a

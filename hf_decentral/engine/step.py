@@ -35,11 +35,15 @@ from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import Bucket, BucketTransfer, ParameterBuckets
 from hf_decentral.engine.checks import Describe, check_parameters
-from hf_decentral.engine.gradients import BucketLearningRates, correct_gradients
-from hf_decentral.engine.handshake import broadcast_from_first_worker, build_on_all_ranks, describe_parameters
+from hf_decentral.engine.gradients import BucketLearningRates, apply_averaging_gradient_hook
+from hf_decentral.engine.handshake import (
+    broadcast_from_first_worker,
+    build_and_compare_across_ranks,
+    describe_parameters,
+)
 from hf_decentral.engine.method_state import PerBucketAveragingStates, WeightLoadDetector
 from hf_decentral.engine.parameters import get_params, get_trainable_params, reshard_fsdp_modules
-from hf_decentral.engine.plan import make_overlap_error
+from hf_decentral.engine.plan import make_delay_too_long_error
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.rounds import Order, Round
@@ -118,7 +122,7 @@ class GossipStep:
         self._states = PerBucketAveragingStates(plan, self.transport.local)
         self._loads: WeightLoadDetector | None = None
         if self._buckets is not None:
-            self._states.prepare(self._buckets)
+            self._states.create_or_validate(self._buckets)
 
     @property
     def workers(self) -> int:
@@ -126,7 +130,7 @@ class GossipStep:
         return self.transport.workers
 
     @property
-    def transfers(self) -> dict[int, BucketTransfer]:
+    def in_flight_transfers(self) -> dict[int, BucketTransfer]:
         """The exchanges in flight, by bucket index."""
         return {k: b.transfer for k, b in enumerate(self._buckets or ()) if b.transfer is not None}
 
@@ -143,9 +147,11 @@ class GossipStep:
         stale = self.plan.order is Order.AWC and self._phase is not GossipExchangeStatus.COMBINED
         if self.plan.order is not Order.ATC:
             self.average_with_neighbours()
-        buckets = self._update_buckets()
+        buckets = self._rebuild_buckets_if_stale()
         if self.plan.method.gradient is not None:
-            correct_gradients(self.plan.method, buckets, self._states.states, stale, self.transport)
+            apply_averaging_gradient_hook(
+                self.plan.method, buckets, self._states.states, stale, self.transport
+            )
 
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
@@ -153,7 +159,7 @@ class GossipStep:
             return
         with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
             if self._phase is GossipExchangeStatus.READY:
-                self._update_buckets()
+                self._rebuild_buckets_if_stale()
                 self.begin_exchange(self.step)
             self.combine_weights()
 
@@ -164,7 +170,9 @@ class GossipStep:
         if self._is_alone:
             self.step += 1
         elif self.plan.order is Order.ATC:
-            if self.plan.extra_delay:  # apply a delayed round first, since the next may begin in this step
+            if (
+                self.plan.extra_delay_steps
+            ):  # apply a delayed round first, since the next may begin in this step
                 self._phase = GossipExchangeStatus.IN_FLIGHT
                 self.combine_weights()
             self.begin_exchange(self.step)
@@ -184,10 +192,10 @@ class GossipStep:
         """
         self._start_postponed_transfers_and_wait(self._buckets or ())
         with self._handle_peer_lost():
-            for transfer in self.transfers.values():
+            for transfer in self.in_flight_transfers.values():
                 transfer.wait()
             if self._schedule is not None:
-                self._schedule.wait()
+                self._schedule.wait_for_pending_messages()
 
     def combine_weights(self) -> None:
         """Average the parameters with those received from the neighbours, each bucket as soon as it has
@@ -207,7 +215,7 @@ class GossipStep:
             due = [
                 b
                 for b in buckets
-                if b.in_flight_step is not None and self.step >= b.in_flight_step + plan.extra_delay
+                if b.in_flight_step is not None and self.step >= b.in_flight_step + plan.extra_delay_steps
             ]
             self._start_postponed_transfers_and_wait(due)
             with self._handle_peer_lost():
@@ -220,10 +228,10 @@ class GossipStep:
 
     def begin_exchange(self, step: int) -> None:
         """Start sending the parameters to this worker's neighbours of ``step``, without waiting."""
-        buckets = self._buckets if self._buckets is not None else self._update_buckets()
+        buckets = self._buckets if self._buckets is not None else self._rebuild_buckets_if_stale()
         with self._handle_peer_lost():
             if self.plan.method.informed and self.loss is not None:
-                self.loss = consensus.average_over_shards(self.loss, self.transport)
+                self.loss = consensus.average_within_sharded_worker(self.loss, self.transport)
             for index, bucket in enumerate(buckets if self.gave_up is None else ()):
                 self._send_bucket(bucket, index, step)
             if self._schedule is not None:
@@ -239,23 +247,30 @@ class GossipStep:
         if self._schedule is not None:
             return self._schedule(step)
         period = self._periods.get(rule)
-        return period[step % len(period)] if period else self.plan.for_rule(rule).topology(step)
+        return (
+            period[step % len(period)]
+            if period
+            else self.plan.get_plan_for_parameter_rule(rule).topology(step)
+        )
 
     def _send_bucket(self, bucket: Bucket, index: int, step: int) -> None:
         """Start sending a parameter bucket to the neighbours, unless its exchange from an earlier step is
         still in flight.
         """
-        plan, round = self.plan.for_rule(bucket.rule), self._get_gossip_round(bucket.rule, step)
+        plan, round = (
+            self.plan.get_plan_for_parameter_rule(bucket.rule),
+            self._get_gossip_round(bucket.rule, step),
+        )
         if bucket.transfer is not None:
-            if not round.idle:  # make_plan cannot foresee this for a topology without a period
-                raise make_overlap_error(plan.topology.name, plan.delay or 0)
+            if not round.is_idle:  # make_gossip_plan cannot foresee this for a topology without a period
+                raise make_delay_too_long_error(plan.topology.name, plan.delay or 0)
             return
         saved = self._to_resend.pop(index, None)
         if saved is not None:  # send again what was in flight when the checkpoint was saved
             step = int(saved["begun"])
             round = self._get_gossip_round(bucket.rule, step)
             bucket.x.copy_(saved["sent"])
-        elif round.idle and plan.method.delays:  # such a method does nothing in an idle round
+        elif round.is_idle and plan.method.delays:  # such a method does nothing in an idle round
             if self._schedule is not None:
                 bucket.copy_from_params()  # the schedule estimates the distance from the copy
             return
@@ -294,7 +309,7 @@ class GossipStep:
             return
         method = self.plan.method
         with self._handle_peer_lost():
-            for index, bucket in enumerate(self._update_buckets()):
+            for index, bucket in enumerate(self._rebuild_buckets_if_stale()):
                 if index in self._to_resend and self.plan.order is Order.ATC:
                     self._send_bucket(bucket, index, self.step)
                 if index in replaced and method.restart is not None:
@@ -306,14 +321,14 @@ class GossipStep:
 
     # ---- which parameters are exchanged ----
 
-    def _update_buckets(self) -> ParameterBuckets:
+    def _rebuild_buckets_if_stale(self) -> ParameterBuckets:
         """Return the parameter buckets, after rebuilding them if parameters were added, frozen or changed.
         Rebuilding is collective.
         """
         current = [p for p in get_params(self.optimizer) if p.requires_grad]
         buckets, checked = self._buckets, self._checked
         unchanged = checked is not None and list(map(id, current)) == list(map(id, checked))
-        if buckets is None or not buckets.matches(
+        if buckets is None or not buckets.matches_param_layout(
             buckets.params if unchanged else get_trainable_params(self.optimizer)
         ):
             self.apply_rules()
@@ -334,7 +349,7 @@ class GossipStep:
         """
         transport, old, states = self.transport, self._buckets, self._states
         stack = len(transport.local) if len(transport.local) > 1 else 0
-        build_on_all_ranks(
+        build_and_compare_across_ranks(
             transport,
             partial(check_parameters, params, stack, self.describe_parameter, transport.shard_group),
             lambda _: describe_parameters(params, self.describe_parameter),
@@ -344,14 +359,14 @@ class GossipStep:
             if id(p) not in kept:
                 consensus.average_(p, transport)
         broadcast_from_first_worker(transport, [p for p in params if id(p) not in self._synchronized])
-        if (old is not None and not states.stateless) or states.needs_weight_average:
+        if (old is not None and not states.stateless) or states.is_missing_from_checkpoint:
             for p in params:  # the method's new state must start from equal weights
                 consensus.average_(p, transport)
             states.clear()
         with torch.inference_mode(False), torch.no_grad():
             buckets = ParameterBuckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
         # A method may refuse the shards of only one process.
-        build_on_all_ranks(transport, partial(states.prepare, buckets), lambda _: ())
+        build_and_compare_across_ranks(transport, partial(states.create_or_validate, buckets), lambda _: ())
         return buckets
 
     def apply_rules(self) -> None:
@@ -361,7 +376,7 @@ class GossipStep:
         if self.named is not None:
             # Otherwise the model holds other tensors than the optimizer.
             reshard_fsdp_modules(self._fsdp_modules)
-            assign_rules(self.optimizer, self.named, self.plan.rules)
+            assign_averaging_rules(self.optimizer, self.named, self.plan.rules)
 
     def invalidate_parameter_cache(self) -> None:
         """Make the next step check again which parameters are exchanged and which stay local."""
@@ -438,8 +453,8 @@ class GossipStep:
                 transfer.wait()
 
         with self._handle_peer_lost():
-            for transfer in self.transfers.values():
-                transfer.release()
+            for transfer in self.in_flight_transfers.values():
+                transfer.start_if_held()
             if stopping.probe is not None and transfers and self.can_abandon_exchanges:
                 self.waiting_since = time.monotonic()
                 try:  # in the background, since nothing wakes a thread that waits inside gloo
@@ -448,8 +463,8 @@ class GossipStep:
                     self.waiting_since = None
 
 
-def assign_rules(
-    optimizer: Optimizer, model: nn.Module | None, averaging_rules: Sequence[rules.AveragingRule]
+def assign_averaging_rules(
+    optimizer: Optimizer, model: nn.Module | None, averaging_rules: Sequence[rules.ParameterAveragingRule]
 ) -> None:
     """Mark each of a model's parameters with the averaging rule whose name pattern matches it. Parameters
     that only other optimizers train are skipped.
@@ -457,5 +472,5 @@ def assign_rules(
     own = get_params(optimizer)
     trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_handles()]
     others = [params for params in trained if params.isdisjoint(map(id, own))]
-    rules.tag_tensors_with_rules(model, own, averaging_rules, set().union(*others))
-    registry.notify_rules_changed()
+    rules.assign_averaging_rules_to_tensors(model, own, averaging_rules, set().union(*others))
+    registry.notify_averaging_rules_changed()

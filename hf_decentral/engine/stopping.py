@@ -11,7 +11,7 @@ probe: Callable[[], bool] | None = None
 _saving = False
 
 
-def set_signal_probe(is_signalled: Callable[[], bool] | None) -> None:
+def set_stop_signal_callback(is_signalled: Callable[[], bool] | None) -> None:
     """Set the callback that tells whether this process has learned of a stop signal; None removes it."""
     global probe
     probe = is_signalled
@@ -30,7 +30,7 @@ def is_saving_after_signal() -> bool:
 
 
 @contextmanager
-def mark_final_checkpoint_save() -> Iterator[None]:
+def saving_final_checkpoint() -> Iterator[None]:
     """Return a context that tells the engine that the last checkpoint after a stop signal is being saved."""
     global _saving
     _saving = True

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.codecs.formats import get_gossip_format
+from hf_decentral.codecs.formats import get_gossip_averaging_fallback
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import gossip
 from hf_decentral.engine.gossip_handler import GossipHandler
@@ -62,7 +62,11 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
     ) -> None:
         hosts = self.find_worker_hosts()
         rounds = build_gossip_phase(options["topology"], self._switch_step, self.config.workers, hosts)
-        phase = {"topology": rounds, "hosts": hosts, "averaging": get_gossip_format(options["averaging"])}
+        phase = {
+            "topology": rounds,
+            "hosts": hosts,
+            "averaging": get_gossip_averaging_fallback(options["averaging"]),
+        }
         super()._decentralize_optimizer(optimizer, model, options | phase)
         schedule_global_average(self._switch_step, optimizer, model)
 

@@ -11,7 +11,7 @@ from hf_decentral.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
 )
-from hf_decentral.codecs.formats import QUANTIZED, describe_format
+from hf_decentral.codecs.formats import QUANTIZED, get_gradient_format_title
 from hf_decentral.errors import LaunchError
 
 PACKAGE = Path(__file__).resolve().parent.parent
@@ -35,7 +35,7 @@ class TrainingVariant:
     flags: Flags = field(default_factory=dict)
 
     @property
-    def trains_model(self) -> bool:
+    def requires_training(self) -> bool:
         """Whether this variant trains the model; if not, it only evaluates it, and one seed is enough."""
         return not self.flags.get("eval_only")
 
@@ -43,7 +43,10 @@ class TrainingVariant:
 VARIANTS = {
     "allreduce": TrainingVariant("All-Reduce", "allreduce"),
     "allreduce+bf16": TrainingVariant("DDP bf16 hook", "allreduce", "bf16"),
-    **{f"allreduce+{name}": TrainingVariant(describe_format(name), "allreduce", name) for name in QUANTIZED},
+    **{
+        f"allreduce+{name}": TrainingVariant(get_gradient_format_title(name), "allreduce", name)
+        for name in QUANTIZED
+    },
     "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
     "untouched": TrainingVariant("untouched", "allreduce", flags={"eval_only": True}),

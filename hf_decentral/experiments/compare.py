@@ -71,7 +71,7 @@ def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | N
     return None if loss is None or not target else loss / target - 1
 
 
-def ties_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> bool:
+def is_loss_tied_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> bool:
     """Return whether a method's final loss matches the baseline's: the two differ by at most 0.5 % (`LEVEL`),
     or the method wins with some seeds and loses with others.
     """
@@ -80,7 +80,9 @@ def ties_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> bool:
 
 
 def _compute_loss_gaps_by_seed(method_runs: MethodRuns, baseline: MethodRuns) -> list[float]:
-    pairs = zip(method_runs.get_seed_values("val_loss"), baseline.get_seed_values("val_loss"), strict=False)
+    pairs = zip(
+        method_runs.get_values_per_seed("val_loss"), baseline.get_values_per_seed("val_loss"), strict=False
+    )
     return [loss / target - 1 for loss, target in pairs if target]
 
 
@@ -93,7 +95,11 @@ def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
     baseline, *others = wrap_as_method_runs(runs)
 
     def sort_key(method_runs: MethodRuns) -> tuple[float, float]:
-        gap = 0 if ties_with_baseline(method_runs, baseline) else compute_loss_gap(method_runs, baseline)
+        gap = (
+            0
+            if is_loss_tied_with_baseline(method_runs, baseline)
+            else compute_loss_gap(method_runs, baseline)
+        )
         return math.inf if gap is None else gap, method_runs.mean("seconds") or 0
 
     trained = [method for method in others if method.runs[0].was_trained]
@@ -113,7 +119,7 @@ def _describe_result_vs_baseline(method_runs: MethodRuns, baseline: MethodRuns) 
     name, gap = baseline.label, compute_loss_gap(method_runs, baseline)
     if gap is None:
         return f"cannot be compared with {name}: a loss is not finite, or was not measured"
-    if not ties_with_baseline(method_runs, baseline):
+    if not is_loss_tied_with_baseline(method_runs, baseline):
         quality = f"{100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {name}'s loss"
     elif abs(gap) <= LEVEL:
         quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
@@ -143,7 +149,7 @@ def _describe_time_and_steps(method_runs: MethodRuns, baseline: MethodRuns) -> s
     return text
 
 
-def describe_similar_cluster(baseline: MethodRuns, bits_per_second: float) -> str | None:
+def describe_equivalent_gpu_cluster(baseline: MethodRuns, bits_per_second: float) -> str | None:
     """Return a sentence that puts a small run into scale: the bandwidth at which GPT-2 124M on A100s would
     spend the same share of a step communicating as this baseline does.
 
@@ -184,7 +190,7 @@ def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     return warnings
 
 
-def add_transfer_time(run: FinishedRun, bits_per_second: float) -> None:
+def add_estimated_transfer_time(run: FinishedRun, bits_per_second: float) -> None:
     """Estimate a loopback run's times on a slow link, by adding the transfer time of its bytes."""
 
     def transfer_seconds(line: dict[str, Any]) -> float:

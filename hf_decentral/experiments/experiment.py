@@ -13,7 +13,7 @@ from typing import Any
 from hf_decentral.errors import DataError, SettingsError, out_of_range, unknown_name
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.catalog import Flags
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
@@ -72,7 +72,7 @@ class Experiment:
 
     def __post_init__(self) -> None:
         self._check_time_limit()
-        if bits_per_second(self.link) and self.hosts > 1:
+        if parse_bit_rate(self.link) and self.hosts > 1:
             raise out_of_range("--link", self.link, "no emulated link between real hosts", "add --hosts 1")
         if self.workers % self.hosts:
             expected = f"a multiple of --hosts {self.hosts}"
@@ -87,7 +87,7 @@ class Experiment:
                     "the comparison sets this flag for each run",
                     f"use {instead}, before the `--`",
                 )
-        trains = [catalog.get_variant(name).trains_model for name in self.variants]
+        trains = [catalog.get_variant(name).requires_training for name in self.variants]
         if not trains[0] or (self.task != "translation" and not all(trains)):
             expected = "'untouched' only for translation, and after the baseline"
             raise out_of_range("--variants", ",".join(self.variants), expected, "move it or leave it out")
@@ -153,7 +153,7 @@ class Experiment:
         for number, seed in enumerate(self.seeds):
             for name in self.variants:
                 folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
-                if number == 0 or catalog.get_variant(name).trains_model:
+                if number == 0 or catalog.get_variant(name).requires_training:
                     flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
                     jobs.append(TrainingJob(name, self.output_dir / folder, flags))
         return jobs

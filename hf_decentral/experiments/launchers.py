@@ -66,7 +66,7 @@ def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts:
     ]
     # One port per run: a host that is ahead must not join the run that is still ending.
     for port, command in enumerate(commands, _FIRST_PORT):
-        launcher = [*_build_unset_env_prefix(), *_build_accelerate_command("several_hosts.yaml", workers)]
+        launcher = [*_build_env_unset_command(), *_build_accelerate_command("several_hosts.yaml", workers)]
         lines += [
             "",
             f"run {shlex.join(launcher)} \\",
@@ -77,7 +77,7 @@ def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts:
     return "\n".join(lines) + "\n"
 
 
-def _build_unset_env_prefix() -> list[str]:
+def _build_env_unset_command() -> list[str]:
     """Return an ``env`` prefix that unsets ``DECENTRAL_*`` variables, which would silently alter a run."""
     return ["env", *(f"--unset={name}" for name in os.environ if name.startswith("DECENTRAL_"))]
 
@@ -104,7 +104,7 @@ class LocalLauncher:
     save_on_signal: bool = True
 
     @property
-    def platform(self) -> str:
+    def hardware_description(self) -> str:
         """A description of the devices and the network."""
         if self.emulated is not None:
             return f"CPUs with an emulated network of {self.emulated.rates[0]}"
@@ -114,7 +114,7 @@ class LocalLauncher:
         """Return the command line that launches a training script; with emulated hosts, each worker runs it
         separately.
         """
-        prefix = [*_build_unset_env_prefix(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
+        prefix = [*_build_env_unset_command(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
         if not self.save_on_signal:
             prefix.append("HF_DECENTRAL_SAVE_ON_SIGNAL=0")
         if not self.gpus:
@@ -141,12 +141,14 @@ class LocalLauncher:
                 self.emulated, 1, ["sh", "-c", 'exec "$@" >>"$0" 2>&1', str(log), *self.build_command(script)]
             )
         except LaunchError as error:
-            raise _make_launch_error(str(error).splitlines()[0].rstrip(".").lower(), log, start) from error
+            raise _make_failed_run_error(
+                str(error).splitlines()[0].rstrip(".").lower(), log, start
+            ) from error
 
 
 def run_data_preparation(script: Sequence[str], log: Path) -> None:
     """Run a script with ``--prepare_only``, so that it checks its flags and caches its model and data."""
-    _run_with_log_file([*_build_unset_env_prefix(), sys.executable, *script, "--prepare_only"], log)
+    _run_with_log_file([*_build_env_unset_command(), sys.executable, *script, "--prepare_only"], log)
 
 
 def _run_with_log_file(command: Sequence[str], log: Path) -> None:
@@ -162,15 +164,15 @@ def _run_with_log_file(command: Sequence[str], log: Path) -> None:
         finally:
             launch.terminate_workers([process])
     if code:
-        raise _make_launch_error(f"exit code {code}", log, start)
+        raise _make_failed_run_error(f"exit code {code}", log, start)
 
 
-def _make_launch_error(cause: str, log: Path, start: int) -> LaunchError:
+def _make_failed_run_error(cause: str, log: Path, log_offset: int) -> LaunchError:
     """Return the error for a failed run, quoting the end of its log.
 
-    Output before byte ``start`` is from earlier attempts and is left out.
+    Output before byte ``log_offset`` is from earlier attempts and is left out.
     """
-    lines = log.read_bytes()[start:].decode(errors="replace").splitlines()
+    lines = log.read_bytes()[log_offset:].decode(errors="replace").splitlines()
     # The launcher's own traceback follows the workers' output, and names no cause.
     reports = [number for number, line in enumerate(lines) if "failed (exitcode" in line]
     output = [line for line in lines[: max(reports, default=None)] if "distributed/elastic" not in line]

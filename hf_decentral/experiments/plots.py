@@ -10,7 +10,7 @@ from typing import Any
 from hf_decentral import pictures
 from hf_decentral.experiments.compare import describe_outcomes, format_duration, get_final_validation_loss
 from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
-from hf_decentral.experiments.tables import ROWS, format_cell
+from hf_decentral.experiments.tables import ROWS, format_metric_cell
 
 Style = dict[str, str]
 
@@ -33,7 +33,7 @@ def plot_comparison(
     """
     methods = wrap_as_method_runs(runs)
     styles = _choose_line_styles(methods)
-    scores = [key for key in ("bleu", "meteor") if any(method.get_seed_values(key) for method in methods)]
+    scores = [key for key in ("bleu", "meteor") if any(method.get_values_per_seed(key) for method in methods)]
     figure = pictures.create_figure(12, 5.6 if scores else 5.2)
     axes = figure.subplot_mosaic([["seconds", key] for key in scores or ["tokens"]], width_ratios=(2, 1))
     by_seconds = axes["seconds"]
@@ -45,7 +45,7 @@ def plot_comparison(
     by_seconds.set(xlabel=xlabel, ylabel="validation loss", xlim=(0, 1.04 * by_seconds.get_xlim()[1]))
     pictures.label_line_ends(by_seconds, lines, size=10)
     for key in scores:
-        _draw_score_bars(axes[key], key, methods, styles)
+        _draw_translation_score_bars(axes[key], key, methods, styles)
     if not scores:
         _draw_loss_curves(axes["tokens"], "tokens", methods, styles)
         by_seconds.set(title="loss over time")
@@ -71,13 +71,15 @@ def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:
     ]
 
 
-def _draw_loss_curves(axes: Any, x: str, methods: Sequence[MethodRuns], styles: Sequence[Style]) -> list[Any]:
+def _draw_loss_curves(
+    axes: Any, x_metric: str, methods: Sequence[MethodRuns], styles: Sequence[Style]
+) -> list[Any]:
     """Draw every run's validation loss; return the line of each method's first seed."""
     first_lines = []
     for method, style in zip(methods, styles, strict=True):
         for number, run in enumerate(method.runs):
             logged = run if run.metrics else run._replace(metrics=[run.summary])
-            points = logged.get_metric_curve(x, "val_loss")
+            points = logged.get_metric_curve(x_metric, "val_loss")
             (line,) = axes.plot(
                 *points, marker=".", label=_format_curve_label(method), alpha=0.4 if number else 1, **style
             )
@@ -94,11 +96,13 @@ def _format_curve_label(method_runs: MethodRuns) -> str:
     return f"{method_runs.label}: {loss:.3f} in {format_duration(seconds)}"
 
 
-def _draw_score_bars(axes: Any, key: str, methods: Sequence[MethodRuns], styles: Sequence[Style]) -> None:
+def _draw_translation_score_bars(
+    axes: Any, metric: str, methods: Sequence[MethodRuns], styles: Sequence[Style]
+) -> None:
     """Draw one bar per method for a translation score."""
     for place, (method, style) in enumerate(zip(methods, styles, strict=True)):
-        bar = axes.barh(place, method.mean(key) or 0, xerr=method.std(key), color=style["color"])
-        axes.bar_label(bar, [format_cell(method, key)], padding=3, fontsize=8)
+        bar = axes.barh(place, method.mean(metric) or 0, xerr=method.std(metric), color=style["color"])
+        axes.bar_label(bar, [format_metric_cell(method, metric)], padding=3, fontsize=8)
     axes.set_yticks(range(len(methods)), [method.label for method in methods], fontsize=9, parse_math=False)
     axes.invert_yaxis()
-    axes.set(title=ROWS[key].heading, xlim=(0, 1.5 * axes.get_xlim()[1]))
+    axes.set(title=ROWS[metric].heading, xlim=(0, 1.5 * axes.get_xlim()[1]))

@@ -20,11 +20,11 @@ from typing import Any, NamedTuple, TypeVar, get_type_hints
 import yaml
 
 from hf_decentral.config.options import option
-from hf_decentral.config.settings import read_flags
+from hf_decentral.config.settings import get_settings_from_flags
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, out_of_range, unknown_name
-from hf_decentral.files import ConfigLoader, read_config_nodes, read_text
+from hf_decentral.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
 
 __all__ = ["check_minimums", "option", "parse"]
 
@@ -109,13 +109,13 @@ def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
         from hf_decentral.trainer.arguments import resolve_training_settings  # heavy
 
         return resolve_training_settings(parsed_flags).topology == ALLREDUCE
-    return resolve_settings(read_flags(parsed_flags)).topology == ALLREDUCE
+    return resolve_settings(get_settings_from_flags(parsed_flags)).topology == ALLREDUCE
 
 
 def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Read a recipe file; return its common settings, and its overrides for All-Reduce runs."""
     try:
-        root = read_config_nodes(path)
+        root = read_config_as_yaml_nodes(path)
     except ValueError as error:
         raise _make_recipe_error(path, str(error)) from error
     try:
@@ -140,7 +140,7 @@ def _get_yaml_mapping_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Nod
         return {}
     if not isinstance(node, yaml.MappingNode):
         raise _make_recipe_error(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
-    ConfigLoader("").flatten_mapping(node)
+    ConfigYamlLoader("").flatten_mapping(node)
     return {str(key.value).lstrip("-").replace("-", "_"): value for key, value in node.value}
 
 
@@ -174,7 +174,7 @@ def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
     if isinstance(node, yaml.ScalarNode):
         # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
         if node.tag == f"{_TAG}bool" and (action.const is True or action.dest == "resume_from_checkpoint"):
-            return ConfigLoader("").construct_document(node)
+            return ConfigYamlLoader("").construct_document(node)
         value = _parse_flag_value(node.value, action)
         return [value] if action.nargs == "+" else value
     is_list = isinstance(node, yaml.SequenceNode)
@@ -184,7 +184,7 @@ def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
         if action.dest in _COMMA_SEPARATED:
             return ",".join(item.value for item in node.value)
     if not is_list and "dict" in flag.annotation:
-        return ConfigLoader("").construct_document(node)
+        return ConfigYamlLoader("").construct_document(node)
     raise TypeError("the flag takes a single value")
 
 

@@ -14,16 +14,16 @@ from rich.console import Console
 from hf_decentral.errors import DataError
 from hf_decentral.experiments import paper, plots, tables
 from hf_decentral.experiments.compare import (
+    add_estimated_transfer_time,
     add_time_to_baseline_loss,
-    add_transfer_time,
+    describe_equivalent_gpu_cluster,
     describe_outcomes,
-    describe_similar_cluster,
     list_setup_mismatches,
 )
 from hf_decentral.experiments.results import MethodRuns, read_run
 from hf_decentral.experiments.significance import RESAMPLES, add_p_values
 from hf_decentral.files import write_json
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 INDEX = "experiment.json"
 Group = tuple[str, Sequence[Path]]
@@ -52,21 +52,21 @@ class MethodComparison:
     link: str = "none"
 
     @property
-    def similar_cluster_note(self) -> str | None:
+    def equivalent_gpu_cluster_note(self) -> str | None:
         """A sentence that names the GPU cluster and bandwidth with the same ratio of communication to compute
         as this experiment; None if that does not apply.
         """
-        rate = bits_per_second(self.link)
-        return describe_similar_cluster(self.methods[0], rate) if rate else None
+        rate = parse_bit_rate(self.link)
+        return describe_equivalent_gpu_cluster(self.methods[0], rate) if rate else None
 
     def print_tables(self, console: Console) -> None:
         """Print tables, conclusions and warnings."""
         computed = self.computed_link is not None
         console.print(tables.build_comparison_table(self.methods, computed))
         lines = describe_outcomes(self.methods)
-        if self.similar_cluster_note:
-            lines.append(self.similar_cluster_note)
-        if any(method.get_seed_values("bleu_p_value") for method in self.methods):
+        if self.equivalent_gpu_cluster_note:
+            lines.append(self.equivalent_gpu_cluster_note)
+        if any(method.get_values_per_seed("bleu_p_value") for method in self.methods):
             lines.append(f"p: paired bootstrap, {RESAMPLES:,} resamples, per seed; below 0.05 is significant")
         if computed:
             lines.append(
@@ -77,7 +77,7 @@ class MethodComparison:
         for line in (*lines, *(f"Note: {note}" for note in self.notes)):
             console.out(f"{line}.", highlight=False)
         if self.with_paper and paper.match_published_results(self.methods):
-            console.print(tables.build_paper_table(self.methods, computed))
+            console.print(tables.build_paper_comparison_table(self.methods, computed))
             differences = paper.list_differences_from_paper(self.methods[0].runs[0])
             console.out(f"* {paper.SOURCE}. What differs here:", *differences, sep="\n  ", highlight=False)
 
@@ -85,7 +85,7 @@ class MethodComparison:
         """Plot the methods' validation loss curves into an image file."""
         parameters = self.methods[0].runs[0].get("parameters")
         setup = f"{self.about}; {parameters:,} parameters" if self.about and parameters else self.about
-        about = "\n".join(filter(None, (setup, self.similar_cluster_note)))
+        about = "\n".join(filter(None, (setup, self.equivalent_gpu_cluster_note)))
         if self.mismatches:
             about = "Warning: these runs differ in model, tokenizer or data"
         plots.plot_comparison(self.methods, path, about, estimated_times=self.computed_link is not None)
@@ -96,7 +96,7 @@ class MethodComparison:
             "about": self.about,
             "times": "computed" if self.computed_link else "measured",
             "verdict": describe_outcomes(self.methods),
-            "similar_cluster": self.similar_cluster_note,
+            "similar_cluster": self.equivalent_gpu_cluster_note,
             "warnings": [*self.mismatches, *self.notes],
             "methods": [_collect_metric_statistics(method) for method in self.methods],
             "runs": [run.summary for method in self.methods for run in method.runs],
@@ -122,18 +122,22 @@ def _collect_metric_statistics(method_runs: MethodRuns) -> dict[str, Any]:
     return content
 
 
-def compare_run_folders(groups: Sequence[Group], computed_link: str | None = None) -> MethodComparison:
+def compare_run_folders(
+    folders_by_method: Sequence[Group], computed_link: str | None = None
+) -> MethodComparison:
     """Read each method's run folders, and return their comparison with the first method (the baseline), seed
     by seed.
     """
-    methods = [MethodRuns([read_run(folder, label) for folder in folders]) for label, folders in groups]
-    if rate := bits_per_second(computed_link or "none"):
+    methods = [
+        MethodRuns([read_run(folder, label) for folder in folders]) for label, folders in folders_by_method
+    ]
+    if rate := parse_bit_rate(computed_link or "none"):
         for run in (run for method in methods for run in method.runs):
-            add_transfer_time(run, rate)
+            add_estimated_transfer_time(run, rate)
     add_time_to_baseline_loss(methods)
     different, notes = [], []
-    for method, (_, folders) in zip(methods[1:], groups[1:], strict=True):
-        pairs = zip(method.runs, folders, methods[0].runs, groups[0][1], strict=False)
+    for method, (_, folders) in zip(methods[1:], folders_by_method[1:], strict=True):
+        pairs = zip(method.runs, folders, methods[0].runs, folders_by_method[0][1], strict=False)
         for run, folder, baseline, baseline_folder in pairs:
             different += list_setup_mismatches(baseline, run)
             if run.get("bleu") is not None and baseline.get("bleu") is not None:
@@ -149,12 +153,18 @@ def compare_run_folders(groups: Sequence[Group], computed_link: str | None = Non
 
 
 def write_experiment_index(
-    folder: Path, groups: Sequence[Group], *, about: str, link: str, computed: bool, with_paper: bool
+    folder: Path,
+    folders_by_method: Sequence[Group],
+    *,
+    about: str,
+    link: str,
+    computed: bool,
+    with_paper: bool,
 ) -> None:
     """Write ``experiment.json``, which lists each method's run folders so that they can be compared again
     later.
     """
-    methods = [{"label": label, "runs": [run.name for run in runs]} for label, runs in groups]
+    methods = [{"label": label, "runs": [run.name for run in runs]} for label, runs in folders_by_method]
     links = {"link": link, "computed_link": link if computed else None}
     write_json(folder / INDEX, {"about": about, **links, "with_paper": with_paper, "methods": methods})
 

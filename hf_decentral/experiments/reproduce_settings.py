@@ -11,10 +11,10 @@ from typing import Any
 
 from hf_decentral import topology
 from hf_decentral.config.flag_values import (
-    check_averaging,
+    check_averaging_spelling,
     check_flag_minimums,
     check_known_name,
-    parse_names,
+    parse_name_list,
 )
 from hf_decentral.config.options import option
 from hf_decentral.errors import out_of_range
@@ -65,7 +65,7 @@ class ReproduceSettings:
         size = catalog.TASKS[self.task].sizes[self.size]
         hosts = self.hosts or size.hosts
         workers = self.workers or hosts * size.workers // size.hosts
-        variants = parse_names("--variants", self.variants or "all", size.variants)
+        variants = parse_name_list("--variants", self.variants or "all", size.variants)
         for name in variants:
             _check_variant_name(name, workers)
         return Experiment(
@@ -110,9 +110,9 @@ def _check_variant_name(name: str, workers: int) -> None:
     if variant.topology.isidentifier():
         check_known_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":
-        from hf_decentral.codecs.formats import check_all_reduce_supports  # imports torch
+        from hf_decentral.codecs.formats import check_all_reduce_averaging  # imports torch
 
-        check_all_reduce_supports(variant.averaging)
+        check_all_reduce_averaging(variant.averaging)
     elif not re.search(r"\b(allreduce|auto)\b", variant.topology):  # only the plugin knows these
         topology.build(variant.topology, workers)
-        check_averaging(variant.averaging)
+        check_averaging_spelling(variant.averaging)

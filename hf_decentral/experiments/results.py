@@ -62,7 +62,7 @@ class MethodRuns:
         """The method's name in tables and plots."""
         return self.runs[0].label
 
-    def get_seed_values(self, key: str) -> list[Any]:
+    def get_values_per_seed(self, key: str) -> list[Any]:
         """Return the value of the result or setting ``key`` in each seed's run that has one."""
         return [run.get(key) for run in self.runs if run.get(key) is not None]
 
@@ -70,14 +70,14 @@ class MethodRuns:
         """Return the mean of the result ``key`` over seeds; None if a seed has no value, which would bias the
         mean.
         """
-        values = self.get_seed_values(key)
+        values = self.get_values_per_seed(key)
         return statistics.fmean(values) if len(values) == len(self.runs) else None
 
     def std(self, key: str) -> float | None:
         """Return the sample standard deviation of the result ``key`` over seeds; None for a single seed or a
         missing value.
         """
-        values = self.get_seed_values(key)
+        values = self.get_values_per_seed(key)
         return statistics.stdev(values) if len(values) == len(self.runs) > 1 else None
 
 

@@ -150,7 +150,7 @@ class RunFolder:
         path = self._directory.get_path(step, digits=8)
         self.accelerator.save_state(str(path))
         if self.accelerator.is_local_main_process:
-            self._directory.rotate(_KEPT_CHECKPOINTS, candidates=self.list_checkpoints())
+            self._directory.rotate_checkpoints(_KEPT_CHECKPOINTS, candidates=self.list_checkpoints())
         return path
 
     def load(self, optimizer: Optimizer) -> None:
@@ -226,7 +226,7 @@ def truncate_metrics(folder: Path, step: int) -> dict[str, Any]:
     """Keep the lines of metrics.jsonl up to ``step`` (none for 0), and return the last of them, if any."""
     path = folder / "metrics.jsonl"
     text = path.read_text(encoding="utf-8", errors="replace") if step and path.exists() else ""
-    lines = [f"{line}\n" for line in text.splitlines() if _parse_step(line) <= step]
+    lines = [f"{line}\n" for line in text.splitlines() if _parse_metrics_line_step(line) <= step]
     files.write_text(path, "".join(lines))
     return dict(json.loads(lines[-1])) if lines else {}
 
@@ -237,7 +237,7 @@ def append_metrics(folder: Path, line: Mapping[str, Any]) -> None:
         file.write(json.dumps(files.to_jsonable(line), allow_nan=False) + "\n")
 
 
-def _parse_step(line: str) -> float:
+def _parse_metrics_line_step(line: str) -> float:
     """Return the step of a line of metrics.jsonl, or infinity if the line is truncated."""
     try:
         return float(json.loads(line)["step"])

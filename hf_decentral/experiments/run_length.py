@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 if TYPE_CHECKING:
     from torch.optim.lr_scheduler import LambdaLR
@@ -38,19 +38,21 @@ class TrainingDuration:
 
     def __init__(self, steps: int, eval_every: int, seconds: float | None = None, link: str = "none") -> None:
         self._template, self._eval_every, self._seconds = steps, eval_every, seconds
-        self._rate = bits_per_second(link)
+        self._rate = parse_bit_rate(link)
         self.total = steps
         self._next_estimate = 1
         self._first: tuple[int, float] | None = None  # step and seconds of the first estimate
         self._validations = 0
 
     def iterate_steps(
-        self, plugin: DecentralizedPlugin, start: int, same: Mapping[str, object]
+        self, plugin: DecentralizedPlugin, start: int, shared_settings: Mapping[str, object]
     ) -> Iterator[int]:
         """Yield the index of each training step until the run ends. Call :meth:`update_total_steps` after
         each step.
         """
-        for step in plugin.steps(self.total if self._seconds is None else sys.maxsize, start, same):
+        for step in plugin.steps(
+            self.total if self._seconds is None else sys.maxsize, start, shared_settings
+        ):
             if step >= self.total:
                 plugin.average_parameters()
                 return

@@ -22,7 +22,7 @@ from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.results import read_last_metrics, read_run
 from hf_decentral.experiments.resume import LOG, RunFolderState
-from hf_decentral.text.metrics import get_wordnet_warning
+from hf_decentral.text.metrics import get_meteor_unavailable_warning
 
 COMMANDS = "commands.sh"
 POLL_SECONDS = 0.5
@@ -59,11 +59,11 @@ class ExperimentRunner:
         with exit_on_signals(), ExitStack() as stack:
             launcher = self._create_launcher(stack)
             computed = self._must_estimate_transfer_times(launcher)
-            about = self._describe_setup(launcher.platform) + (
+            about = self._describe_setup(launcher.hardware_description) + (
                 f", times computed for {link}" if computed else ""
             )
             self._print(about)
-            pending = self._list_pending_runs(launcher.platform, computed)
+            pending = self._list_pending_runs(launcher.hardware_description, computed)
             self._warn_if_wordnet_missing(pending)
             self._check_flags_and_data(pending, offline=launcher.emulated is not None)
             for state in pending:
@@ -78,11 +78,11 @@ class ExperimentRunner:
             return
         with ExitStack() as stack:
             launcher = self._create_launcher(stack)
-            self._print(f"# {self._describe_setup(launcher.platform)}")
+            self._print(f"# {self._describe_setup(launcher.hardware_description)}")
             if launcher.emulated is not None:
                 self._print("# Each command is started once per emulated host, with torchrun's variables.")
             for state in self._list_pending_runs(
-                launcher.platform, self._must_estimate_transfer_times(launcher)
+                launcher.hardware_description, self._must_estimate_transfer_times(launcher)
             ):
                 self._print(shlex.join(launcher.build_command(self._build_script_command(state))))
 
@@ -107,7 +107,7 @@ class ExperimentRunner:
 
     def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
         if pending_runs and self.experiment.task == "translation":
-            warning = get_wordnet_warning(pending_runs[0].settings.get("wordnet"))
+            warning = get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")
 
@@ -240,18 +240,18 @@ def _show_progress(console: Console, run_state: RunFolderState) -> Iterator[None
     name = TextColumn("{task.description:<22}", markup=False)
     count = (
         MofNCompleteColumn()
-        if catalog.get_variant(run_state.job.variant).trains_model
+        if catalog.get_variant(run_state.job.variant).requires_training
         else TextColumn("evaluating")
     )
     with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:
         task = progress.add_task(folder.name, total=int(steps) if steps.isdigit() else None)
-        with follow_progress(folder, partial(progress.update, task)):
+        with poll_training_progress(folder, partial(progress.update, task)):
             yield
 
 
 @contextmanager
-def follow_progress(folder: Path, update: Callable[..., None]) -> Iterator[None]:
-    """Return a context that polls the metrics.jsonl in ``folder`` and calls ``update(completed=steps)``,
+def poll_training_progress(folder: Path, on_progress: Callable[..., None]) -> Iterator[None]:
+    """Return a context that polls the metrics.jsonl in ``folder`` and calls ``on_progress(completed=steps)``,
     regularly and once on exit.
 
     For a run with a time limit it also passes ``total``, the estimated number of steps.
@@ -261,7 +261,7 @@ def follow_progress(folder: Path, update: Callable[..., None]) -> Iterator[None]
     def poll() -> None:
         line = read_last_metrics(folder)
         total = {"total": line["planned_steps"]} if "planned_steps" in line else {}
-        update(completed=line.get("step", 0), **total)
+        on_progress(completed=line.get("step", 0), **total)
 
     def watch() -> None:
         while not ended.wait(POLL_SECONDS):

@@ -33,7 +33,7 @@ def bleu_p_value(baseline: list[str], system: list[str], references: list[str], 
     return float(results["BLEU"][1].p_value)  # type: ignore[union-attr, arg-type]
 
 
-def compute_mean_score_p_value(baseline: Sequence[float], system: Sequence[float]) -> float:
+def paired_bootstrap_p_value(baseline: Sequence[float], system: Sequence[float]) -> float:
     """Return the paired bootstrap's p-value for a mean of sentence scores, such as METEOR."""
     import numpy as np
 
@@ -67,7 +67,7 @@ def add_p_values(run: FinishedRun, folder: Path, baseline_folder: Path) -> list[
             ]
             for lines in (baseline, system)
         )
-        run.summary["meteor_p_value"] = compute_mean_score_p_value(*scores)
+        run.summary["meteor_p_value"] = paired_bootstrap_p_value(*scores)
     except DecentralizedError as error:
         return [
             f"a significance test for {run.label} is left out: {' '.join(str(error).split()).rstrip('.')}"

@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from hf_decentral.experiments import paper
-from hf_decentral.experiments.compare import TIME_TO_LOSS, compute_loss_gap, ties_with_baseline
+from hf_decentral.experiments.compare import TIME_TO_LOSS, compute_loss_gap, is_loss_tied_with_baseline
 from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
 
 _MISSING = "–"
@@ -51,13 +51,13 @@ _WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_lo
 _TIMES = ("seconds", "step_seconds")
 
 
-def format_cell(method_runs: MethodRuns, key: str) -> str:
-    """Format a method's result ``key`` as a table cell, as mean ± standard deviation if its seeds differ."""
-    row, values, first = ROWS[key], method_runs.get_seed_values(key), method_runs.runs[0]
-    if not values or (not first.was_trained and key not in _WITHOUT_TRAINING):
+def format_metric_cell(method_runs: MethodRuns, metric: str) -> str:
+    """Format a method's ``metric`` as a table cell: mean ± standard deviation if its seeds differ."""
+    row, values, first = ROWS[metric], method_runs.get_values_per_seed(metric), method_runs.runs[0]
+    if not values or (not first.was_trained and metric not in _WITHOUT_TRAINING):
         return _MISSING
     if not row.averaged:
-        shown = values if key.endswith("p_value") else dict.fromkeys(values)
+        shown = values if metric.endswith("p_value") else dict.fromkeys(values)
         return ", ".join(format(value, row.format) for value in shown)
     text = _format_mean_and_sd(
         row, statistics.fmean(values), statistics.stdev(values) if len(values) > 1 else None
@@ -97,9 +97,12 @@ def build_comparison_table(runs: Sequence[FinishedRun | MethodRuns], estimated_t
     rows = []
     for key in ROWS:
         # The time to a loss is only in the JSON: a method as good as the baseline misses it every other time.
-        if key != TIME_TO_LOSS and any(method.get_seed_values(key) for method in methods):
+        if key != TIME_TO_LOSS and any(method.get_values_per_seed(key) for method in methods):
             rows.append(
-                [_format_heading(key, estimated_times), *(format_cell(method, key) for method in methods)]
+                [
+                    _format_heading(key, estimated_times),
+                    *(format_metric_cell(method, key) for method in methods),
+                ]
             )
             if key == "val_loss" and len(methods) > 1:
                 rows.append(
@@ -116,15 +119,15 @@ def _format_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> str:
     gap = compute_loss_gap(method_runs, baseline)
     if gap is None:
         return _MISSING
-    return "level" if ties_with_baseline(method_runs, baseline) else f"{100 * gap:+.1f} %"
+    return "level" if is_loss_tied_with_baseline(method_runs, baseline) else f"{100 * gap:+.1f} %"
 
 
-def build_paper_table(methods: Sequence[MethodRuns], estimated_times: bool = False) -> Table:
+def build_paper_comparison_table(methods: Sequence[MethodRuns], estimated_times: bool = False) -> Table:
     """Return a table of our results next to the published ones."""
     rows = [
         [
             f"{_format_heading(figure.metric, estimated_times)}, {method.label}",
-            format_cell(method, figure.metric),
+            format_metric_cell(method, figure.metric),
             _format_mean_and_sd(ROWS[figure.metric], figure.mean, figure.sd),
         ]
         for method, figure in paper.match_published_results(methods)

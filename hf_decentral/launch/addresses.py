@@ -16,11 +16,11 @@ from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.network import (
     INTERFACE_VARIABLES,
     find_interface,
-    get_source_address,
-    join_address,
-    make_interface_variables,
+    get_local_address_for_host,
+    join_host_port,
+    make_socket_ifname_vars,
     read_nccl_conf_interface,
-    split_address,
+    split_host_port,
 )
 
 PORT = 29400
@@ -38,7 +38,7 @@ def parse_endpoints(text: str) -> list[Endpoint]:
     for part in text.split(","):
         has_port = ":" in part.rpartition("]")[2]
         try:
-            host, port = split_address(part if has_port else f"{part}:{PORT}")
+            host, port = split_host_port(part if has_port else f"{part}:{PORT}")
             host.encode("idna")
         except (SettingsError, UnicodeError):
             host, port = "", 0
@@ -54,7 +54,7 @@ def parse_endpoints(text: str) -> list[Endpoint]:
 
 def format_endpoints(endpoints: Sequence[Endpoint]) -> str:
     """Format ``(host, port)`` pairs as the comma-separated ``HOST:PORT`` list that ``--join`` takes."""
-    return ",".join(join_address(*endpoint) for endpoint in endpoints)
+    return ",".join(join_host_port(*endpoint) for endpoint in endpoints)
 
 
 def _list_interface_addresses(interface: str) -> list[str]:
@@ -64,7 +64,7 @@ def _list_interface_addresses(interface: str) -> list[str]:
     return [address for address in found if not address.startswith("fe80:")]
 
 
-def get_configured_address() -> str | None:
+def get_socket_ifname_address() -> str | None:
     """Return the address of the interface in ``GLOO_SOCKET_IFNAME``, else ``NCCL_SOCKET_IFNAME``, or None."""
     gloo, nccl = (os.environ.get(name, "").split(",")[0] for name in INTERFACE_VARIABLES)
     if gloo and not _list_interface_addresses(gloo):
@@ -83,15 +83,15 @@ def choose_training_address(source_address: str) -> str:
     This is the first address of the network interface that the user configured. Without one, it is the first
     address of the interface that has ``source_address``, the local address used to reach the other machines.
     """
-    return get_configured_address() or next(
+    return get_socket_ifname_address() or next(
         iter(_list_interface_addresses(find_interface(source_address) or "")), source_address
     )
 
 
-def make_interface_environment(address: str) -> dict[str, str]:
+def make_default_socket_ifname_vars(address: str) -> dict[str, str]:
     """Return the variables that bind gloo and NCCL to this address, except those that the user has set."""
     interface = find_interface(address)
-    variables = make_interface_variables(interface) if interface else {}
+    variables = make_socket_ifname_vars(interface) if interface else {}
     if read_nccl_conf_interface():
         variables.pop("NCCL_SOCKET_IFNAME", None)
     return {name: value for name, value in variables.items() if not os.environ.get(name)}
@@ -99,11 +99,11 @@ def make_interface_environment(address: str) -> dict[str, str]:
 
 def list_reachable_addresses() -> list[str]:
     """Return the addresses at which other machines may reach this one, private ones first."""
-    if named := get_configured_address():
+    if named := get_socket_ifname_address():
         return [named]
     default = ""
     with suppress(OSError):
-        default = get_source_address(_OUTSIDE_ADDRESS)
+        default = get_local_address_for_host(_OUTSIDE_ADDRESS)
     up = [name for name, stats in psutil.net_if_stats().items() if stats.isup and name != "lo"]
     first = {name: addresses[0] for name in up if (addresses := _list_interface_addresses(name))}
     found = [a for name, a in first.items() if a == default or not name.startswith(_LOCAL_INTERFACES)]

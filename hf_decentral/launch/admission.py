@@ -21,7 +21,7 @@ from hf_decentral.launch.messages import (
 )
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, LauncherSession
-from hf_decentral.network import find_interface, get_source_address, is_loopback
+from hf_decentral.network import find_interface, get_local_address_for_host, is_loopback
 
 _REPLACE_SECONDS = 4.0  # after this silence, a joining machine may take the slot
 _SUSPECT_SECONDS = 2.0
@@ -115,7 +115,7 @@ class MachineAdmitter:
         )
         if missing:
             return
-        first = replace(self._first, address=_choose_own_address(join_requests))
+        first = replace(self._first, address=_choose_advertised_address(join_requests))
         # Not by arrival: a machine that resumes from its own disk needs the rank that it had.
         others = sorted((join.machine for join in join_requests), key=lambda m: (m.host, m.address, m.folder))
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
@@ -167,12 +167,12 @@ def _is_same_machine(machine: MachineInfo, other_machine: MachineInfo) -> bool:
     )
 
 
-def _choose_own_address(join_requests: list[JoinRequest]) -> str:
+def _choose_advertised_address(join_requests: list[JoinRequest]) -> str:
     """Return the address to advertise for this machine: the one that most joining machines connected to."""
     addresses = []
     for join in join_requests:
         with suppress(OSError, ValueError):  # through a forwarded port, they have dialed another machine's
             own = find_interface(join.dialed) is not None
-            addresses.append(join.dialed if own else get_source_address(join.machine.address))
+            addresses.append(join.dialed if own else get_local_address_for_host(join.machine.address))
     reachable = [address for address in addresses if not is_loopback(address)]
     return choose_training_address(Counter(reachable or ["127.0.0.1"]).most_common(1)[0][0])

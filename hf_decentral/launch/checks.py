@@ -15,7 +15,7 @@ from hf_decentral.launch.messages import (
     MachineInfo,
     RunAnnouncement,
 )
-from hf_decentral.launch.output import format_count, format_table, make_printable
+from hf_decentral.launch.output import escape_control_characters, format_count, format_table
 from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.settings import FILES
 
@@ -46,7 +46,7 @@ def _format_bit_rate(bits: float) -> str:
     return f"{bits / 1e9:.3g} Gbit/s" if bits >= 0.9995e9 else f"{bits / 1e6:.3g} Mbit/s"
 
 
-def find_launch_errors(
+def find_mismatch_and_link_errors(
     announcement: RunAnnouncement, test_request: ConnectionTestRequest, links: AllLinks
 ) -> list[DecentralizedError]:
     """Return an error for each way a joining machine differs from the first one, and one for the first failed
@@ -97,7 +97,7 @@ def _find_script_and_version_mismatches(
         here, there = (f"the script {p.script} with checksum {p.digest}" for p in (ours, theirs))
         differences.append(("script", there, here, "copy the same script to every machine"))
     if ours.arguments != theirs.arguments:
-        here, there = _format_first_difference(ours.arguments, theirs.arguments)
+        here, there = _format_first_differing_args(ours.arguments, theirs.arguments)
         differences.append(("arguments", there, here, "use the line that the first machine prints"))
     for name, digest in ours.files.items():
         if theirs.files.get(name, digest) != digest:
@@ -106,14 +106,14 @@ def _find_script_and_version_mismatches(
     for subject, there, here, advice in differences:
         if subject not in announcement.allowed:
             yield MismatchError(
-                f"machine {other_machine} has {make_printable(there)}",
-                f"expected {make_printable(here)}, as on {first_machine}",
+                f"machine {other_machine} has {escape_control_characters(there)}",
+                f"expected {escape_control_characters(here)}, as on {first_machine}",
                 f"{advice}; if they are meant to differ, give --allow-different {subject} on the first "
                 "machine",
             )
 
 
-def _format_first_difference(our_args: list[str], their_args: list[str]) -> tuple[str, str]:
+def _format_first_differing_args(our_args: list[str], their_args: list[str]) -> tuple[str, str]:
     """Return an excerpt of each of two machines' script arguments at their first difference, for an error."""
     index = next(k for k, (our, their) in enumerate(zip_longest(our_args, their_args)) if our != their)
     start = index - (index > 0 and our_args[index - 1].startswith("-"))
@@ -134,14 +134,14 @@ def _find_setting_mismatches(
                 f"{name}={s[name]}" if name in s else f"no {name}" for s in (named, announcement.settings)
             )
             yield MismatchError(
-                f"machine {other_machine} has {make_printable(there)}",
-                f"expected {make_printable(here)}, as on {first_machine}",
+                f"machine {other_machine} has {escape_control_characters(there)}",
+                f"expected {escape_control_characters(here)}, as on {first_machine}",
                 "use the line that the first machine prints, and unset other DECENTRAL_ variables",
             )
 
 
 def _make_connection_error(source: MachineInfo, target: MachineInfo, links: AllLinks) -> LaunchError:
-    problem = make_printable(links[source.id][target.id].problem)
+    problem = escape_control_characters(links[source.id][target.id].problem)
     back = links.get(target.id, {}).get(source.id, ConnectionTestResult("unknown"))
     given = f"machine {source} cannot connect to {target} at port {target.probe_port} ({problem})"
     expected = "every machine connects to every other, at ports that gloo and NCCL choose freely"
@@ -152,14 +152,16 @@ def _make_connection_error(source: MachineInfo, target: MachineInfo, links: AllL
     elif problem == STALLS:
         advice = LOWER_MTU
     elif back.seen_as not in ("", target.address):
-        given += f": it is behind NAT, and its connections arrive from {make_printable(back.seen_as)}"
+        given += (
+            f": it is behind NAT, and its connections arrive from {escape_control_characters(back.seen_as)}"
+        )
         advice = (
             "put the machines on one network: a VPN such as WireGuard or Tailscale, `--network host` for "
             "Docker, mirrored networking for WSL2"
         )
     else:
         given += "" if back.problem else ", although the opposite direction works"
-        rule = make_printable(f"sudo ufw allow from {source.address}")
+        rule = escape_control_characters(f"sudo ufw allow from {source.address}")
         advice = f"allow all TCP ports between the machines in the firewall; on {target}, for example: {rule}"
         if problem == NO_ROUTE:
             advice = f"add a route or a VPN, or choose a network that all share with --address; or {advice}"

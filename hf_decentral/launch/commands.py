@@ -19,11 +19,11 @@ def make_rendezvous_flags(machines: int, rank: int, endpoint: Endpoint) -> list[
     return ["--rdzv-backend=static", *(f"--{name}={value}" for name, value in flags.items())]
 
 
-def make_elastic_settings(lighthouse: Endpoint, slot: int, slots: int) -> dict[str, str]:
+def make_elastic_settings(lighthouse: Endpoint, host_index: int, num_hosts: int) -> dict[str, str]:
     """Return one host's settings for fault-tolerant training: the lighthouse server's address, its index, and
     the host count.
     """
-    return {"lighthouse": format_endpoints([lighthouse]), "slot": str(slot), "slots": str(slots)}
+    return {"lighthouse": format_endpoints([lighthouse]), "slot": str(host_index), "slots": str(num_hosts)}
 
 
 def make_worker_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
@@ -32,13 +32,13 @@ def make_worker_args(options: LaunchOptions, settings: Mapping[str, str]) -> lis
     return ["hf_decentral.run", *optim, *find_script(options), *options.command[1:]]
 
 
-def escape_for_torchrun(words: Sequence[str]) -> list[str]:
+def escape_for_torchrun(argv: Sequence[str]) -> list[str]:
     """Escape a command so that torchrun passes it on unchanged.
 
     Otherwise torchrun would read a script flag such as ``--log`` as an abbreviation of one of its own, and
     would expand ``$`` in arguments.
     """
-    return ["--", *(word.replace("$", "$$") for word in words)]
+    return ["--", *(word.replace("$", "$$") for word in argv)]
 
 
 def make_join_args(
@@ -59,7 +59,7 @@ def make_join_args(
     return [*words, *before, *options.command]
 
 
-def format_command(words: Sequence[str], variables: Mapping[str, str] | None = None) -> str:
+def format_shell_command(argv: Sequence[str], env_vars: Mapping[str, str] | None = None) -> str:
     """Return a command with its variables as a line for a shell."""
-    assignments = [f"{name}={shlex.quote(value)}" for name, value in (variables or {}).items()]
-    return " ".join([*assignments, shlex.join(words)])
+    assignments = [f"{name}={shlex.quote(value)}" for name, value in (env_vars or {}).items()]
+    return " ".join([*assignments, shlex.join(argv)])

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from hf_decentral.launch.addresses import format_endpoints, list_reachable_addresses
 from hf_decentral.launch.commands import (
     escape_for_torchrun,
-    format_command,
+    format_shell_command,
     make_elastic_settings,
     make_rendezvous_flags,
     make_worker_args,
@@ -30,7 +30,7 @@ def format_torchrun_commands(options: LaunchOptions, settings: Mapping[str, str]
     lines = []
     if options.elastic:
         serve = ["hf-decentral", "lighthouse", "--bind", format_endpoints([lighthouse])]
-        lines += ["# On this machine, in a terminal of its own:", format_command(serve)]
+        lines += ["# On this machine, in a terminal of its own:", format_shell_command(serve)]
     for rank in range(options.num_machines):
         if options.elastic:
             variables = make_settings_environment(
@@ -43,5 +43,8 @@ def format_torchrun_commands(options: LaunchOptions, settings: Mapping[str, str]
             flags = make_rendezvous_flags(options.num_machines, rank, (address, options.listen_port))
         words = escape_for_torchrun(make_worker_args(options, settings))
         command = ["torchrun", *flags, f"--nproc-per-node={processes}", "-m", *words]
-        lines += [f"# On machine {rank}{' (this one)' * (rank == 0)}:", format_command(command, variables)]
+        lines += [
+            f"# On machine {rank}{' (this one)' * (rank == 0)}:",
+            format_shell_command(command, variables),
+        ]
     return "\n".join(lines)

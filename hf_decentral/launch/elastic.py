@@ -23,8 +23,8 @@ from hf_decentral.launch.supervisor import (
     STOP_SIGNALS,
     describe_failure,
     find_root_failure,
+    get_signal_from_exit_status,
     poll_until,
-    read_stop_signal,
 )
 from hf_decentral.launch.workers import LocalWorkerProcesses
 
@@ -106,7 +106,7 @@ class ElasticSupervisor:
                 return 0
             if number := self._get_stop_signal():
                 return self._stop_workers(workers, number)
-            if reason := session.describe_lost_contact(self._offer.silence_seconds):
+            if reason := session.get_disconnect_reason(self._offer.silence_seconds):
                 print_message(f"The first machine was lost: {reason}.")
                 status = self._stop_workers(workers, int(signal.SIGTERM))
                 if self._options.attached or self._signals.received:
@@ -114,7 +114,7 @@ class ElasticSupervisor:
                 raise FirstMachineLost
             self._warn_if_others_finished()
             session.poll()
-        if number := self._get_stop_signal() or max(map(read_stop_signal, workers.poll())):
+        if number := self._get_stop_signal() or max(map(get_signal_from_exit_status, workers.poll())):
             return self._stop_workers(workers, number)
         poll_until(session, workers.have_ended, _SIBLING_SECONDS)
         failures = [

@@ -74,7 +74,7 @@ def _kill_group_when_launcher_exits(folder: str) -> None:
     os.killpg(0, signal.SIGKILL)
 
 
-def _forward_signal(folder: str) -> None:
+def _forward_signal_from_file(folder: str) -> None:
     path = os.path.join(folder, SIGNAL_FILE)
     while not os.path.exists(path):
         time.sleep(_POLL_SECONDS)
@@ -102,7 +102,7 @@ def main(folder: str, *command: str) -> None:
     )  # one relay keeps the order of the lines
     worker = subprocess.Popen(command, stdout=output.writer, stderr=errors.writer)
     threading.Thread(target=_kill_group_when_launcher_exits, args=(folder,)).start()
-    threading.Thread(target=_forward_signal, args=(folder,), daemon=True).start()
+    threading.Thread(target=_forward_signal_from_file, args=(folder,), daemon=True).start()
     status = worker.wait()
     errors.drain()
     output.drain()

@@ -21,14 +21,14 @@ from hf_decentral.launch.messages import ConnectionTestRequest, JoinRequest, Mac
 from hf_decentral.launch.options import JOIN_SECONDS, LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.probe import ProbeServer
-from hf_decentral.launch.script import describe_program
+from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import RemoteLaunchers, make_ssh_command
 from hf_decentral.launch.store import import_torch_quietly, serve_tcp_store
 from hf_decentral.launch.supervisor import WorkerSupervisor, poll_until
 from hf_decentral.launch.workers import LocalWorkerProcesses
-from hf_decentral.network import get_source_address
+from hf_decentral.network import get_local_address_for_host
 
 _SILENCE_SECONDS, _LEAST_SILENCE_SECONDS = 60.0, 3.0
 _SHUTDOWN_SECONDS = 3.0
@@ -47,17 +47,17 @@ def launch(options: LaunchOptions) -> int:
             f"this machine runs {platform.system()}", "the launcher needs Linux", "use WSL2 or a container"
         )
     # Validate the input before importing torch, which takes seconds.
-    program = describe_program(options)
+    program = build_script_description(options)
     endpoints = addresses.parse_endpoints(options.join) if options.join else []
     for target in options.ssh:
         make_ssh_command(options.ssh_command, target, [])
-    addresses.get_configured_address()
-    for flag in options.misplaced_flags:
+    addresses.get_socket_ifname_address()
+    for flag in options.launcher_flags_after_script:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )
     import_torch_quietly()
-    named = settings.collect_settings(options.settings)
+    named = settings.merge_settings_sources(options.settings)
     if options.dry_run:
         sys.stdout.write(f"{format_torchrun_commands(options, named)}\n")
         return 0
@@ -121,7 +121,7 @@ class _Launcher:
                 MachineAdmitter(session, offer, self._me, port),
                 remotes.raise_if_launcher_exited,
             ]
-            check = rendezvous.await_admission(session, offer, options, self._signals)
+            check = rendezvous.wait_for_admission(session, offer, options, self._signals)
             session.callbacks.remove(remotes.raise_if_launcher_exited)
             return self._check_links_and_run_workers(session, offer, check)
 
@@ -129,7 +129,7 @@ class _Launcher:
         """Join the first machine's run, train, and return the exit status."""
         endpoint = rendezvous.wait_for_first_machine(endpoints, self._options, self._signals, again=again)
         self._me = replace(
-            self._me, address=addresses.choose_training_address(get_source_address(endpoint[0]))
+            self._me, address=addresses.choose_training_address(get_local_address_for_host(endpoint[0]))
         )
         with self._resources, self._open_session(*endpoint) as session:
             offer = rendezvous.wait_for_run_announcement(session, endpoint, self._signals)
@@ -137,12 +137,12 @@ class _Launcher:
             if not self._options.attached:
                 where = addresses.format_endpoints([endpoint])
                 print_message(f"Joining the run of {format_count(offer.machines, 'machine')} at {where}.")
-            check = rendezvous.await_admission(session, offer, self._options, self._signals)
+            check = rendezvous.wait_for_admission(session, offer, self._options, self._signals)
             return self._check_links_and_run_workers(session, offer, check)
 
-    def _print_join_command(self, words: list[str]) -> None:
+    def _print_join_command(self, argv: list[str]) -> None:
         options = self._options
-        self._join_line = commands.format_command(["hf-decentral", "launch", *words])
+        self._join_line = commands.format_shell_command(["hf-decentral", "launch", *argv])
         if options.ssh:
             print_message(f"Starting {', '.join(options.ssh)} through ssh.")
         if missing := options.num_machines - 1 - len(options.ssh):
@@ -177,7 +177,7 @@ class _Launcher:
         self, session: LauncherSession, announcement: RunAnnouncement, test_request: ConnectionTestRequest
     ) -> int:
         options, signals = self._options, self._signals
-        rendezvous.await_link_check(session, announcement, test_request, options, signals)
+        rendezvous.wait_for_connection_tests(session, announcement, test_request, options, signals)
         me, first = session.state.machines[self._me.id], test_request.machines[0]
         if options.join:
             settings.check_settings(announcement.settings)
@@ -188,7 +188,7 @@ class _Launcher:
             chosen |= commands.make_elastic_settings(endpoint, me.rank, announcement.machines)
             own = self._resources.enter_context(addresses.reserve_port()).getsockname()[1]
             flags = commands.make_rendezvous_flags(1, 0, ("127.0.0.1", own))
-        variables = settings.make_settings_environment(chosen) | addresses.make_interface_environment(
+        variables = settings.make_settings_environment(chosen) | addresses.make_default_socket_ifname_vars(
             me.address
         )
         variables["OMP_NUM_THREADS"] = os.environ.get("OMP_NUM_THREADS") or str(me.cores // me.processes or 1)

@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, is_dataclass
 from typing import Any, get_args, get_origin, get_type_hints
 
-from hf_decentral.launch.output import make_printable
+from hf_decentral.launch.output import escape_control_characters
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class MachineInfo:
     rank: int = -1
 
     def __str__(self) -> str:
-        return make_printable(f"{self.host} ({self.address})" if self.address else self.host)
+        return escape_control_characters(f"{self.host} ({self.address})" if self.address else self.host)
 
 
 @dataclass(frozen=True)

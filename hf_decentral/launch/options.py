@@ -73,7 +73,7 @@ class LaunchOptions:
         return PORT if self.port is None else self.port
 
     @property
-    def misplaced_flags(self) -> list[str]:
+    def launcher_flags_after_script(self) -> list[str]:
         """The launcher's flags that were given after the script's name, where they go to the script
         instead.
         """

@@ -19,7 +19,7 @@ def print_message(text: str) -> None:
         sys.stderr.flush()
 
 
-def make_printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     """Return text from another machine without colours, and with other control characters spelled out."""
     text = _COLOURS.sub("", text)
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
@@ -32,6 +32,6 @@ def format_count(number: int, noun: str) -> str:
 
 def format_table(rows: Sequence[Sequence[str]]) -> str:
     """Return rows of cells as aligned lines."""
-    cells = [[make_printable(cell) for cell in row] for row in rows]
+    cells = [[escape_control_characters(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join("  " + "   ".join(map(str.ljust, row, widths)).rstrip() for row in cells)

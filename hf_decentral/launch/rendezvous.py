@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.addresses import REFUSED, Endpoint, find_reachable_endpoint, format_endpoints
-from hf_decentral.launch.checks import LOWER_MTU, find_launch_errors, format_machine_table
+from hf_decentral.launch.checks import LOWER_MTU, find_mismatch_and_link_errors, format_machine_table
 from hf_decentral.launch.messages import ConnectionTestRequest, RunAnnouncement
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
@@ -52,7 +52,7 @@ def wait_for_first_machine(
                 "its firewall rejects that port."
             )
         time.sleep(0.5)
-        signals.exit_if_received()
+        signals.exit_if_signal_received()
 
 
 def wait_for_run_announcement(
@@ -62,7 +62,7 @@ def wait_for_run_announcement(
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
         session.poll()
-        signals.exit_if_received()
+        signals.exit_if_signal_received()
         if session.state.offer is None and (session.log.broken or time.monotonic() > deadline):
             raise LaunchError(
                 f"the program at {format_endpoints([endpoint])} offers no run",
@@ -72,7 +72,7 @@ def wait_for_run_announcement(
     return session.state.offer
 
 
-def await_admission(
+def wait_for_admission(
     session: LauncherSession,
     announcement: RunAnnouncement,
     options: LaunchOptions,
@@ -100,11 +100,11 @@ def await_admission(
                 "if it was, allow its port in this machine's firewall; --join-timeout waits longer",
             )
         session.poll()
-        signals.exit_if_received()
+        signals.exit_if_signal_received()
     return checks[0]
 
 
-def await_link_check(
+def wait_for_connection_tests(
     session: LauncherSession,
     announcement: RunAnnouncement,
     test_request: ConnectionTestRequest,
@@ -128,18 +128,18 @@ def await_link_check(
                 _SILENCE_ADVICE,
             )
         session.poll()
-        signals.exit_if_received()
+        signals.exit_if_signal_received()
     links = state.links[test_request.id]
     if not options.attached:
         print_message(format_machine_table(test_request, links))
-    if problems := find_launch_errors(announcement, test_request, links):
+    if problems := find_mismatch_and_link_errors(announcement, test_request, links):
         for problem in problems[:-1]:
             print_message(f"{type(problem).__name__}: {problem}")
         raise problems[-1]
 
 
 def _raise_if_first_machine_lost(session: LauncherSession, announcement: RunAnnouncement) -> None:
-    reason = session.state.gone.get(announcement.sender) or session.describe_lost_contact(
+    reason = session.state.gone.get(announcement.sender) or session.get_disconnect_reason(
         SILENT_BEFORE_TRAINING
     )
     if reason:

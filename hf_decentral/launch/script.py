@@ -10,8 +10,8 @@ from pathlib import Path
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.versions import compute_checksum, find_versions
-from hf_decentral.run.lookup import find_module, require_file
+from hf_decentral.launch.versions import compute_files_checksum, get_package_versions
+from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 
 _CONFIGURATION_SUFFIXES = (".yaml", ".yml", ".json", ".toml")
 _LARGEST_CONFIGURATION = 1 << 20
@@ -40,13 +40,13 @@ def find_script(options: LaunchOptions) -> list[str]:
             f"write hf-decentral launch FLAGS {replacement or 'train.py ARGS'}",
         )
     if options.module:
-        find_module(name)
+        find_runnable_module_spec(name)
         return ["-m", name]
-    require_file(name)
+    check_script_exists(name)
     return [os.path.join(os.curdir, name) if name.startswith("-") else name]
 
 
-def describe_program(options: LaunchOptions) -> ScriptDescription:
+def build_script_description(options: LaunchOptions) -> ScriptDescription:
     """Return the script's name, checksum, arguments and package versions, to compare between machines.
 
     The caller fills in the result's ``settings``. Raise a LaunchError if :func:`find_script` rejects the
@@ -54,9 +54,11 @@ def describe_program(options: LaunchOptions) -> ScriptDescription:
     """
     find_script(options)
     name, *arguments = options.command
-    path = find_module(name).origin if options.module else name
-    digest = compute_checksum(Path(path)) if path and os.path.isfile(path) else name
-    return ScriptDescription(name, digest, arguments, _hash_config_files(arguments), find_versions(), {})
+    path = find_runnable_module_spec(name).origin if options.module else name
+    digest = compute_files_checksum(Path(path)) if path and os.path.isfile(path) else name
+    return ScriptDescription(
+        name, digest, arguments, _hash_config_files(arguments), get_package_versions(), {}
+    )
 
 
 def _hash_config_files(arguments: list[str]) -> dict[str, str]:
@@ -65,5 +67,5 @@ def _hash_config_files(arguments: list[str]) -> dict[str, str]:
         name = word.partition("=")[2] if word.startswith("-") else word
         with suppress(OSError):
             if name.endswith(_CONFIGURATION_SUFFIXES) and os.path.getsize(name) <= _LARGEST_CONFIGURATION:
-                digests[name] = compute_checksum(Path(name))
+                digests[name] = compute_files_checksum(Path(name))
     return digests

@@ -19,7 +19,7 @@ from hf_decentral.launch.messages import (
     WorkerFailureNotice,
     WorkerSuccessNotice,
 )
-from hf_decentral.launch.output import make_printable
+from hf_decentral.launch.output import escape_control_characters
 from hf_decentral.launch.probe import probe_links
 from hf_decentral.launch.store import SharedMessageLog
 
@@ -55,7 +55,7 @@ class SharedRunState:
         """Return the admitted machines that have neither left nor been lost."""
         return [machine for machine in self.machines.values() if machine.id not in self.gone]
 
-    def apply(self, message: Message) -> None:
+    def update_from_message(self, message: Message) -> None:
         """Record one launcher message, such as a join request or a worker failure, in the run's state."""
         match message:
             case RunAnnouncement():
@@ -86,7 +86,7 @@ class SharedRunState:
                     message.machine if isinstance(message, messages.MachineLostNotice) else message.sender
                 )
                 self.joins.pop(machine, None)
-                self.gone.setdefault(machine, make_printable(message.reason))
+                self.gone.setdefault(machine, escape_control_characters(message.reason))
 
 
 class LauncherSession:
@@ -107,7 +107,7 @@ class LauncherSession:
         """Sleep briefly, apply the new messages to the state, and run the callbacks."""
         time.sleep(POLL_SECONDS)
         for message in self.log.receive():
-            self.state.apply(message)
+            self.state.update_from_message(message)
             if isinstance(message, ConnectionTestRequest) and self.me in (
                 machine.id for machine in message.machines
             ):
@@ -117,12 +117,12 @@ class LauncherSession:
         for callback in self.callbacks:
             callback()
 
-    def describe_lost_contact(self, limit: float) -> str:
+    def get_disconnect_reason(self, timeout: float) -> str:
         """Return why this machine has lost contact with the first one, or "" if it has not."""
         if self.log.broken:
             return "its launcher has ended"
-        if self.log.seconds_since_response() > limit:
-            return f"it has not answered for {limit:g} s"
+        if self.log.seconds_since_response() > timeout:
+            return f"it has not answered for {timeout:g} s"
         return "it has given up on this machine" if self.me in self.state.gone else ""
 
     def leave(self, reason: str) -> None:

@@ -19,7 +19,7 @@ _ELASTIC = ("lighthouse", "slot", "slots")
 _DEFAULT = {f"{_PREFIX}DEFAULT_AVERAGING": "int4"}
 
 
-def parse_assignments(assignments: Sequence[str]) -> dict[str, str]:
+def parse_set_flags(assignments: Sequence[str]) -> dict[str, str]:
     """Parse the ``NAME=VALUE`` arguments of ``--set`` into a dict."""
     settings = {}
     for assignment in assignments:
@@ -32,15 +32,15 @@ def parse_assignments(assignments: Sequence[str]) -> dict[str, str]:
     return settings
 
 
-def collect_settings(flags: Mapping[str, str]) -> dict[str, str]:
+def merge_settings_sources(flags: Mapping[str, str]) -> dict[str, str]:
     """Merge and validate the settings from the launcher's flags, the environment and the ``DECENTRAL_CONFIG``
     file, and return them.
     """
     named = {}
     if any(name.startswith(_PREFIX) for name in os.environ):
-        from hf_decentral.config.sources import read_launch_settings
+        from hf_decentral.config.sources import read_raw_settings_with_sources
 
-        for name, (value, _) in read_launch_settings().items():
+        for name, (value, _) in read_raw_settings_with_sources().items():
             named[name] = ",".join(map(str, value)) if isinstance(value, list) else str(value)
     named |= flags
     check_settings(named)

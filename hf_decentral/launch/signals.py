@@ -42,7 +42,7 @@ class StopSignalRecorder:
         elif signum == signal.SIGINT and time.monotonic() - self._since > _DUPLICATE_SECONDS:
             self.kill_requested = True
 
-    def exit_if_received(self) -> None:
+    def exit_if_signal_received(self) -> None:
         """Exit with status 128 plus the signal number if a stop signal has arrived.
 
         This does not wait for a checkpoint, so call it only while no worker is training.

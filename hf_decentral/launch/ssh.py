@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.launch.output import make_printable, print_message
-from hf_decentral.launch.workers import start_child
+from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.workers import start_child_process
 
 _TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
 _SSH_FAILED = 255
@@ -23,7 +23,7 @@ _SSH_FAILED = 255
 _OPTIONS = ("BatchMode=yes", "ConnectTimeout=10", "ServerAliveInterval=15", "ServerAliveCountMax=8")
 
 
-def make_ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
+def make_ssh_command(ssh: str, target: str, argv: Sequence[str]) -> list[str]:
     """Return the command that runs ``hf-decentral launch WORDS`` on ``[USER@]HOST[:FOLDER]``.
 
     FOLDER defaults to the local working directory's path. The remote host runs the Python at the same path as
@@ -51,7 +51,7 @@ def make_ssh_command(ssh: str, target: str, words: Sequence[str]) -> list[str]:
         f"cd -- {shlex.quote(folder)} || exit 2; "
         f'if [ -x {python} ]; then exec {python} -m hf_decentral.cli "$@"; fi; exec hf-decentral "$@"'
     )
-    remote = shlex.join(["exec", "sh", "-c", script, "sh", "launch", "--attached", *words])
+    remote = shlex.join(["exec", "sh", "-c", script, "sh", "launch", "--attached", *argv])
     options = [word for option in _OPTIONS for word in ("-o", option)]
     return [*client, "-T", *options, "--", re.sub(r"[\[\]]", "", parts["host"]), remote]
 
@@ -65,7 +65,9 @@ class RemoteLaunchers:
     def __init__(self, ssh: str, targets: Sequence[str], words: Sequence[str]) -> None:
         commands = [make_ssh_command(ssh, target, words) for target in targets]
         streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        self._clients = [(t, start_child(c, **streams)) for t, c in zip(targets, commands, strict=True)]
+        self._clients = [
+            (t, start_child_process(c, **streams)) for t, c in zip(targets, commands, strict=True)
+        ]
         self._threads = [
             threading.Thread(target=_relay_output, args=pair, daemon=True) for pair in self._clients
         ]
@@ -103,4 +105,4 @@ def _relay_output(target: str, client: subprocess.Popen[bytes]) -> None:
     host = target.rpartition("@")[2] if "[" in target else target.partition(":")[0].rpartition("@")[2]
     for line in client.stdout or ():
         text = line.decode(errors="replace").rstrip().rpartition("\r")[2]
-        print_message(make_printable(f"[{host}] {text}"))
+        print_message(escape_control_characters(f"[{host}] {text}"))

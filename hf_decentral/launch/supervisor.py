@@ -17,7 +17,7 @@ from hf_decentral.launch.messages import (
     WorkerSuccessNotice,
 )
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.output import make_printable, print_message
+from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.workers import LocalWorkerProcesses, ProcessExitInfo
@@ -46,7 +46,7 @@ def describe_failure(session: LauncherSession, failure: WorkerFailureNotice) -> 
     """Return which worker failed where, and its last output."""
     where = session.state.machines[failure.sender]
     output = indent(f":\n{failure.output}", "    ").lstrip() if failure.output else "."
-    return make_printable(f"On {where}, {failure.ending}{output}")
+    return escape_control_characters(f"On {where}, {failure.ending}{output}")
 
 
 def poll_until(session: LauncherSession, condition: Callable[[], object], seconds: float) -> None:
@@ -56,7 +56,7 @@ def poll_until(session: LauncherSession, condition: Callable[[], object], second
         session.poll()
 
 
-def read_stop_signal(exit_info: ProcessExitInfo) -> int:
+def get_signal_from_exit_status(exit_info: ProcessExitInfo) -> int:
     """Return the stop signal encoded in a worker's exit status (128 + signal number), or 0 if none."""
     return exit_info.status - 128 if exit_info.status - 128 in STOP_SIGNALS else 0
 
@@ -64,7 +64,7 @@ def read_stop_signal(exit_info: ProcessExitInfo) -> int:
 def _describe_stop_by_signal(stop: StopSignalNotice, exits: list[ProcessExitInfo]) -> str:
     verdict = f"The run was stopped by {signal.Signals(stop.signal).name}."
     # Python turns SIGINT into an exception, for which hf_decentral.run prints the same warning.
-    if any(read_stop_signal(end) or not end.status for end in exits):
+    if any(get_signal_from_exit_status(end) or not end.status for end in exits):
         return verdict
     return f"{verdict} The script did not handle the signal: expect no new checkpoint."
 
@@ -124,7 +124,7 @@ class WorkerSupervisor:
         if self._stop:
             return
         # A scheduler may signal the workers themselves.
-        number = self._signals.received or max(map(read_stop_signal, workers.poll()), default=0)
+        number = self._signals.received or max(map(get_signal_from_exit_status, workers.poll()), default=0)
         stops = [stop for stop in self._state.stops if stop.signal in STOP_SIGNALS]
         if number and not stops:
             stops = [StopSignalNotice(self._session.me, number, False)]
@@ -143,7 +143,9 @@ class WorkerSupervisor:
         for end in exits[self._seen :]:
             failure = WorkerFailureNotice(self._session.me, end.describe(), end.get_output_excerpt())
             by_signal = (
-                read_stop_signal(end) or -end.status in STOP_SIGNALS or not find_root_failure([failure])
+                get_signal_from_exit_status(end)
+                or -end.status in STOP_SIGNALS
+                or not find_root_failure([failure])
             )
             if end.status and not (self._stop and by_signal):
                 self._own.append(failure)
@@ -157,7 +159,7 @@ class WorkerSupervisor:
 
     def _describe_first_clean_exit(self) -> str:
         first = self._state.successes[0]
-        return make_printable(f"On {self._state.machines[first.sender]}, {first.ending}")
+        return escape_control_characters(f"On {self._state.machines[first.sender]}, {first.ending}")
 
     def _warn_of_early_exit(self) -> None:
         """Warn once if a worker has exited long before the others.
@@ -177,7 +179,7 @@ class WorkerSupervisor:
     def _describe_lost_machine(self) -> str:
         state, session = self._state, self._session
         lost = {key: why for key, why in state.gone.items() if key in state.machines and key != session.me}
-        if reason := session.describe_lost_contact(self._offer.silence_seconds):
+        if reason := session.get_disconnect_reason(self._offer.silence_seconds):
             lost = {self._offer.sender: reason}
         else:
             lost = {key: why for key, why in lost.items() if key not in state.done}

@@ -9,7 +9,7 @@ from pathlib import Path
 _PACKAGE = Path(__file__).resolve().parents[1]
 
 
-def compute_checksum(*paths: Path) -> str:
+def compute_files_checksum(*paths: Path) -> str:
     """Return a short digest of text files, whatever their line endings."""
     total = hashlib.sha256()
     for path in paths:
@@ -17,7 +17,7 @@ def compute_checksum(*paths: Path) -> str:
     return total.hexdigest()[:8]
 
 
-def find_versions() -> dict[str, str]:
+def get_package_versions() -> dict[str, str]:
     """Return the versions of hf-decentral, torch, transformers and accelerate, by package name.
 
     hf-decentral's includes a checksum of its code, since commits can share a version number.
@@ -25,7 +25,7 @@ def find_versions() -> dict[str, str]:
     versions = {name: _find_version(name) for name in ("hf-decentral", "torch", "transformers", "accelerate")}
     bundled = (_PACKAGE / "_scripts", _PACKAGE / "_docs")  # only a wheel has these
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]
-    versions["hf-decentral"] += f" (code {compute_checksum(*sources)})"
+    versions["hf-decentral"] += f" (code {compute_files_checksum(*sources)})"
     return versions
 
 

@@ -30,7 +30,7 @@ _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _RUNNER_FRAME = re.compile(r'^  File "(<frozen runpy>|.*/hf_decentral/run/__\w+__\.py)".*\n(    .*\n)*', re.M)
 
 
-def start_child(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+def start_child_process(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a process that the terminal's Ctrl-C does not reach, and that is killed when this one ends."""
     prctl = ctypes.CDLL(None).prctl
     return subprocess.Popen(
@@ -98,7 +98,9 @@ class LocalWorkerProcesses:
         torchrun = [python, "-m", "torch.distributed.run", *flags, f"--nproc-per-node={processes}"]
         torchrun += ["--max-restarts=0", f"--log-dir={folder}", "--no-python"]
         worker = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
-        self._torchrun = start_child([*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables)
+        self._torchrun = start_child_process(
+            [*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables
+        )
 
     def poll(self) -> list[ProcessExitInfo]:
         """Return the exit records of the workers that have ended so far, in order, plus torchrun's if it

@@ -217,54 +217,65 @@ def _advance_steps_and_batch_parameters(
 
 
 def _single_tensor_step(
-    coeffs: _StepCoefficients, x: Tensor, g: Tensor, m: Tensor, v: Tensor, a: Tensor, _: Tensor
+    coeffs: _StepCoefficients,
+    param: Tensor,
+    grad: Tensor,
+    exp_avg: Tensor,
+    exp_avg_sq: Tensor,
+    grad_accum: Tensor,
+    _: Tensor,
 ) -> None:
     """Apply one AccumAdam step to one parameter, with the same operations in the same order as
     ``_multi_tensor_step``.
     """
     if coeffs.l2:
-        g = g.add(x, alpha=coeffs.l2)
+        grad = grad.add(param, alpha=coeffs.l2)
     if coeffs.shrink != 1:
-        x.mul_(coeffs.shrink)
-    root = v.mul(coeffs.per_square).addcmul_(g, g, value=coeffs.per_gradient_square).sqrt_().add_(coeffs.eps)
+        param.mul_(coeffs.shrink)
+    root = (
+        exp_avg_sq.mul(coeffs.per_square)
+        .addcmul_(grad, grad, value=coeffs.per_gradient_square)
+        .sqrt_()
+        .add_(coeffs.eps)
+    )
     # m~ is added in its two parts, so that it needs no memory of its own.
-    x.addcdiv_(m, root, value=coeffs.per_mean).addcdiv_(g, root, value=coeffs.per_gradient)
-    a.add_(g, alpha=coeffs.share)
+    param.addcdiv_(exp_avg, root, value=coeffs.per_mean).addcdiv_(grad, root, value=coeffs.per_gradient)
+    grad_accum.add_(grad, alpha=coeffs.share)
     if coeffs.commits:
-        m.mul_(coeffs.beta1).add_(a, alpha=1 - coeffs.beta1)
-        v.mul_(coeffs.beta2).addcmul_(a, a, value=1 - coeffs.beta2)
-        a.zero_()
+        exp_avg.mul_(coeffs.beta1).add_(grad_accum, alpha=1 - coeffs.beta1)
+        exp_avg_sq.mul_(coeffs.beta2).addcmul_(grad_accum, grad_accum, value=1 - coeffs.beta2)
+        grad_accum.zero_()
 
 
 def _multi_tensor_step(
     coeffs: _StepCoefficients,
-    x: list[Tensor],
-    g: list[Tensor],
-    m: list[Tensor],
-    v: list[Tensor],
-    a: list[Tensor],
+    param: list[Tensor],
+    grad: list[Tensor],
+    exp_avg: list[Tensor],
+    exp_avg_sq: list[Tensor],
+    grad_accum: list[Tensor],
     _: list[Tensor],
 ) -> None:
     """Apply one AccumAdam step to parameters of one device, dtype and step number, with one kernel per
     operation.
     """
     if coeffs.l2:
-        g = list(torch._foreach_add(g, x, alpha=coeffs.l2))
+        grad = list(torch._foreach_add(grad, param, alpha=coeffs.l2))
     if coeffs.shrink != 1:
-        torch._foreach_mul_(x, coeffs.shrink)
-    root = torch._foreach_mul(v, coeffs.per_square)
-    torch._foreach_addcmul_(root, g, g, value=coeffs.per_gradient_square)
+        torch._foreach_mul_(param, coeffs.shrink)
+    root = torch._foreach_mul(exp_avg_sq, coeffs.per_square)
+    torch._foreach_addcmul_(root, grad, grad, value=coeffs.per_gradient_square)
     torch._foreach_sqrt_(root)
     torch._foreach_add_(root, coeffs.eps)
-    torch._foreach_addcdiv_(x, m, root, value=coeffs.per_mean)
-    torch._foreach_addcdiv_(x, g, root, value=coeffs.per_gradient)
-    torch._foreach_add_(a, g, alpha=coeffs.share)
+    torch._foreach_addcdiv_(param, exp_avg, root, value=coeffs.per_mean)
+    torch._foreach_addcdiv_(param, grad, root, value=coeffs.per_gradient)
+    torch._foreach_add_(grad_accum, grad, alpha=coeffs.share)
     if coeffs.commits:
-        torch._foreach_mul_(m, coeffs.beta1)
-        torch._foreach_add_(m, a, alpha=1 - coeffs.beta1)
-        torch._foreach_mul_(v, coeffs.beta2)
-        torch._foreach_addcmul_(v, a, a, value=1 - coeffs.beta2)
-        torch._foreach_zero_(a)
+        torch._foreach_mul_(exp_avg, coeffs.beta1)
+        torch._foreach_add_(exp_avg, grad_accum, alpha=1 - coeffs.beta1)
+        torch._foreach_mul_(exp_avg_sq, coeffs.beta2)
+        torch._foreach_addcmul_(exp_avg_sq, grad_accum, grad_accum, value=1 - coeffs.beta2)
+        torch._foreach_zero_(grad_accum)
 
 
 def _check_param_group(group: dict[str, Any], optimizer: str) -> None:

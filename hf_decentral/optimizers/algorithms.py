@@ -54,7 +54,7 @@ class Algorithm:
         if self.alone and period != self.period and "{period}" not in self.topology:
             raise _unchangeable_setting_error(str(self), "period", self.period, period)
         if "{period}" not in self.topology:
-            if _strip_arguments(self.averaging) == "blend":
+            if _get_bare_method_name(self.averaging) == "blend":
                 expected = f"none: {self} averages one fragment in every step"
                 raise out_of_range("period", period, expected, f"write averaging='blend({period})'")
             own = not self.takes_any_topology
@@ -75,8 +75,10 @@ class Algorithm:
         for part, own, given in (("order", self.order, order), ("averaging", self.averaging, averaging)):
             if self.alone and given != own and (part == "order" or own == "plain"):
                 raise _unchangeable_setting_error(str(self), part, own, given)
-        if self.averaging != "plain" and _strip_arguments(averaging) != _strip_arguments(self.averaging):
-            codecs = OPTIONAL_CODECS.get(_strip_arguments(self.averaging))
+        if self.averaging != "plain" and _get_bare_method_name(averaging) != _get_bare_method_name(
+            self.averaging
+        ):
+            codecs = OPTIONAL_CODECS.get(_get_bare_method_name(self.averaging))
             other = "an algorithm that sends plain parameters, such as 'dpsgd'"
             raise SettingsError(
                 f"averaging={averaging!r} was given with algorithm={str(self)!r}",
@@ -102,7 +104,7 @@ class Algorithm:
         }
 
 
-def _strip_arguments(method: str) -> str:
+def _get_bare_method_name(method: str) -> str:
     """Return the bare name of an averaging method, without its arguments and per-parameter overrides."""
     return method.partition(";")[0].partition("(")[0].strip()
 
@@ -112,7 +114,7 @@ def _expand_codec_shorthand(default_method: str, requested_method: str) -> str:
     ``default_method="diloco"`` gives ``"diloco(int4)"``. Return ``requested_method`` unchanged if it is not a
     codec of that method.
     """
-    codecs = OPTIONAL_CODECS.get(_strip_arguments(default_method), ())
+    codecs = OPTIONAL_CODECS.get(_get_bare_method_name(default_method), ())
     codec, semicolon, rules = requested_method.partition(";")
     if codec.strip() not in codecs:
         return requested_method
@@ -121,7 +123,9 @@ def _expand_codec_shorthand(default_method: str, requested_method: str) -> str:
         for part in split_outside_parentheses(default_method.partition("(")[2].partition(")")[0])
         if part not in codecs
     ]
-    return f"{_strip_arguments(default_method)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
+    return (
+        f"{_get_bare_method_name(default_method)}({', '.join([codec.strip(), *numbers])}){semicolon}{rules}"
+    )
 
 
 def _fill_default_arguments(default_method: str, requested_method: str) -> str:
@@ -137,7 +141,7 @@ def _fill_default_arguments(default_method: str, requested_method: str) -> str:
     if len(arguments) >= len(defaults) or method.count("(") != method.count(")"):
         return requested_method
     completed = ", ".join([*arguments, *defaults[len(arguments) :]])
-    return f"{_strip_arguments(default_method)}({completed}){semicolon}{rules}"
+    return f"{_get_bare_method_name(default_method)}({completed}){semicolon}{rules}"
 
 
 def _unchangeable_setting_error(

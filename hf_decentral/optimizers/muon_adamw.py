@@ -86,7 +86,7 @@ def check_all_are_matrices(parameters: Iterable[Tensor]) -> None:
             )
 
 
-def build_from_model(
+def build_muon_adamw(
     model: nn.Module, lr: float = 1e-3, weight_decay: float = 0.1, **settings: Any
 ) -> Optimizer:
     """Build Muon for a model's hidden matrices and AdamW for the rest, with one learning rate (arXiv

@@ -32,7 +32,7 @@ class OptimizerEntry(AnyRow):
     model_home: str = ""  # the dotted path of the function that builds it from a model
 
     @property
-    def model_builder(self) -> Callable[..., Optimizer] | None:
+    def from_model_factory(self) -> Callable[..., Optimizer] | None:
         """The function that builds this optimizer from a whole model, as Muon needs; None if the usual
         weight-decay param groups are enough.
         """
@@ -50,7 +50,7 @@ OPTIMIZERS = NameRegistry(
         "muon": OptimizerEntry(
             ".optimizers.muon_adamw.build_muon",
             aliases=("dmuon",),
-            model_home=".optimizers.muon_adamw.build_from_model",
+            model_home=".optimizers.muon_adamw.build_muon_adamw",
         ),
     },
 )
@@ -61,7 +61,7 @@ def names() -> list[str]:
     return [name for key, row in OPTIMIZERS.items() for name in (key, *row.aliases)]
 
 
-def list_settings(name: str) -> frozenset[str]:
+def get_optimizer_argument_names(name: str) -> frozenset[str]:
     """Return the settings that an optimizer takes, for example ``{"lr", "betas", …}``."""
     return frozenset(inspect.signature(get_row(name).make).parameters) - {"params"}
 
@@ -74,10 +74,10 @@ def get_row(name: str) -> OptimizerEntry:
 def check_settings(name: str, settings: dict[str, Any]) -> None:
     """Raise a SettingsError unless the optimizer takes all the given settings."""
     key = _resolve_optimizer_name(name)
-    known = list_settings(key)
+    known = get_optimizer_argument_names(key)
     for setting, value in settings.items():
         if setting in WINDOW and setting not in known:
-            with_window = [other for other in OPTIMIZERS if setting in list_settings(other)]
+            with_window = [other for other in OPTIMIZERS if setting in get_optimizer_argument_names(other)]
             raise SettingsError(
                 f"{setting} is {value!r} for {key}",
                 f"{key} commits its moments at every step and has no window",
@@ -118,13 +118,13 @@ def build(
     check_settings(key, given)
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
     scale = _resolve_embedding_lr_scale(
-        embedding_scale, key, pregrouped=model is None or row.model_builder is not None
+        embedding_scale, key, pregrouped=model is None or row.from_model_factory is not None
     )
     try:
         if model is None:
             optimizer: Optimizer = row.make(params_or_model, **given)
-        elif row.model_builder is not None:
-            optimizer = row.model_builder(model, **given)
+        elif row.from_model_factory is not None:
+            optimizer = row.from_model_factory(model, **given)
         else:
             decay = given.get("weight_decay", inspect.signature(row.make).parameters["weight_decay"].default)
             optimizer = row.make(make_weight_decay_groups(model, decay), **given)

@@ -18,12 +18,12 @@ from torch.optim import Optimizer
 
 from hf_decentral import files
 from hf_decentral.codecs.formats import PLAIN
-from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.settings import Settings
-from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto, replace_auto_topology
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
 from hf_decentral.engine.attach import restore_plan, switch_topology
-from hf_decentral.engine.handshake import build_on_all_ranks
-from hf_decentral.engine.plan import make_plan
+from hf_decentral.engine.handshake import build_and_compare_across_ranks
+from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
 from hf_decentral.log import print_status
@@ -32,7 +32,7 @@ from hf_decentral.plugin.trial import (
     TRIAL_STEPS,
     Choices,
     StepTimingTrial,
-    build_idle_topology,
+    build_no_communication_topology,
     describe_measured_cluster,
     measure_cluster_after_trial,
 )
@@ -91,7 +91,10 @@ class TopologyChooser:
         """
         if self.chosen is not None:
             return {"topology": self.chosen.topology, "averaging": self.chosen.averaging}
-        return {"topology": build_idle_topology(self._settings.topology, self._workers), "averaging": PLAIN}
+        return {
+            "topology": build_no_communication_topology(self._settings.topology, self._workers),
+            "averaging": PLAIN,
+        }
 
     def start_timing(self, optimizer: Optimizer, model: nn.Module | None, max_param_bytes: int) -> None:
         """Start timing an optimizer's steps, so that its topology can be chosen from the step times.
@@ -111,7 +114,7 @@ class TopologyChooser:
         if not trial.is_active:
             return
         if self._settings.cluster is not None:
-            self._choose_topology_from_file(trial)
+            self._choose_from_cluster_file(trial)
             return
         self._get_candidate_topologies(trial)
         trial.start_timing()
@@ -151,16 +154,18 @@ class TopologyChooser:
         plans = [(str(s.get("topology", AUTO)), str(s.get("averaging", PLAIN))) for s in states]
         if not same:
             plans = [(AUTO, PLAIN)] * len(plans)
-        known = next((plan for plan in plans if not is_auto(plan[0])), None)
+        known = next((plan for plan in plans if not is_auto_topology(plan[0])), None)
 
         def make() -> list[tuple[str, str]]:
             own = self._settings.averaging
-            if known is not None and self._settings.is_given("averaging") and known[1] != own:
+            if known is not None and self._settings.is_explicitly_set("averaging") and known[1] != own:
                 raise checkpoint_mismatch_error(f"averaging {known[1]!r}", f"averaging {own!r}")
             return plans
 
         transport = self._trials[0].handle.transport
-        build_on_all_ranks(transport, make, lambda plans: (("the plan of the checkpoint", str(plans)),))
+        build_and_compare_across_ranks(
+            transport, make, lambda plans: (("the plan of the checkpoint", str(plans)),)
+        )
         self.chosen = None
         if known is not None:
             self._set_chosen_topology(AutoTopologyChoice(*known, "restored from the checkpoint"))
@@ -175,12 +180,14 @@ class TopologyChooser:
         self, trial: StepTimingTrial, topology: str, averaging: str, steps: int
     ) -> None:
         trial.stop_timing()
-        if not is_auto(topology):
+        if not is_auto_topology(topology):
             restore_plan(trial.handle, topology, averaging, hosts=self._get_hosts(trial))
             return
-        restore_plan(trial.handle, build_idle_topology(self._settings.topology, self._workers), PLAIN)
+        restore_plan(
+            trial.handle, build_no_communication_topology(self._settings.topology, self._workers), PLAIN
+        )
         if self.chosen is None and self._settings.cluster is not None:
-            self._choose_topology_from_file(trial)
+            self._choose_from_cluster_file(trial)
         elif self.chosen is None:
             trial.start_timing(steps)
 
@@ -191,7 +198,7 @@ class TopologyChooser:
         """
         largest = max(self._trials, key=lambda trial: trial.parameter_bytes)
         patience = 0 if trial is largest else (_PATIENCE - 1) * TRIAL_STEPS
-        if self.chosen is None and trial.steps_past_end >= patience:
+        if self.chosen is None and trial.steps_since_trial_end >= patience:
             self._measure_and_choose_topology()
         if self.chosen is not None:
             switch_topology(
@@ -201,7 +208,7 @@ class TopologyChooser:
     def _measure_and_choose_topology(self) -> None:
         """Measure the network, and adopt the topology and averaging that worker 0 picks. Collective."""
         trial = max(
-            (trial for trial in self._trials if trial.steps_past_end >= 0),
+            (trial for trial in self._trials if trial.steps_since_trial_end >= 0),
             key=lambda trial: trial.parameter_bytes,
         )
         transport, hosts = trial.handle.transport, self._get_hosts(trial)
@@ -210,7 +217,7 @@ class TopologyChooser:
         if writes:
             methods = METHODS  # whoever plans from the file may use any of them
         measurements = measure_cluster_after_trial(
-            trial, hosts, [name for name in methods if name in METHODS], gradients=writes
+            trial, hosts, [name for name in methods if name in METHODS], time_all_reduce_codecs=writes
         )
 
         def make() -> AutoTopologyChoice | None:
@@ -230,7 +237,9 @@ class TopologyChooser:
                     usual if usual in names else names[0], self._settings.averaging, why
                 )
 
-        self._set_chosen_topology(transport.gather(build_on_all_ranks(transport, make, lambda choice: ()))[0])
+        self._set_chosen_topology(
+            transport.gather(build_and_compare_across_ranks(transport, make, lambda choice: ()))[0]
+        )
 
     def _write_cluster_file(self, measurements: ClusterProfile) -> None:
         """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
@@ -243,7 +252,7 @@ class TopologyChooser:
         except SettingsError as error:
             print_status(str(error))
 
-    def _choose_topology_from_file(self, trial: StepTimingTrial) -> None:
+    def _choose_from_cluster_file(self, trial: StepTimingTrial) -> None:
         """Choose the topology from saved cluster measurements, which must match this run. Collective."""
         transport, hosts = trial.handle.transport, self._get_hosts(trial)
         path = Path(str(self._settings.cluster)).expanduser()
@@ -269,7 +278,7 @@ class TopologyChooser:
                 )
             return self._pick_best_topology(measured, trial)
 
-        choice = build_on_all_ranks(
+        choice = build_and_compare_across_ranks(
             transport, make, lambda choice: (("the choice by the cluster file", str(choice)),)
         )
         self._set_chosen_topology(choice)
@@ -289,10 +298,10 @@ class TopologyChooser:
             SettingsError: there is no such topology.
         """
         if trial.choices is None:
-            trial.choices = self._find_candidate_topologies(trial)
+            trial.choices = self._compute_candidate_topologies(trial)
         return trial.choices
 
-    def _find_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
+    def _compute_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
         settings = self._settings
         plain = settings.topology == AUTO  # schedules such as every(...) cannot be nested
         names = [self._replace_auto_in_topology(name) for name in TOPOLOGIES if plain or "(" not in name]
@@ -307,7 +316,7 @@ class TopologyChooser:
                 f"expected settings that at least one candidate topology supports ({reason})",
                 "leave one of them out, or name a topology",
             )
-        if settings.is_given("averaging"):
+        if settings.is_explicitly_set("averaging"):
             return compatible, [settings.averaging]
         usual = all(
             self._find_settings_conflict(compatible[0], averaging, trial) is None for averaging in AVERAGINGS
@@ -319,7 +328,7 @@ class TopologyChooser:
     ) -> Exception | None:
         s, hosts = self._settings, self._get_hosts(trial)
         try:
-            plan = make_plan(topology, s.order, averaging, self._workers, hosts, s.bucket_mb, s.delay)
+            plan = make_gossip_plan(topology, s.order, averaging, self._workers, hosts, s.bucket_mb, s.delay)
             plan.check_optimizer(trial.optimizer)
         except (SettingsError, TopologyError) as error:
             return error
@@ -332,7 +341,7 @@ class TopologyChooser:
         """Return the host of each worker. The first call is collective."""
         if self._hosts is None:
             counts = self._settings.hosts
-            known = assign_training_hosts(counts, self._workers)
+            known = assign_training_workers_to_hosts(counts, self._workers)
             self._hosts = known or find_hosts(trial.handle.transport) or tuple(range(self._workers))
         return self._hosts
 

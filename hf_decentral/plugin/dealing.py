@@ -31,16 +31,19 @@ def check_dataset_is_indexable(dataset: Any) -> None:
         )
 
 
-def shard_dataset(dataset: Any, slot: int, slots: int) -> Any:
-    """Return the rows that host number ``slot`` of ``slots`` hosts trains on.
+def shard_dataset(dataset: Any, host_index: int, num_hosts: int) -> Any:
+    """Return the rows that host number ``host_index`` of ``num_hosts`` hosts trains on.
 
     Shorter shares are padded with the first rows, so that all hosts end an epoch together.
     """
     check_dataset_is_indexable(dataset)
     # A fixed place in each group would give a slot one class, if the classes take turns.
     turns = random.Random(0)
-    firsts = range(0, len(dataset), slots)
-    rows = [(first + (slot + int(turns.random() * slots)) % slots) % len(dataset) for first in firsts]
+    firsts = range(0, len(dataset), num_hosts)
+    rows = [
+        (first + (host_index + int(turns.random() * num_hosts)) % num_hosts) % len(dataset)
+        for first in firsts
+    ]
     return dataset.select(rows) if hasattr(dataset, "column_names") else Subset(dataset, rows)
 
 
@@ -71,25 +74,25 @@ def shard_loader(
 
 
 def build_sharded_loader(
-    build: Callable[[], Any],
+    prepare_loader: Callable[[], Any],
     accelerator: Accelerator,
     settings: Settings,
-    seed: Callable[[], int],
-    epoch: Callable[[], int],
+    get_seed: Callable[[], int],
+    get_epoch: Callable[[], int],
 ) -> Any | None:
     """Return a loader with this process's share of every global batch, across all hosts of an elastic run.
 
     Args:
-        build: a function that returns a loader prepared by the Accelerator. An unprepared loader cannot be
-            split, and makes this return None.
+        prepare_loader: a function that returns a loader prepared by the Accelerator. An unprepared loader
+            cannot be split, and makes this return None.
         seed, epoch: functions that return the run's seed and current epoch, so all hosts shuffle alike.
     """
     state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
     total = (settings.slots or 1) * own[0]
     state.num_processes, state.process_index = total, (settings.slot or 0) * own[0] + own[1]
     try:
-        with _use_temporary_seed(seed()):
-            loader = build()
+        with _use_temporary_seed(get_seed()):
+            loader = prepare_loader()
     finally:
         state.num_processes, state.process_index = own
     if total == 1:
@@ -97,7 +100,7 @@ def build_sharded_loader(
     shard = loader.batch_sampler if isinstance(loader, DataLoaderShard) else None
     if not isinstance(shard, BatchSamplerShard) or shard.num_processes != total:
         return None
-    shard.batch_sampler = SeededBatchSampler(shard.batch_sampler, seed, epoch)
+    shard.batch_sampler = SeededBatchSampler(shard.batch_sampler, get_seed, get_epoch)
     return loader
 
 

@@ -34,7 +34,7 @@ def use_cpu(backend: str | None = None) -> bool:
         and read_launch_file(config, "accelerate launch --config_file").get("use_cpu") is True
     ):
         return True
-    shortage = "" if backend == "gloo" else launch.describe_gpu_shortage()
+    shortage = "" if backend == "gloo" else launch.describe_gpu_oversubscription()
     # Hosts cannot fall back on their own: they would disagree on the backend.
     if shortage and os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):
         warn_once(f"Training on CPUs: {shortage}")

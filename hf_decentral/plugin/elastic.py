@@ -29,13 +29,13 @@ def make_unsupported_error(given: str, reason: str) -> SettingsError:
     return SettingsError(f"{given} was given with a lighthouse", reason, "leave one of them out")
 
 
-def check_unsharded(accelerator: Accelerator, topology_object: object) -> None:
+def reject_sharding_and_custom_topology(accelerator: Accelerator, topology_object: object) -> None:
     """Raise for a sharded model or a ``Topology`` object, which fault-tolerant training does not support."""
     if given := launch.is_sharded(accelerator) or topology_object:
         raise make_unsupported_error(str(given), "expected unsharded models, and a topology by its name")
 
 
-def make_handler(settings: Settings, config: SyncConfig) -> ElasticHandler:
+def make_elastic_handler(settings: Settings, config: SyncConfig) -> ElasticHandler:
     """Return the synchronization handler of a fault-tolerant run; raise if a setting rules it out."""
     timeouts = settings.comm_timeout, settings.join_timeout or JOIN_TIMEOUT
     elastic = ElasticConfig(str(settings.lighthouse), settings.slot or 0, settings.slots or 1, *timeouts)
@@ -43,7 +43,7 @@ def make_handler(settings: Settings, config: SyncConfig) -> ElasticHandler:
         _check_elastic_gossip_settings(settings)
         _check_topology_survives_host_loss(settings.topology, elastic)
     require_torchft()
-    if elastic.majority == elastic.slots:
+    if elastic.min_live_hosts == elastic.slots:
         warn_once("With fewer than 3 hosts, training pauses until a lost host is back.")
     return (ElasticGossip if settings.strategy.gossips else ElasticAllReduce)(
         config, elastic, settings.topology

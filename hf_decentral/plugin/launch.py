@@ -26,7 +26,7 @@ _WHOLE = (
 logger = logging.getLogger(__name__)
 
 
-def describe_gpu_shortage() -> str:
+def describe_gpu_oversubscription() -> str:
     """Describe the problem and its fix if this host has more processes than GPUs; else return ``""``."""
     processes, gpus = int(os.environ.get("LOCAL_WORLD_SIZE") or 1), torch.accelerator.device_count()
     if not 0 < gpus < processes:
@@ -72,7 +72,7 @@ def check_world_size(accelerator: Accelerator) -> None:
             "in the environment before the script starts",
         )
     # Not an error: each process may have been given its own CUDA_VISIBLE_DEVICES.
-    if accelerator.device.type != "cpu" and (shortage := describe_gpu_shortage()):
+    if accelerator.device.type != "cpu" and (shortage := describe_gpu_oversubscription()):
         warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
@@ -94,7 +94,7 @@ def get_replica_mesh(accelerator: Accelerator) -> DeviceMesh | None:
     return axis
 
 
-def check_device(accelerator: Accelerator) -> None:
+def check_device_type_supported(accelerator: Accelerator) -> None:
     """Raise LaunchError if several workers use devices other than CPU or CUDA, where they would hang."""
     if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):
         raise LaunchError(
@@ -104,7 +104,7 @@ def check_device(accelerator: Accelerator) -> None:
         )
 
 
-def check_sharding(accelerator: Accelerator) -> None:
+def check_sharding_supported(accelerator: Accelerator) -> None:
     """Check that every worker holds a whole model, on one device or sharded by FSDP2."""
     kind = is_sharded(accelerator)
     if kind and get_replica_mesh(accelerator) is None:

@@ -22,12 +22,12 @@ _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 def iterate_step_batches(
-    loader: Any, steps: Iterable[int], per_step: int, first_seed: Callable[[int], int]
+    loader: Any, steps: Iterable[int], batches_per_step: int, get_initial_seed: Callable[[int], int]
 ) -> Iterator[tuple[int, list[Any]]]:
     """Yield ``(step, micro-batches)`` for each of ``steps``, skipping the batches of earlier steps.
 
-    ``first_seed`` is a function that takes the loader's current shuffling seed and returns the seed with
-    which the run began, so that a resumed run keeps its data order.
+    ``get_initial_seed`` is a function that takes the loader's current shuffling seed and returns the seed
+    with which the run began, so that a resumed run keeps its data order.
     """
     if not isinstance(loader, Sized) or not hasattr(loader, "set_epoch") or not len(loader):
         raise DataError(
@@ -35,13 +35,13 @@ def iterate_step_batches(
             "expected a prepared DataLoader with at least one batch",
             "pass it through accelerator.prepare(), or read the data yourself inside plugin.steps()",
         )
-    batches, shuffle = None, _make_epoch_seeder(loader, first_seed)  # before joining changes the seed
+    batches, shuffle = None, _make_epoch_seeder(loader, get_initial_seed)  # before joining changes the seed
     for step in steps:
-        batches = batches or _cycle_batches(loader, step * per_step, shuffle)
-        yield step, list(islice(batches, per_step))
+        batches = batches or _cycle_batches(loader, step * batches_per_step, shuffle)
+        yield step, list(islice(batches, batches_per_step))
 
 
-def _make_epoch_seeder(loader: Any, first_seed: Callable[[int], int]) -> Callable[[int], object]:
+def _make_epoch_seeder(loader: Any, get_initial_seed: Callable[[int], int]) -> Callable[[int], object]:
     """Return a function that seeds the loader's shuffling for a given epoch.
 
     A restarted host then reads the same order as before, and repeats no rows.
@@ -53,8 +53,8 @@ def _make_epoch_seeder(loader: Any, first_seed: Callable[[int], int]) -> Callabl
     if isinstance(sampler, SeedableRandomSampler) or not isinstance(sampler, _RANDOM_SAMPLERS):
         return lambda epoch: None
     generator = sampler.generator = sampler.generator or torch.Generator().manual_seed(torch.initial_seed())
-    own = first_seed(generator.initial_seed())  # joining may replace it by that of the run
-    return lambda epoch: generator.manual_seed((first_seed(own) + epoch) % 2**64)
+    own = get_initial_seed(generator.initial_seed())  # joining may replace it by that of the run
+    return lambda epoch: generator.manual_seed((get_initial_seed(own) + epoch) % 2**64)
 
 
 def _cycle_batches(loader: Any, num_to_skip: int, seed_epoch: Callable[[int], object]) -> Iterator[Any]:
@@ -76,7 +76,7 @@ class _LoaderSeedState:
         self.state_dict, self.load_state_dict = seeds.copy, seeds.update
 
 
-def collect_loop_state(accelerator: Accelerator, seeds: dict[int, int]) -> dict[str, Any]:
+def collect_stateful_objects(accelerator: Accelerator, seeds: dict[int, int]) -> dict[str, Any]:
     """Return by name the schedulers, registered objects, data seeds and scaler that a joining host needs."""
     objects: dict[str, Any] = {f"scheduler {k}": held for k, held in enumerate(accelerator._schedulers)}
     objects |= {f"registered object {k}": held for k, held in enumerate(accelerator._custom_objects)}

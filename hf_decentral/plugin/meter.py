@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from hf_decentral.engine import stopping
-from hf_decentral.engine.parameters import count_shard_replicas, get_params, to_local
+from hf_decentral.engine.parameters import count_copies_within_worker, get_params, to_local
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.transport.stopwatch import read_clock
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
 
 class Meter:
@@ -32,7 +32,7 @@ class Meter:
 
     def start(self, step: int) -> None:
         """Start the clock; ``step`` is the number of steps taken so far."""
-        self._began, self._step = read_clock(self._plugin.accelerator.device), step
+        self._began, self._step = read_clock_after_device_sync(self._plugin.accelerator.device), step
         self._waited_at_start = self._plugin.waited_seconds
 
     def update_totals(self, step: int) -> None:
@@ -111,7 +111,7 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
                 to_local(p).flatten()[None],
                 number,
                 sketch,
-                count_shard_replicas(p, len(transport.shard_group)) ** -0.5,
+                count_copies_within_worker(p, len(transport.shard_group)) ** -0.5,
             )
     squared = (sketch - transport.average_(sketch.clone())).square().sum(1, keepdim=True)
     return float(sum(transport.gather_shards(float(transport.average_(squared)))) ** 0.5)

@@ -27,14 +27,14 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import Unpack
 
-from hf_decentral.checkpoint.preemption import LoopSignalHandler
+from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.state import load_state, save_state
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
-from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.config.strategy import AUTO, Strategy
+from hf_decentral.config.strategy import AUTO, SyncStrategy
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, gather_from_all_ranks
 from hf_decentral.engine.handshake import check_same_on_all_workers
@@ -43,7 +43,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.dealing import shard_dataset, shard_loader
-from hf_decentral.plugin.loop import collect_loop_state, iterate_step_batches
+from hf_decentral.plugin.loop import collect_stateful_objects, iterate_step_batches
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.wrapping import AcceleratorPatches
@@ -132,8 +132,8 @@ class DecentralizedPlugin:
         self.axis = launch.get_replica_mesh(accelerator)
         self._handler, report_class = self._make_handler(accelerator)
         if not self._handler.uses_stock_all_reduce:
-            launch.check_device(accelerator)
-            launch.check_sharding(accelerator)
+            launch.check_device_type_supported(accelerator)
+            launch.check_sharding_supported(accelerator)
         self._check_fsdp_settings()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
@@ -154,23 +154,23 @@ class DecentralizedPlugin:
         if self.axis is not None or not launch.is_sharded(accelerator):
             accelerator.save_state = partial(save_state, self)
             accelerator.load_state = partial(load_state, self)
-        self._preemption = LoopSignalHandler(accelerator)
+        self._preemption = AccelerateLoopSignalHandler(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
-            asked_for = self._topology_object is not None or self.settings.is_given("topology")
+            asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")
             launch.warn_of_ineffective_settings(accelerator, self.topology if asked_for else None)
 
     def _make_handler(self, accelerator: Accelerator) -> tuple[SyncHandler, type[RunReport]]:
         """Return the handler that synchronizes this run's workers, and the class of its final report."""
         run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
         workers = processes if self.axis is None else int(self.axis.size())
-        hosts = assign_training_hosts(run.hosts, processes)
+        hosts = assign_training_workers_to_hosts(run.hosts, processes)
         hosts = hosts and hosts[:: processes // workers]
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
-            elastic.check_unsharded(accelerator, self._topology_object)
-            return elastic.make_handler(run, config), elastic.ElasticRunReport
+            elastic.reject_sharding_and_custom_topology(accelerator, self._topology_object)
+            return elastic.make_elastic_handler(run, config), elastic.ElasticRunReport
         if not strategy.gossips:
             return AllReduceHandler(config), RunReport
         if strategy.switch_step is None:
@@ -182,9 +182,9 @@ class DecentralizedPlugin:
         return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step), RunReport
 
     @property
-    def _strategy(self) -> Strategy:
+    def _strategy(self) -> SyncStrategy:
         return (
-            Strategy(self._topology_object.name, self.settings.averaging)
+            SyncStrategy(self._topology_object.name, self.settings.averaging)
             if self._topology_object
             else self.settings.strategy
         )
@@ -193,7 +193,7 @@ class DecentralizedPlugin:
         """Raise a MismatchError on all workers unless they synchronize in the same way. Collective."""
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return
-        hosts = assign_training_hosts(self.settings.hosts, dist.get_world_size())
+        hosts = assign_training_workers_to_hosts(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
@@ -331,7 +331,7 @@ class DecentralizedPlugin:
         name, algorithm = name or self.default_optimizer, self.settings.build_algorithm()
         if algorithm is not None and name == algorithm.optimizer:
             settings = {"lr": algorithm.lr, **algorithm.settings, **settings}
-        known = table.list_settings(name)
+        known = table.get_optimizer_argument_names(name)
         for setting in table.WINDOW:
             if setting in known and settings.get(setting) is None:
                 settings[setting] = getattr(self.settings, setting)
@@ -370,7 +370,7 @@ class DecentralizedPlugin:
 
         An example is the weights of an EMA teacher. ``whole=True`` also checks those that gossip averages.
         """
-        return self.handler.find_diverged(model, whole)
+        return self.handler.find_diverged_tensors(model, whole)
 
     def exchanges_parameters(self, model: nn.Module) -> bool:
         """Return whether a prepared optimizer exchanges parameters of this model by gossip."""
@@ -434,12 +434,14 @@ class DecentralizedPlugin:
         Raises:
             LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
         """
-        start = self.progress.get_first_step(start, total, self.accelerator.is_main_process)
+        start = self.progress.resolve_start_step(start, total, self.accelerator.is_main_process)
         if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
             self.accelerator.step = 0
-        objects = collect_loop_state(self.accelerator, self.progress.seeds)
+        objects = collect_stateful_objects(self.accelerator, self.progress.seeds)
         steps = self.handler.iterate_steps(start, total, objects, same or {})
-        yield from self.progress.track_steps(steps, [held.optimizer for held in self.accelerator._optimizers])
+        yield from self.progress.iter_and_count_steps(
+            steps, [held.optimizer for held in self.accelerator._optimizers]
+        )
         self.average_parameters()
 
     def batches(

@@ -33,7 +33,7 @@ from hf_decentral.engine.tally import TrainingTotals
 from hf_decentral.log import print_status
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
-from hf_decentral.transport.link_test import measure_link
+from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device, get_hostname_and_node_rank
 
 logger = logging.getLogger(__name__)
@@ -128,7 +128,7 @@ class RunReport:
         handler.stopwatch.on_gpu = device.type == "cuda"
         if self._unit == "host":
             with handler.translate_errors():
-                self._tally.link = measure_link(
+                self._tally.link = measure_link_bandwidth(
                     _all_reduce_mean_, len(places), max(sizes), get_comm_device(device)
                 )
 
@@ -137,7 +137,7 @@ class RunReport:
         """The number of hosts, once the report has started."""
         return len(set(self._units)) if self._unit == "host" else 1
 
-    def discard(self) -> None:
+    def discard_statistics(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
         self._tally.reset()
         self._result = None
@@ -168,7 +168,7 @@ class RunReport:
                 print_status(self._result[1])
             if figures and log and self._log is not None:
                 self._log(figures)
-        self.discard()
+        self.discard_statistics()
         return figures
 
     def _collect_summary(self) -> RunSummary | None:

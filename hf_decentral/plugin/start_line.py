@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.settings import Settings
-from hf_decentral.config.strategy import Strategy
+from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.engine.handler import describe_workers
 
 PREFIX = "hf-decentral:"
@@ -32,18 +32,20 @@ def format_start_line(sentence: str, settings: Settings) -> str:
     return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
 
 
-def describe_strategy(strategy: Strategy, several_hosts: bool) -> str:
+def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
     """Return a phrase for how the workers synchronize, such as ``"gossip on ring"``."""
     if not strategy.gossips:
         return _describe_all_reduce(strategy, several_hosts)
-    gossip = f"gossip on {strategy.gossip_topology}" + (" (yet to be chosen)" if strategy.is_auto else "")
+    gossip = f"gossip on {strategy.gossip_topology}" + (
+        " (yet to be chosen)" if strategy.has_auto_topology else ""
+    )
     gossip += "" if strategy.gossip_averaging == PLAIN else f" with {strategy.gossip_averaging} averaging"
     if strategy.switch_step is None:
         return gossip
     return f"{gossip} for {strategy.switch_step} steps, then {_describe_all_reduce(strategy, several_hosts)}"
 
 
-def _describe_all_reduce(strategy: Strategy, several_hosts: bool) -> str:
+def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
     plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
     if strategy.quantizes_gradients and several_hosts:
         return f"average gradients by All-Reduce, in {name} between hosts"

@@ -10,12 +10,12 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.config.strategy import is_auto
+from hf_decentral.config.strategy import is_auto_topology
 from hf_decentral.engine import Gossip, gossip
 from hf_decentral.engine.parameters import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
-from hf_decentral.timing.calibration import RawMeasurements, measure_cluster
+from hf_decentral.timing.calibration import RawClusterMeasurements, measure_cluster
 from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
@@ -37,7 +37,7 @@ Choices = tuple[list[str], list[str] | None]
 """The topologies and the averaging methods to choose from; None stands for the default methods."""
 
 
-def build_idle_topology(name: str, workers: int) -> Topology:
+def build_no_communication_topology(name: str, workers: int) -> Topology:
     """Return a topology in which no worker communicates, used while ``"auto"`` times the first steps."""
     return Topology.from_rounds(name, [Round.identity(workers)])
 
@@ -62,15 +62,15 @@ class StepTimingTrial:
         self._first_step: int | None = None
         self._length = TRIAL_STEPS
         optimizer.register_step_pre_hook(self._record_step_number)
-        optimizer.register_step_post_hook(self._advance_timing)
+        optimizer.register_step_post_hook(self._advance_trial_after_step)
 
     @property
     def is_active(self) -> bool:
         """Whether the optimizer has no topology yet, and so does not communicate."""
-        return is_auto(self.handle.topology.name)
+        return is_auto_topology(self.handle.topology.name)
 
     @property
-    def steps_past_end(self) -> int:
+    def steps_since_trial_end(self) -> int:
         """The number of steps since the timed first steps ended; negative while they last."""
         if self._first_step is None:
             return -TRIAL_STEPS
@@ -114,7 +114,9 @@ class StepTimingTrial:
         self._step = self.handle.step
 
     @_disable_dynamo
-    def _advance_timing(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _advance_trial_after_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
         step = self.handle.step
         if not self.is_active or step == self._step:
             return  # the trial is over, or this is a nested super().step()
@@ -126,12 +128,15 @@ class StepTimingTrial:
 
 
 def measure_cluster_after_trial(
-    trial: StepTimingTrial, hosts: tuple[int, ...], methods: Sequence[str], gradients: bool = False
-) -> RawMeasurements:
+    trial: StepTimingTrial,
+    hosts: tuple[int, ...],
+    methods: Sequence[str],
+    time_all_reduce_codecs: bool = False,
+) -> RawClusterMeasurements:
     """Gather all workers' step times, then measure the network and compression ``methods``. Collective.
 
     Args:
-        gradients: also time the quantizers of All-Reduce.
+        time_all_reduce_codecs: also time the quantizers of All-Reduce.
 
     Raises:
         PeerLost: a worker did not answer.
@@ -151,12 +156,12 @@ def measure_cluster_after_trial(
         link_seconds=_clamp(_PROBE_STEPS * step, _PROBE_SECONDS),
         codec_seconds=_clamp(_CODEC_STEPS * step, _CODEC_SECONDS),
         methods=methods,
-        gradients=gradients,
+        gradients=time_all_reduce_codecs,
         max_codec_bytes=_MAX_CODEC_BYTES,
     )
 
 
-def describe_measured_cluster(trial: StepTimingTrial, measurements: RawMeasurements) -> ClusterProfile:
+def describe_measured_cluster(trial: StepTimingTrial, measurements: RawClusterMeasurements) -> ClusterProfile:
     """Convert raw step and network measurements to the cluster description that the planner reads.
 
     Raises:
@@ -170,7 +175,7 @@ def describe_measured_cluster(trial: StepTimingTrial, measurements: RawMeasureme
             "evaluate less often in the first steps",
         )
     model = "" if trial.model is None else type(trial.model).__name__
-    return measurements.build_cluster_description(measurements.steps, model)
+    return measurements.build_cluster_profile(measurements.steps, model)
 
 
 def _clamp(value: float, limits: tuple[float, float]) -> float:

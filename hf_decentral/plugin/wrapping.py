@@ -26,9 +26,9 @@ from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_di
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import consensus
 from hf_decentral.engine.all_reduce import suggest_bucket_mb
-from hf_decentral.engine.gradient_handler import AllReduceHandler, should_quantize
+from hf_decentral.engine.gradient_handler import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.hooks import find_step_frame
+from hf_decentral.engine.hooks import find_optimizer_step_frame
 from hf_decentral.engine.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.engine.registry import find_handle
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
@@ -72,7 +72,7 @@ class AcceleratorPatches:
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _get_optimizer_step_listeners()[self] = None
+            _get_global_step_hook_listeners()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -86,7 +86,7 @@ class AcceleratorPatches:
         self._depth += 1
         try:
             sharded = has_model and self._handler.config.mesh is not None
-            with self._limit_fsdp_to_replica_devices() if sharded else nullcontext():
+            with self._shard_fsdp_within_replica() if sharded else nullcontext():
                 result = self._original["prepare"](*args, **kwargs)
         finally:
             self._depth -= 1
@@ -99,7 +99,7 @@ class AcceleratorPatches:
         self._report.start(model, self._accelerator.device, sharding)
 
     @contextmanager
-    def _limit_fsdp_to_replica_devices(self) -> Iterator[None]:
+    def _shard_fsdp_within_replica(self) -> Iterator[None]:
         """Make FSDP2 shard each replica over its own devices only, inside this context. Collective."""
         accelerator = self._accelerator
         policy = accelerator.state.fsdp_plugin.mixed_precision_policy
@@ -135,7 +135,7 @@ class AcceleratorPatches:
             self._check_settings_and_start_report(model)
         wraps = handler.reduces_gradients and not evaluation_mode
         if wraps and handler.config.workers > 1 and not is_sharded(accelerator):
-            self._allow_ddp_wrapping(model)
+            self._clear_already_prepared_flag(model)
         own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if wraps and not handler.uses_stock_all_reduce:
             accelerator.ddp_handler = build_ddp_kwargs(handler, own, model)
@@ -155,7 +155,7 @@ class AcceleratorPatches:
         self._register_prepared_objects()
         return prepared
 
-    def _allow_ddp_wrapping(self, model: nn.Module) -> None:
+    def _clear_already_prepared_flag(self, model: nn.Module) -> None:
         """Clear the "already prepared" mark of an evaluated model, so that Accelerate wraps it in DDP."""
         if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
             return
@@ -257,7 +257,7 @@ class AcceleratorPatches:
     def _end_training(self) -> None:
         """Average the parameters and finish the report; after an error, wait for no other worker."""
         if sys.exc_info()[0] is not None:
-            self._report.discard()
+            self._report.discard_statistics()
         elif dist.is_initialized() and self._handler.replicas_differ:
             self._average_parameters()
         self._report.finish()
@@ -272,11 +272,13 @@ class AcceleratorPatches:
         )
 
 
-def choose_bucket_mb(handler: SyncHandler, model: nn.Module) -> float | None:
+def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | None:
     """Return a default DDP ``bucket_cap_mb`` for this model, or None to keep torch's. Collective."""
     config, between_hosts = handler.config, isinstance(handler, AllReduceHandler)
     if handler.uses_stock_all_reduce or (
-        not should_quantize(handler.find_worker_hosts()) if between_hosts else config.averaging == "plain"
+        not may_span_multiple_hosts(handler.find_worker_hosts())
+        if between_hosts
+        else config.averaging == "plain"
     ):
         return None
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
@@ -290,7 +292,7 @@ def build_ddp_kwargs(
 ) -> DistributedDataParallelKwargs:
     """Return the user's DDP arguments, extended so that ``handler`` installs its communication hook."""
     averaging = handler.config.averaging
-    size = choose_bucket_mb(handler, model)
+    size = choose_ddp_bucket_cap_mb(handler, model)
     ddp_kwargs = ddp_kwargs or DistributedDataParallelKwargs()
     if size is not None and "bucket_cap_mb" not in ddp_kwargs.to_kwargs():
         ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
@@ -310,7 +312,7 @@ def build_ddp_kwargs(
 
 
 @cache
-def _get_optimizer_step_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
+def _get_global_step_hook_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
     """Return the weak set of ``AcceleratorPatches`` to notify when an unregistered optimizer steps.
 
     The first call installs the global optimizer hook that notifies them.
@@ -320,7 +322,7 @@ def _get_optimizer_step_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatc
     @_disable_dynamo
     def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if find_handle(optimizer) is None and not _is_nested_optimizer_step(find_step_frame()):
+            if find_handle(optimizer) is None and not _is_nested_optimizer_step(find_optimizer_step_frame()):
                 wrapping._register_unprepared_optimizer(optimizer)
 
     # Never removed: removal during garbage collection could happen while torch iterates over its hooks.

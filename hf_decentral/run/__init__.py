@@ -27,9 +27,9 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import no_traceback
 from hf_decentral.run.deferred import call_before_first_library_import
-from hf_decentral.run.lookup import find_module, require_file
+from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
-from hf_decentral.startup import mark_worker_redirected
+from hf_decentral.startup import mark_running_under_run_module
 
 if TYPE_CHECKING:
     from hf_decentral.run.patches import ScriptPatches
@@ -83,15 +83,15 @@ def _parse_args_allowing_decentral_flags(
 
 
 @contextmanager
-def _apply_patches(
-    options: Mapping[str, str], script_args: Sequence[str], folder: Path | None
+def _patch_libraries_for_script(
+    options: Mapping[str, str], script_args: Sequence[str], script_dir: Path | None
 ) -> Iterator[None]:
     """Patch torch, Accelerate and transformers for the script that runs inside this context.
 
     If the script succeeds, warn of settings that it never used.
 
     Args:
-        folder: the script's directory. If given, patching waits until code in it first imports a library.
+        script_dir: the script's directory. If given, patching waits until code in it first imports a library.
     """
     parsers: list[argparse.ArgumentParser] = []
 
@@ -101,20 +101,20 @@ def _apply_patches(
 
     @cache
     def patch() -> ScriptPatches:
-        from hf_decentral.run.flags import ScriptFlags
+        from hf_decentral.run.flags import DecentralFlagExtractor
         from hf_decentral.run.patches import ScriptPatches
 
         patch_trainer_classes()
         with no_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
-            return ScriptPatches(ScriptFlags(options, script_args, parsers))
+            return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
-    mark_worker_redirected()
+    mark_running_under_run_module()
     wrap_method(argparse.ArgumentParser, "parse_known_args", record)
     wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
-    if folder is None:
+    if script_dir is None:
         patch()
     else:
-        call_before_first_library_import(str(folder), patch)
+        call_before_first_library_import(str(script_dir), patch)
     try:
         yield
     except SystemExit as end:
@@ -134,8 +134,8 @@ def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str
     Raises:
         LaunchError: there is no such file.
     """
-    require_file(str(path))
-    with _apply_patches(options or {}, script_args, path.resolve().parent):
+    check_script_exists(str(path))
+    with _patch_libraries_for_script(options or {}, script_args, path.resolve().parent):
         _execute_as_main(path, script_args)
 
 
@@ -158,8 +158,8 @@ def run_module(name: str, script_args: Sequence[str], options: Mapping[str, str]
     Raises:
         LaunchError: there is no such module.
     """
-    find_module(name)
-    with _apply_patches(options or {}, script_args, None):
+    find_runnable_module_spec(name)
+    with _patch_libraries_for_script(options or {}, script_args, None):
         sys.argv = [name, *script_args]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
 

@@ -17,31 +17,31 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hf_decentral.checkpoint.disks import find_writer_ranks
-from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
+from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_step_loop_error
+from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_non_elastic_loop_error
 from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.plugin.wrapping import choose_bucket_mb
-from hf_decentral.run.flags import ScriptFlags
+from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
+from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.methods import Method, wrap_method
 
 # These wrap models for a plugin or a benchmark, which choose the hook themselves.
 _MANAGED = ("accelerate.", "hf_decentral.")
 
 
-def _warn_of_separate_disks() -> None:
+def _warn_if_no_shared_filesystem() -> None:
     """Warn if the hosts do not share the working directory, since DDP scripts save on rank 0 only.
     Collective.
     """
     folder, rank = Path.cwd(), dist.get_rank()
-    disks = len(find_writer_ranks(folder, rank, gather_from_all_ranks))
+    disks = len(elect_one_writer_per_disk(folder, rank, gather_from_all_ranks))
     # A read-only folder looks separate to every process, and holds no checkpoint.
     if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
         warn_once(
@@ -64,7 +64,7 @@ class DDPPatches:
     as int4.
     """
 
-    def __init__(self, flags: ScriptFlags) -> None:
+    def __init__(self, flags: DecentralFlagExtractor) -> None:
         self._flags = flags
         self._run: tuple[AllReduceHandler, RunReport] | None = None
         self._slots: MutableMapping[DistributedDataParallel, _ReplaceableCommHook] = (
@@ -90,7 +90,7 @@ class DDPPatches:
         handler, report = self._run = self._run or self._create_handler_and_report()
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
-            call.arguments["bucket_cap_mb"] = choose_bucket_mb(handler, call.arguments["module"])
+            call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])
         original(*call.args, **call.kwargs)
         report.start(model, model.device)
         if not handler.uses_stock_all_reduce:
@@ -107,7 +107,7 @@ class DDPPatches:
         self._flags.export_flags()
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:
-            raise make_step_loop_error()
+            raise make_non_elastic_loop_error()
         if run.strategy.gossips:
             raise SettingsError(
                 f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a script that "
@@ -116,11 +116,11 @@ class DDPPatches:
                 "use the topology allreduce with the averaging int4, or replace the wrapper by "
                 "hf_decentral.decentralize(optimizer)",
             )
-        hosts = assign_training_hosts(run.hosts, workers)
+        hosts = assign_training_workers_to_hosts(run.hosts, workers)
         check_same_on_all_workers(
             "the averaging and hosts", gather_from_all_ranks(f"{run.averaging}, {hosts}")
         )
-        _warn_of_separate_disks()
+        _warn_if_no_shared_filesystem()
         handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
         return handler, RunReport(handler, run)
 
@@ -129,7 +129,7 @@ class DDPPatches:
     ) -> None:
         slot = self._slots.get(model)
         if self._run is not None and model in self._run[0].models:  # the script's own call
-            self._run[1].discard()  # its traffic is unknown
+            self._run[1].discard_statistics()  # its traffic is unknown
             if slot is not None and hook is not comm_hook:
                 warn_once("The averaging is not used: the script registers its own communication hook.")
         if slot is None:

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 from hf_decentral.config import settings
-from hf_decentral.config.sources import read_launch_settings
+from hf_decentral.config.sources import read_raw_settings_with_sources
 from hf_decentral.errors import unknown_name
 from hf_decentral.log import warn_once
 
@@ -15,7 +15,7 @@ NAMES = ("optim", *settings.NAMES)
 GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
 
 
-class ScriptFlags:
+class DecentralFlagExtractor:
     """Finds hf_decentral's flags, such as ``--topology``, on a script's command line and exports them as
     environment variables.
 
@@ -43,7 +43,7 @@ class ScriptFlags:
                 self._unclaimed[_to_setting_name(flag)] = value if equals else following
         self._export_to_environment()
 
-    def release_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
+    def ignore_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
         """Stop treating as hf_decentral's any flag that the script's ``parser`` declares or accepts as an
         abbreviation.
         """
@@ -52,16 +52,16 @@ class ScriptFlags:
             if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
                 del self._unclaimed[name]
 
-    def _leave_declared_flags_to_script(self) -> None:
+    def _ignore_script_declared_flags(self) -> None:
         for parser in self._parsers:
-            self.release_flags_declared_by(parser)
+            self.ignore_flags_declared_by(parser)
 
     def export_flags(self) -> dict[str, str]:
         """Export hf_decentral's command-line flags as environment variables, and return those in effect.
 
         A flag that the script's own parser declares is left to the script.
         """
-        self._leave_declared_flags_to_script()
+        self._ignore_script_declared_flags()
         flags = self._unclaimed
         if _has_unambiguous_decentral_flag(flags):
             warn_once(f"The script does not declare {_format_flags(flags)}; hf_decentral takes it.")
@@ -72,7 +72,7 @@ class ScriptFlags:
 
     def warn_of_unused_flags(self) -> None:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
-        self._leave_declared_flags_to_script()
+        self._ignore_script_declared_flags()
         if self._unclaimed:
             warn_once(
                 f"{_format_flags(self._unclaimed)} has no effect unless the script reads it. To pass it to "
@@ -84,9 +84,9 @@ class ScriptFlags:
             os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
 
 
-def are_decentral_flags(words: Sequence[str]) -> bool:
+def are_decentral_flags(argv: Sequence[str]) -> bool:
     """Return whether these command-line arguments consist only of hf_decentral's flags and their values."""
-    parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    parts = [part for word in argv for part in (word.split("=", 1) if word.startswith("--") else [word])]
     flags = dict(zip(parts[::2], parts[1::2], strict=False))
     known = len(parts) % 2 == 0 and all(
         flag.startswith("--") and _to_setting_name(flag) in NAMES for flag in flags
@@ -102,7 +102,7 @@ def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
     A generic name such as ``--order`` does not count, because the script might read it from ``sys.argv``.
     """
     ours = {"topology", "averaging", "lighthouse"} & flags.keys()
-    ours |= {"slot"} & flags.keys() if "lighthouse" in read_launch_settings() else set()
+    ours |= {"slot"} & flags.keys() if "lighthouse" in read_raw_settings_with_sources() else set()
     return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
 
 

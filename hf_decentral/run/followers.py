@@ -33,7 +33,7 @@ class WeightCopyTracker:
         # For each model: the checksums of its copies when they were last equal, by their container's id.
         self._known: weakref.WeakKeyDictionary[nn.Module, dict[int, list[int]]] = weakref.WeakKeyDictionary()
 
-    def has_searched(self, model: nn.Module) -> bool:
+    def has_searched_for_copies(self, model: nn.Module) -> bool:
         """Return whether the search for copies of this model's weights, such as an EMA, has already run."""
         return model in self._known
 
@@ -56,7 +56,7 @@ class WeightCopyTracker:
         """
         self._known.clear()
 
-    def average(self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport) -> bool:
+    def average_copies(self, model: nn.Module, prepared: Sequence[nn.Module], transport: Transport) -> bool:
         """Average the script's updated copy of a model's weights, such as an EMA, over the workers.
         Collective.
 
@@ -111,13 +111,15 @@ def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) 
         else:
             continue
         copy = (
-            _pair_with_model_tensors(tensors, layouts) if all(map(_is_dense_non_view_tensor, tensors)) else []
+            _match_tensors_to_model_by_shape(tensors, layouts)
+            if all(map(_is_dense_non_view_tensor, tensors))
+            else []
         )
         if copy and not any(tensor.data_ptr() in taken for tensor, _ in copy):
             yield id(item), copy
 
 
-def _pair_with_model_tensors(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
+def _match_tensors_to_model_by_shape(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:
     for layout in layouts:
         if [t.shape for t in tensors] == [t.shape for t in layout]:
             pairs = zip(tensors, layout, strict=True)

@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from hf_decentral.errors import LaunchError
 
 
-def require_file(path: str) -> None:
+def check_script_exists(path: str) -> None:
     """Raise a LaunchError unless the script exists."""
     if not os.path.isfile(path):
         raise LaunchError(
@@ -20,7 +20,7 @@ def require_file(path: str) -> None:
         )
 
 
-def find_module(name: str) -> ModuleSpec:
+def find_runnable_module_spec(name: str) -> ModuleSpec:
     """Return the module that ``python -m NAME`` would run in this folder.
 
     Its packages are not imported, since they may derive classes from the stock Trainer.

@@ -25,7 +25,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.run.followers import WeightCopyTracker
 from hf_decentral.run.passes import LoaderIteration
-from hf_decentral.run.rendezvous import CollectiveCallDetector, get_call_site_id
+from hf_decentral.run.rendezvous import AllRanksCallDetector, get_call_site_id
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
@@ -36,7 +36,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
     """Averages the replicas at the points where a script written for DDP expects them to be equal."""
 
     _attached = 0
-    _rendezvous: CollectiveCallDetector | None = None
+    _rendezvous: AllRanksCallDetector | None = None
     _quiet_reads = False
     # Optimizer steps at which the replicas were last equal, last saved as their mean, and put in eval mode.
     _equal_at: int | None = 0
@@ -58,13 +58,13 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
             UnmodifiedLoopPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
-            self._rendezvous = CollectiveCallDetector(f"loop {self._attached}", grace)
+            self._rendezvous = AllRanksCallDetector(f"loop {self._attached}", grace)
             self._rendezvous.track_collectives(accelerator, self.handler)
             accelerator.save_state = partial(self._save_state, accelerator.save_state)
             # save_model calls this one.
             accelerator.get_state_dict = partial(self._get_state_dict, accelerator.get_state_dict)
         for name in ("save_state", "load_state", "get_state_dict", "prepare"):
-            setattr(accelerator, name, self._suppress_read_warnings()(getattr(accelerator, name)))
+            setattr(accelerator, name, self._suppress_state_dict_warning()(getattr(accelerator, name)))
         if self.handler.replicas_differ:
             self.report.remark = (
                 "The script's own optimizer gossips. All replicas are also averaged after each epoch, before "
@@ -73,18 +73,22 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         return self
 
     @property
-    def _step(self) -> int:
+    def _total_optimizer_steps(self) -> int:
         return sum(handle.step for handle in self.handles)
 
     @property
     def _needs_averaging(self) -> bool:
-        return bool(self.handles) and self.handles[0].workers > 1 and self._step != self._equal_at
+        return (
+            bool(self.handles)
+            and self.handles[0].workers > 1
+            and self._total_optimizer_steps != self._equal_at
+        )
 
-    def _do_all_processes_call(self, name: str) -> bool:
+    def _is_called_on_all_ranks(self, call_name: str) -> bool:
         if self._rendezvous is None:
             return True
-        return dist.is_initialized() and self._rendezvous.do_all_processes_arrive(
-            f"{name}/{get_call_site_id()}", self._step
+        return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(
+            f"{call_name}/{get_call_site_id()}", self._total_optimizer_steps
         )
 
     def average_parameters(self) -> None:
@@ -94,7 +98,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._rendezvous.record_collective()
         super().average_parameters()
         self._average_weight_copies()
-        self._equal_at, self._eval_at = self._step, None
+        self._equal_at, self._eval_at = self._total_optimizer_steps, None
 
     def _list_gossiping_models(self) -> list[nn.Module]:
         whole = self.workers > 1 and self.axis is None
@@ -106,17 +110,17 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         """
         for model in self.handler.models if self.handler.replicas_differ else ():
             if (
-                not self._weight_copies.has_searched(model)
-                and self._step
+                not self._weight_copies.has_searched_for_copies(model)
+                and self._total_optimizer_steps
                 and model in self._list_gossiping_models()
             ):
-                with self._suppress_read_warnings():
+                with self._suppress_state_dict_warning():
                     self._weight_copies.find_and_record_copies(model, self.accelerator._models)
 
     def _average_weight_copies(self) -> None:
         for model in self._list_gossiping_models():
-            with self._suppress_read_warnings():
-                averaged = self._weight_copies.average(
+            with self._suppress_state_dict_warning():
+                averaged = self._weight_copies.average_copies(
                     model, self.accelerator._models, self.handles[0].transport
                 )
             if not averaged:
@@ -126,11 +130,11 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                     "copies as models to accelerator.prepare()."
                 )
 
-    def mark_superseded(self) -> None:
+    def record_newer_accelerator(self) -> None:
         """Record that the script has created another Accelerator; it may still train with this one."""
-        self._superseded_at = self._step
+        self._superseded_at = self._total_optimizer_steps
 
-    def iterate_and_average(
+    def iterate_loader_with_averaging(
         self, batches: Iterator[Any], other_plugins: Iterable[_Ref] = ()
     ) -> Iterator[Any]:
         """Yield a prepared loader's batches, and average the replicas before an evaluation loop and after a
@@ -140,7 +144,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             other_plugins: the plugins of the script's other Accelerators, whose models may train on these
                 batches.
         """
-        own = LoaderIteration.from_reader_frame(sys._getframe(1))
+        own = LoaderIteration.from_caller_frame(sys._getframe(1))
         refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive
         begun = list(self._begin_loader_iteration(own, refs))
         try:
@@ -165,17 +169,21 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             if (plugin := ref()) is None:
                 continue
             # Some workers may have collected a plugin that is no longer in use, and others not.
-            in_use = plugin is self or plugin._step != plugin._superseded_at
+            in_use = plugin is self or plugin._total_optimizer_steps != plugin._superseded_at
             if in_use and plugin._needs_averaging and plugin._is_evaluating():
-                if plugin._do_all_processes_call("evaluation"):
+                if plugin._is_called_on_all_ranks("evaluation"):
                     plugin.average_parameters()
                 else:
                     plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
             plugin._passes.append(iteration)
-            yield ref, plugin._step
+            yield ref, plugin._total_optimizer_steps
 
     def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
-        if self._step != first_step and self._needs_averaging and iteration.ends_epoch(self._passes):
+        if (
+            self._total_optimizer_steps != first_step
+            and self._needs_averaging
+            and iteration.ends_epoch(self._passes)
+        ):
             self.average_parameters()
 
     def _is_evaluating(self) -> bool:
@@ -190,9 +198,9 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             model
         ):
             self._warn_if_evaluated_unaveraged()
-            self._eval_at = self._step if self._needs_averaging else None
+            self._eval_at = self._total_optimizer_steps if self._needs_averaging else None
 
-    def warn_if_reading_unaveraged(self, module: nn.Module) -> None:
+    def warn_if_state_dict_unaveraged(self, module: nn.Module) -> None:
         """Warn if the script calls ``state_dict()`` on a trained module while the workers' weights differ."""
         if (
             self._quiet_reads
@@ -207,7 +215,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             )
 
     @contextmanager
-    def _suppress_read_warnings(self) -> Iterator[None]:
+    def _suppress_state_dict_warning(self) -> Iterator[None]:
         """Disable, inside a ``with`` block, the warning that ``state_dict()`` returns one worker's unaveraged
         weights.
 
@@ -220,48 +228,50 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
             self._quiet_reads = before
 
     def _warn_if_evaluated_unaveraged(self) -> None:
-        if self._eval_at not in (None, self._step):
+        if self._eval_at not in (None, self._total_optimizer_steps):
             self._warn_of_unaveraged_weights("An evaluation without a prepared DataLoader used")
 
     def warn_if_never_averaged(self) -> None:
         """Warn at the script's end if its final weights were never averaged over the workers."""
         self._warn_if_evaluated_unaveraged()
-        if self._needs_averaging and (self._saved_at != self._step or self._eval_at == self._step):
+        if self._needs_averaging and (
+            self._saved_at != self._total_optimizer_steps or self._eval_at == self._total_optimizer_steps
+        ):
             self._warn_of_unaveraged_weights(
                 "What the script evaluated or saved by itself after the last step was"
             )
 
-    def _warn_of_unaveraged_weights(self, subject: str) -> None:
-        warn_once(f"{subject} one worker's replica, not the mean of all workers. {_ADVICE}")
+    def _warn_of_unaveraged_weights(self, message_start: str) -> None:
+        warn_once(f"{message_start} one worker's replica, not the mean of all workers. {_ADVICE}")
 
-    def _free_memory(self, free: Callable[..., Any], *objects: Any) -> Any:
-        released = free(*objects)
+    def _free_memory(self, original: Callable[..., Any], *objects: Any) -> Any:
+        released = original(*objects)
         self._equal_at, self._saved_at = 0, None  # the next optimizer counts its steps from zero
         return released
 
-    def _get_state_dict(self, get: Callable[..., Any], model: nn.Module, unwrap: bool = True) -> Any:
+    def _get_state_dict(self, original: Callable[..., Any], model: nn.Module, unwrap: bool = True) -> Any:
         if self._needs_averaging and self.exchanges_parameters(model):
-            if self._do_all_processes_call("weights"):
-                self._saved_at = self._step
-                return get(model, unwrap, average=True)
+            if self._is_called_on_all_ranks("weights"):
+                self._saved_at = self._total_optimizer_steps
+                return original(model, unwrap, average=True)
             self._warn_of_unaveraged_weights(
                 "A save_model() or get_state_dict() that not all workers joined took"
             )
-        return get(model, unwrap, average=False)
+        return original(model, unwrap, average=False)
 
-    def _save_state(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._do_all_processes_call("state"):
-            self._saved_at = self._step
+    def _save_state(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._is_called_on_all_ranks("state"):
+            self._saved_at = self._total_optimizer_steps
             self._average_weight_copies()
-            return save(*args, **kwargs)
+            return original(*args, **kwargs)
         if not all(map(self.handler.keeps_replicas_equal, self.handler.optimizers)):
             warn_once(
                 "Not all workers joined save_state(), so the checkpoint holds one worker's weights and "
                 "optimizer state, on that worker's disk only. Call it on all workers to resume exactly."
             )
-        return self._save_state_as_accelerate_does(*args, **kwargs)
+        return self._save_state_without_collectives(*args, **kwargs)
 
-    def _save_state_as_accelerate_does(self, *args: Any, **kwargs: Any) -> Any:
+    def _save_state_without_collectives(self, *args: Any, **kwargs: Any) -> Any:
         accelerator = self.accelerator
         with ExitStack() as stack:
             for name in ("get_state_dict", "wait_for_everyone"):  # ours are collective
@@ -272,7 +282,9 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         (Path(folder) / MANIFEST).unlink(missing_ok=True)
         return folder
 
-    def _load_state(self, load: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
-        load(input_dir, *args, **kwargs)
+    def _load_state(
+        self, original: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        original(input_dir, *args, **kwargs)
         self._weight_copies.clear()
-        self._equal_at, self._saved_at, self._eval_at = None, self._step, None
+        self._equal_at, self._saved_at, self._eval_at = None, self._total_optimizer_steps, None

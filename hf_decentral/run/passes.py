@@ -21,23 +21,25 @@ class LoaderIteration:
     loop: tuple[int, int] | None
 
     @classmethod
-    def from_reader_frame(cls, reader: FrameType) -> LoaderIteration:
-        """Return a record of the DataLoader iteration that the stack frame ``reader`` is starting."""
-        frame = reader
+    def from_caller_frame(cls, caller_frame: FrameType) -> LoaderIteration:
+        """Return a record of the DataLoader iteration that the stack frame ``caller_frame`` is starting."""
+        frame = caller_frame
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # such as tqdm's
             frame = frame.f_back
         in_loop = frame.f_code.co_code[_find_current_opcode_offset(frame)] == dis.opmap["FOR_ITER"]
-        return cls((id(reader), reader.f_lasti) if in_loop else None)
+        return cls((id(caller_frame), caller_frame.f_lasti) if in_loop else None)
 
-    def ends_epoch(self, passes: Sequence[LoaderIteration]) -> bool:
+    def ends_epoch(self, active_iterations: Sequence[LoaderIteration]) -> bool:
         """Return whether finishing this DataLoader iteration ends an epoch.
 
-        An iteration nested in another loader's ``for`` loop does not. ``passes`` lists the iterations in
-        progress, oldest first.
+        An iteration nested in another loader's ``for`` loop does not. ``active_iterations`` lists the
+        iterations in progress, oldest first.
         """
         if self.loop is None:
-            return len(passes) == 1
-        return all(outer.loop in (None, self.loop) for outer in passes[: passes.index(self)])
+            return len(active_iterations) == 1
+        return all(
+            outer.loop in (None, self.loop) for outer in active_iterations[: active_iterations.index(self)]
+        )
 
 
 def _find_current_opcode_offset(frame: FrameType) -> int:

@@ -23,8 +23,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config import settings
-from hf_decentral.config.sources import default_to_all_reduce, read_launch_settings
-from hf_decentral.engine.handler import make_step_loop_error
+from hf_decentral.config.sources import default_to_all_reduce, read_raw_settings_with_sources
+from hf_decentral.engine.handler import make_non_elastic_loop_error
 from hf_decentral.engine.registry import list_handles
 from hf_decentral.errors import CheckpointError
 from hf_decentral.log import warn_once
@@ -33,7 +33,7 @@ from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
 from hf_decentral.run.ddp import DDPPatches
-from hf_decentral.run.flags import ScriptFlags
+from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.loop import UnmodifiedLoopPlugin
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
@@ -49,7 +49,7 @@ class ScriptPatches:
     so a script or Trainer that attaches its own keeps it.
     """
 
-    def __init__(self, flags: ScriptFlags) -> None:
+    def __init__(self, flags: DecentralFlagExtractor) -> None:
         self._flags = flags
         self._seen: weakref.WeakSet[Accelerator] = weakref.WeakSet()
         self._converting: MutableMapping[Accelerator, settings.Settings] = weakref.WeakKeyDictionary()
@@ -59,17 +59,17 @@ class ScriptPatches:
         self._has_training_args = False
         self._trained_in: int | None = None  # a process id
         self._child_finished = mmap.mmap(-1, 1)  # a flag that forks share
-        read_launch_settings()  # a bad launch file fails before the script loads its data
+        read_raw_settings_with_sources()  # a bad launch file fails before the script loads its data
         wrap_method(DecentralizedArguments, "__post_init__", self._init_training_args)
         wrap_method(PartialState, "__init__", _init_partial_state)
         for name in ("prepare", "prepare_model", "prepare_optimizer"):
-            wrap_method(Accelerator, name, self._attach_and_prepare)
+            wrap_method(Accelerator, name, self._attach_plugin_and_prepare)
         for loader in (DataLoaderShard, DataLoaderDispatcher):
             wrap_method(loader, "__iter__", self._iterate_loader)
         wrap_method(BaseProcess, "run", self._run_forked_process)
         self._ddp = DDPPatches(flags)
         self._hub_variables = _read_hub_env_variables()
-        register_optimizer_step_post_hook(self._track_optimizer_step)
+        register_optimizer_step_post_hook(self._on_optimizer_step)
 
     def finish_run(self) -> None:
         """Print the run report at the script's end; warn about unused settings and weights that were never
@@ -101,7 +101,7 @@ class ScriptPatches:
         args.algorithm = args.algorithm or flags.get("algorithm")  # it selects the default optimizer
         original(args)
 
-    def _attach_and_prepare(
+    def _attach_plugin_and_prepare(
         self, original: Method, accelerator: Accelerator, *args: Any, **kwargs: Any
     ) -> Any:
         trains = any(isinstance(item, nn.Module | Optimizer) for item in (*args, *kwargs.values()))
@@ -134,11 +134,11 @@ class ScriptPatches:
             plugin.settings = default_to_all_reduce(plugin.settings)
         run = plugin.settings
         if run.lighthouse:
-            raise make_step_loop_error()
+            raise make_non_elastic_loop_error()
         if not plugin.gossips and plugin.averaging == PLAIN:
             launch.check_world_size(accelerator)
             plugin.check_agreement()
-            accelerator.register_load_state_pre_hook(_refuse_plugin_checkpoint)
+            accelerator.register_load_state_pre_hook(_refuse_decentralized_checkpoint)
             PlainDDPLoopPatches(accelerator, run)
             return True
         if run.algorithm:
@@ -147,7 +147,7 @@ class ScriptPatches:
                 "outer momentum) restarts whenever all replicas are averaged. To run it as published, "
                 "attach DecentralizedPlugin in the script and use plugin.optimizer()."
             )
-        if not converts and (run.is_given("accum") or run.is_given("horizon")):
+        if not converts and (run.is_explicitly_set("accum") or run.is_explicitly_set("horizon")):
             warn_once("accum and horizon have no effect: the script builds its own optimizer.")
         plugin.attach(accelerator)
         if not self._plugins:
@@ -155,7 +155,7 @@ class ScriptPatches:
             for name in ("state_dict", "__getstate__"):
                 wrap_method(nn.Module, name, self._warn_and_get_state_dict)
         for earlier in self._list_live_plugins():
-            earlier.mark_superseded()
+            earlier.record_newer_accelerator()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
         self._latest = plugin
         return True
@@ -170,7 +170,9 @@ class ScriptPatches:
             p for p in self._list_live_plugins() if any(loader is own for own in p.accelerator._dataloaders)
         )
         owner = next(owners, self._latest)
-        return owner.iterate_and_average(batches, [ref for ref in self._plugins if ref() is not owner])
+        return owner.iterate_loader_with_averaging(
+            batches, [ref for ref in self._plugins if ref() is not owner]
+        )
 
     def _set_eval_mode(self, original: Method, model: nn.Module) -> Any:
         for plugin in self._list_live_plugins():
@@ -180,7 +182,7 @@ class ScriptPatches:
     def _warn_and_get_state_dict(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if "destination" not in kwargs:  # state_dict() passes it to submodules
             for plugin in self._list_live_plugins():
-                plugin.warn_if_reading_unaveraged(module)
+                plugin.warn_if_state_dict_unaveraged(module)
         return original(module, *args, **kwargs)
 
     def _warn_if_optim_flag_unused(self, flags: dict[str, str]) -> None:
@@ -198,7 +200,7 @@ class ScriptPatches:
             )
 
     @_disable_dynamo
-    def _track_optimizer_step(self, *_: Any) -> None:
+    def _on_optimizer_step(self, *_: Any) -> None:
         self._trained_in = os.getpid()
         for plugin in self._list_live_plugins():
             plugin.search_for_weight_copies()
@@ -222,7 +224,7 @@ class ScriptPatches:
         self._checked = True
         self._warn_if_optim_flag_unused(self._flags.applied)
         self._flags.warn_of_unused_flags()
-        named = {} if self._ddp.has_wrapped_model else read_launch_settings()
+        named = {} if self._ddp.has_wrapped_model else read_raw_settings_with_sources()
         shown = [
             f"{name}={value} ({source})"
             for name, (value, source) in named.items()
@@ -244,7 +246,7 @@ def _read_hub_env_variables() -> set[tuple[str, str]]:
     return {(name, os.environ[name]) for name in names if name in os.environ}
 
 
-def _refuse_plugin_checkpoint(models: list[nn.Module], folder: str) -> None:
+def _refuse_decentralized_checkpoint(models: list[nn.Module], folder: str) -> None:
     if manifest := read_manifest(Path(folder)):
         saved = f"--topology {manifest.get('topology')} --averaging {manifest.get('averaging')}"
         raise CheckpointError(

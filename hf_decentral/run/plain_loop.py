@@ -20,8 +20,8 @@ from hf_decentral.checkpoint.directory import (
     ACCELERATE_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.disks import find_writer_ranks, warn_if_disks_not_shared
-from hf_decentral.config.hosts import assign_training_hosts
+from hf_decentral.checkpoint.disks import elect_one_writer_per_disk, warn_if_disks_not_shared
+from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.settings import Settings
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
@@ -30,7 +30,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.run.loop import GRACE_SECONDS
-from hf_decentral.run.rendezvous import CollectiveCallDetector, get_call_site_id
+from hf_decentral.run.rendezvous import AllRanksCallDetector, get_call_site_id
 
 Method = Callable[..., Any]
 _serial = count()
@@ -44,7 +44,7 @@ class PlainDDPLoopPatches:
 
     def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
         processes = accelerator.num_processes
-        hosts = assign_training_hosts(settings.hosts, processes)
+        hosts = assign_training_workers_to_hosts(settings.hosts, processes)
         self._accelerator = accelerator
         self._handler = AllReduceHandler(
             SyncConfig(processes, hosts=hosts, comm_timeout=settings.comm_timeout)
@@ -54,20 +54,20 @@ class PlainDDPLoopPatches:
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
-            self._rendezvous = CollectiveCallDetector(f"plain loop {next(_serial)}", grace)
+            self._rendezvous = AllRanksCallDetector(f"plain loop {next(_serial)}", grace)
             self._rendezvous.track_collectives(accelerator, self._handler)
-            accelerator.register_load_state_pre_hook(self._check_same_checkpoint)
+            accelerator.register_load_state_pre_hook(self._check_hosts_load_same_checkpoint)
             names.append("save_state")
         for name in names:
             method = getattr(self, f"_{name}", self._prepare)
             setattr(accelerator, name, partial(method, getattr(accelerator, name)))
 
-    def _prepare(self, prepare: Method, *args: Any, **kwargs: Any) -> Any:
-        """Call the Accelerator's original ``prepare``, then register the new models and optimizers for the
+    def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Call the Accelerator's original ``original``, then register the new models and optimizers for the
         run report.
         """
         accelerator, handler = self._accelerator, self._handler
-        prepared = prepare(*args, **kwargs)
+        prepared = original(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
         for model in (item for item in items if isinstance(item, nn.Module)):
             # One process alone may prepare a model for evaluation, which is then not wrapped.
@@ -83,44 +83,44 @@ class PlainDDPLoopPatches:
         return prepared
 
     @_disable_dynamo
-    def _backward(self, backward: Method, loss: Tensor, **kwargs: Any) -> None:
+    def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
         self._handler.before_backward(loss, self._accelerator.scaler)
-        backward(loss, **kwargs)
+        original(loss, **kwargs)
 
-    def _free_memory(self, free: Method, *objects: Any) -> Any:
+    def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._report.finish()
         self._handler.reset()
-        return free(*objects)
+        return original(*objects)
 
-    def _end_training(self, end: Method) -> None:
-        self._report.finish() if sys.exc_info()[0] is None else self._report.discard()
-        end()
+    def _end_training(self, original: Method) -> None:
+        self._report.finish() if sys.exc_info()[0] is None else self._report.discard_statistics()
+        original()
 
-    def _do_all_processes_call(self, name: str) -> bool:
+    def _is_called_on_all_ranks(self, call_name: str) -> bool:
         """Wait briefly for the other processes, and return whether all of them have reached the same call in
         the script.
         """
-        return dist.is_initialized() and self._rendezvous.do_all_processes_arrive(
-            f"{name}/{get_call_site_id()}", 0
+        return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(
+            f"{call_name}/{get_call_site_id()}", 0
         )
 
-    def _save_state(self, save: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def _save_state(self, original: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
         if self._report.hosts == 1 or not (automatic or output_dir is not None):
-            return save(output_dir, *args, **kwargs)
-        if not self._do_all_processes_call("save"):
+            return original(output_dir, *args, **kwargs)
+        if not self._is_called_on_all_ranks("save"):
             warn_once(
                 "Not all workers joined save_state(), so it saves as stock Accelerate does. Without "
                 "a shared disk the other hosts cannot resume from that: call it on all workers, after "
                 "accelerator.wait_for_everyone()."
             )
-            return save(output_dir, *args, **kwargs)
+            return original(output_dir, *args, **kwargs)
         folder = (
             CheckpointDir(project.project_dir, ACCELERATE_PREFIX).folder if automatic else Path(output_dir)
         )
-        writers = find_writer_ranks(folder, accelerator.process_index, self._handler.gather)
+        writers = elect_one_writer_per_disk(folder, accelerator.process_index, self._handler.gather)
         self._handler.gather(None)  # the markers are gone before Accelerate lists the folder
         if accelerator.is_main_process:
             warn_if_disks_not_shared(str(folder if automatic else folder.parent), len(writers))
@@ -131,13 +131,13 @@ class PlainDDPLoopPatches:
             )
         given, project.save_on_each_node = project.save_on_each_node, accelerator.process_index in writers
         try:
-            return save(output_dir, *args, **kwargs)
+            return original(output_dir, *args, **kwargs)
         finally:
             project.save_on_each_node = given
 
-    def _check_same_checkpoint(self, models: list[nn.Module], folder: str) -> None:
+    def _check_hosts_load_same_checkpoint(self, models: list[nn.Module], folder: str) -> None:
         """Raise if hosts are about to load differently numbered checkpoints."""
-        if self._report.hosts > 1 and self._do_all_processes_call("load"):
+        if self._report.hosts > 1 and self._is_called_on_all_ranks("load"):
             name = Path(folder).name
             numbered_name = (
                 name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"

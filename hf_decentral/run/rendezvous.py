@@ -24,7 +24,7 @@ from hf_decentral.engine.handler import SyncHandler
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 
 
-class CollectiveCallDetector:
+class AllRanksCallDetector:
     """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
 
     A caller waits until all processes have arrived, the last rank has skipped the call, or a timeout passes.
@@ -53,31 +53,31 @@ class CollectiveCallDetector:
             setattr(accelerator, name, partial(self._record_and_run_collective, getattr(accelerator, name)))
         accelerator.backward = partial(self._record_and_run_backward, accelerator, accelerator.backward)
         join = accelerator.join_uneven_inputs
-        accelerator.join_uneven_inputs = lambda *args, **kwargs: self._track_uneven_inputs_join(
+        accelerator.join_uneven_inputs = lambda *args, **kwargs: self._wrap_join_uneven_inputs(
             join(*args, **kwargs)
         )
         if isinstance(handler, AllReduceHandler):
-            handler.on_forward = self._record_pass_start
+            handler.on_forward = self._record_forward_or_backward
 
     def _record_and_run_collective(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self.record_collective()
         return method(*args, **kwargs)
 
     @contextmanager
-    def _track_uneven_inputs_join(self, join: AbstractContextManager[None]) -> Iterator[None]:
+    def _wrap_join_uneven_inputs(self, join: AbstractContextManager[None]) -> Iterator[None]:
         with join:
             yield
         self.record_collective()  # the workers took different numbers of steps
 
     @_disable_dynamo
     def _record_and_run_backward(
-        self, owner: Accelerator, method: Callable[..., Any], *args: Any, **kwargs: Any
+        self, accelerator: Accelerator, method: Callable[..., Any], *args: Any, **kwargs: Any
     ) -> Any:
-        for prepared in owner._optimizers:
+        for prepared in accelerator._optimizers:
             if prepared.optimizer not in self._optimizers:
                 self._optimizers.add(prepared.optimizer)
                 prepared.optimizer.register_step_post_hook(self._record_optimizer_step)
-        self._record_pass_start()
+        self._record_forward_or_backward()
         return method(*args, **kwargs)
 
     @_disable_dynamo
@@ -91,7 +91,7 @@ class CollectiveCallDetector:
     def _record_optimizer_step(self, *_: Any) -> None:
         self._publish_script_progress([self._position[0], (self._position[1] | 1) + 1])
 
-    def _record_pass_start(self) -> None:
+    def _record_forward_or_backward(self) -> None:
         self._publish_script_progress(
             [self._position[0], self._position[1] | 1]
         )  # workers may differ in their passes
@@ -103,12 +103,12 @@ class CollectiveCallDetector:
                 self._store.set(f"{self._name}/position", json.dumps(position))
         self._position = position
 
-    def do_all_processes_arrive(self, site: str, step: int) -> bool:
+    def do_all_ranks_reach_call(self, call_site_id: str, step: int) -> bool:
         """Return whether every process reaches this call site at this step within the grace period."""
-        call = f"{self._name}/{site}/{step}"
+        call = f"{self._name}/{call_site_id}/{step}"
         self._calls[call] += 1
-        key, previous = f"{call}/{self._calls[call]}", self._previous.get(site)
-        self._previous[site] = key
+        key, previous = f"{call}/{self._calls[call]}", self._previous.get(call_site_id)
+        self._previous[call_site_id] = key
         # Wait only once at a site that some processes never reach.
         deadline = time.monotonic() + (
             self._seconds if previous is None or self._have_all_processes_arrived(previous) else 0

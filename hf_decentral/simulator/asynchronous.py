@@ -12,7 +12,7 @@ from torch import Tensor
 
 from hf_decentral.errors import out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
-from hf_decentral.simulator.event_rules import AsyncMessagingAlgorithm, ParameterServer, parse_async_rule
+from hf_decentral.simulator.event_rules import AsyncMessagingAlgorithm, ParameterServer, parse_async_algorithm
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
 from hf_decentral.simulator.lockstep import (
     average_finite_losses,
@@ -25,7 +25,7 @@ from hf_decentral.simulator.pairs import PairwiseGossipSimulator, Replicas
 from hf_decentral.simulator.results import (
     SimulationSettings,
     compute_consensus_distance,
-    evaluate,
+    compute_valid_loss_and_accuracy,
     make_optimizer_factory,
 )
 from hf_decentral.timing import Cluster
@@ -67,9 +67,9 @@ class AsyncSimulation:
         arguments = make_decentralize_arguments(setup)
         self.topology = arguments["topology"]
         averaging = arguments["averaging"]
-        rule, settings = (None, ()) if averaging == "plain" else parse_async_rule(averaging)
+        rule, settings = (None, ()) if averaging == "plain" else parse_async_algorithm(averaging)
         graph = _build_neighbour_topology(setup) if rule else self.topology
-        footprint.check_memory(
+        footprint.estimate_and_check_memory(
             problem.model, optimizer, build_gossip_plan({**arguments, "averaging": "plain"})
         )
         self.done = self.skipped = 0
@@ -79,7 +79,7 @@ class AsyncSimulation:
         self._shapes = {name: p.shape[1:] for name, p in self.params.items()}
         for name, rows in self._unflatten_parameters(self._x).items():
             self.params[name].data = rows
-        self._shards = shards.split_samples(problem, workers, setup.skew, setup.seed)
+        self._shards = shards.split_samples_among_workers(problem, workers, setup.skew, setup.seed)
         self.gradients = WorkerGradientComputer(problem, self.params, self._shards, setup.batch, chunk)
         self._optimizer = per_worker.PerWorkerOptimizer(self.params, problem.model, optimizer)
         message = self._x[0].numel() * self._x.element_size()
@@ -151,7 +151,7 @@ class AsyncSimulation:
             if isinstance(self._pairs, ParameterServer)
             else self._get_live_worker_parameters()
         )
-        return evaluate(
+        return compute_valid_loss_and_accuracy(
             self.setup.problem, {name: p.mean(0) for name, p in self._unflatten_parameters(x).items()}
         )
 
@@ -192,22 +192,24 @@ class AsyncSimulation:
         sizes = [sum(self._shapes[name].numel() for name in names) for _, names in modules]
         return [slice(*ends) for ends in pairwise(accumulate(filter(None, sizes), initial=0))]
 
-    def _unflatten_parameters(self, x: Tensor) -> dict[str, Tensor]:
+    def _unflatten_parameters(self, flat_params: Tensor) -> dict[str, Tensor]:
         """Split flat parameters ``[workers, parameters]`` into views ``[workers, *shape]``, by parameter
         name.
         """
-        parts = torch.split(x, [shape.numel() for shape in self._shapes.values()], 1)
+        parts = torch.split(flat_params, [shape.numel() for shape in self._shapes.values()], 1)
         return {
-            name: part.view(len(x), *shape)
+            name: part.view(len(flat_params), *shape)
             for part, (name, shape) in zip(parts, self._shapes.items(), strict=True)
         }
 
-    def _compute_flat_gradients(self, x: Tensor, workers: Sequence[int], steps: Sequence[int]) -> Tensor:
-        """Return the gradients of ``workers`` at the parameters ``x``, as one flat row per worker.
+    def _compute_flat_gradients(
+        self, flat_params: Tensor, workers: Sequence[int], steps: Sequence[int]
+    ) -> Tensor:
+        """Return the gradients of ``workers`` at the parameters ``flat_params``, as one flat row per worker.
 
         A gradient that is not finite is filled with NaN, which marks that worker's step to be skipped.
         """
-        losses, grads, bad = self._compute_gradients(x, workers, steps)
+        losses, grads, bad = self._compute_gradients(flat_params, workers, steps)
         self.skipped += len(bad)
         self._losses += losses[losses.isfinite()].tolist()
         rows = torch.cat([grads[name].flatten(1) for name in self._shapes], 1)
@@ -215,10 +217,10 @@ class AsyncSimulation:
         return rows
 
     def _compute_gradients(
-        self, x: Tensor, workers: Sequence[int], steps: Sequence[int]
+        self, flat_params: Tensor, workers: Sequence[int], steps: Sequence[int]
     ) -> tuple[Tensor, dict[str, Tensor], list[int]]:
-        """Compute the losses and gradients of ``workers`` at the flat parameters ``x``; ``steps`` holds each
-        worker's step count, which selects its batch.
+        """Compute the losses and gradients of ``workers`` at the flat parameters ``flat_params``; ``steps``
+        holds each worker's step count, which selects its batch.
 
         Return the losses, the gradients by parameter name, and the positions in ``workers`` with a NaN or
         infinity.
@@ -226,7 +228,7 @@ class AsyncSimulation:
         batches = {step: self._shards.draw_batch(step, self.setup.batch) for step in set(steps)}
         samples = torch.stack([batches[step][w] for w, step in zip(workers, steps, strict=True)])
         losses, grads, bad = self.gradients.compute_gradients_at(
-            self._unflatten_parameters(x), samples, (*workers, *steps)
+            self._unflatten_parameters(flat_params), samples, (*workers, *steps)
         )
         if bad and not self.setup.skip:
             raise make_non_finite_error([workers[k] for k in bad], self.setup.workers, self.done)

@@ -72,7 +72,7 @@ class Problem:
         return hash_tensors((*self.train, *self.valid, *groups))
 
     @property
-    def classifies(self) -> bool:
+    def is_classification(self) -> bool:
         """Whether the targets are integers, so that an accuracy can be computed."""
         targets = self.train[1]
         return not (targets.is_floating_point() or targets.is_complex())
@@ -85,7 +85,7 @@ def hash_tensors(tensors: Iterable[Tensor], extra: object = "") -> str:
     """Return a short hash of the tensors' dtypes, shapes and values, together with the string form of
     ``extra``.
     """
-    digest = hashlib.sha256(describe_object_stably(extra).encode())
+    digest = hashlib.sha256(repr_without_addresses(extra).encode())
     for tensor in tensors:
         digest.update(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
         # Hash in chunks: the data may be overlapping views, which become large when copied.
@@ -95,7 +95,7 @@ def hash_tensors(tensors: Iterable[Tensor], extra: object = "") -> str:
     return digest.hexdigest()[:12]
 
 
-def describe_object_stably(obj: object) -> str:
+def repr_without_addresses(obj: object) -> str:
     """Return a string that identifies an object and is the same in every process: its ``str`` without memory
     addresses, plus the bytecode if it is a function.
 

@@ -85,7 +85,7 @@ class Diagonal(nn.Module):
         return (self.x - samples @ self.basis) * self.root
 
 
-# Checkpoints store this function's name and docstring; see `describe_object_stably`.
+# Checkpoints store this function's name and docstring; see `repr_without_addresses`.
 def weighted(outputs: Tensor, weights: Tensor) -> Tensor:
     """``mean_i w_i ||outputs_i||^2 / 2``: sample ``i`` has the curvature of the model times ``w_i``."""
     return 0.5 * (outputs.square().sum(-1) * weights).mean()
@@ -131,14 +131,14 @@ def build_quadratic_problem(
     weights = (unequal ** torch.linspace(-0.5, 0.5, GROUPS, dtype=torch.float64))[groups]
     start = torch.randn(dim, generator=torch.Generator().manual_seed(seed + 1), dtype=torch.float64)
     curvature = torch.logspace(0, 1, dim, base=1 / condition, dtype=torch.float64)
-    valid, optimum = _build_equivalent_validation_set(z, weights, basis, curvature)
+    valid, optimum = _build_moment_matched_valid_set(z, weights, basis, curvature)
     model = Diagonal(start.to(dtype), basis.to(dtype), curvature.to(dtype))
     train, valid = ((points.to(dtype), own.to(dtype)) for points, own in ((z, weights), valid))
     return Problem("quadratic", model, weighted, train, valid, batch, optimum, groups)
 
 
-def _build_equivalent_validation_set(
-    z: Tensor, weights: Tensor, basis: Tensor, curvature: Tensor
+def _build_moment_matched_valid_set(
+    samples: Tensor, weights: Tensor, basis: Tensor, curvature: Tensor
 ) -> tuple[tuple[Tensor, Tensor], float]:
     """Return a small validation set with exactly the same quadratic loss as all samples, and the minimum of
     that loss.
@@ -147,8 +147,8 @@ def _build_equivalent_validation_set(
     axis reproduce.
     """
     share = weights / weights.sum()
-    mean = share @ z
-    centered = z - mean
+    mean = share @ samples
+    centered = samples - mean
     values, axes = torch.linalg.eigh(centered.T @ (share[:, None] * centered))
     steps = (len(values) * values.clamp(min=0)).sqrt()[:, None] * axes.T
     points = torch.cat([mean + steps, mean - steps])

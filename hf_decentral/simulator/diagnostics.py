@@ -10,13 +10,16 @@ from torch import Tensor
 from hf_decentral.simulator.gradients import WorkerGradientComputer
 
 
-def measure_diagnostics(
-    gradients: WorkerGradientComputer, x: Mapping[str, Tensor], worker_samples: Tensor, lr: float
+def measure_disagreement_effects(
+    gradient_computer: WorkerGradientComputer,
+    worker_params: Mapping[str, Tensor],
+    worker_samples: Tensor,
+    lr: float,
 ) -> dict[str, float | None]:
     """Measure how the differences between the workers' parameters affect training.
 
-    ``x`` holds the parameters ``[workers, *shape]``, and ``worker_samples`` each worker's sample indices
-    ``[workers, batch]``.
+    ``worker_params`` holds the parameters ``[workers, *shape]``, and ``worker_samples`` each worker's sample
+    indices ``[workers, batch]``.
 
     Returns:
         sharpness: the workers' mean loss minus the loss of their mean model.
@@ -28,8 +31,8 @@ def measure_diagnostics(
 
     def mean_at(scale: float, samples: Tensor) -> tuple[float, Tensor]:
         # The same seed in every call, so that dropout cancels in the differences.
-        params = {name: p.mean(0).lerp(p, scale) for name, p in x.items()}
-        losses, grads, _ = gradients.compute_gradients_at(params, samples, ())
+        params = {name: p.mean(0).lerp(p, scale) for name, p in worker_params.items()}
+        losses, grads, _ = gradient_computer.compute_gradients_at(params, samples, ())
         return float(losses.double().mean()), torch.cat([g.mean(0).flatten() for g in grads.values()])
 
     drawn = torch.randperm(worker_samples.numel(), generator=torch.Generator().manual_seed(0))[

@@ -17,9 +17,9 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import AsyncSimulation
-from hf_decentral.simulator.base import Problem, describe_object_stably, hash_tensors
+from hf_decentral.simulator.base import Problem, hash_tensors, repr_without_addresses
 from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.diagnostics import measure_diagnostics
+from hf_decentral.simulator.diagnostics import measure_disagreement_effects
 from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import MetricsPoint, SimulationResult, SimulationSettings
@@ -87,7 +87,7 @@ def simulate(
     problem = problems.build(problem, seed=seed) if isinstance(problem, str) else problem
     size = problem.batch if batch is None else batch
     every = max(1, steps // DEFAULT_POINTS) if record is None else record
-    _check_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
+    _check_simulate_arguments({"workers": workers, "steps": steps, "batch": size, "record": every}, seed, nan)
     algorithm = _build_algorithm_with_overrides(algorithm, changes)
     members = _build_membership_schedule(deaths, joins, workers, steps, algorithm)
     hosts, skip = None if cluster is None else cluster.hosts, nan == "skip"
@@ -110,7 +110,9 @@ def _run_simulation(
     checkpoint = (
         None
         if checkpoint_path is None
-        else SimulationCheckpoint(checkpoint_path, _describe_run(settings, steps, record_every, cluster))
+        else SimulationCheckpoint(
+            checkpoint_path, _collect_run_identity(settings, steps, record_every, cluster)
+        )
     )
     state = None if checkpoint is None else checkpoint.load()
     if state is not None and "run" in state:
@@ -127,7 +129,7 @@ def _run_simulation(
         simulation.load_state_dict({"clock": state.get("clock"), **state["simulation"]})
         points = [MetricsPoint(**point) for point in state["points"]]
         del state
-    step_iterator = _iterate_timed_steps(simulation, steps, record_every, points)
+    step_iterator = _step_and_yield_durations(simulation, steps, record_every, points)
     seconds = _run_steps(simulation, step_iterator, points, progress, checkpoint)
     run = SimulationResult(
         problem=settings.problem.name,
@@ -178,7 +180,7 @@ def _run_steps(
     return seconds
 
 
-def _iterate_timed_steps(
+def _step_and_yield_durations(
     simulation: LockstepSimulation | AsyncSimulation,
     steps: int,
     record_every: int,
@@ -199,7 +201,7 @@ def _iterate_timed_steps(
             # The distance first: it waits for the messages in flight, whose bytes are then known.
             distance = simulation.measure_consensus_distance()
             sent, clock = simulation.sent_bytes, simulation.seconds
-            extra = _measure_live_worker_diagnostics(simulation) if simulation.setup.diagnostics else {}
+            extra = _measure_live_disagreement_effects(simulation) if simulation.setup.diagnostics else {}
             points.append(MetricsPoint(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
         if step == steps:
             return
@@ -208,13 +210,13 @@ def _iterate_timed_steps(
         yield computed + perf_counter() - begun
 
 
-def _measure_live_worker_diagnostics(
+def _measure_live_disagreement_effects(
     simulation: LockstepSimulation | AsyncSimulation,
 ) -> dict[str, float | None]:
     setup, gradients = simulation.setup, simulation.gradients
     present = sorted(set(range(setup.workers)) - simulation.absent)
     x = {name: p.detach()[present] for name, p in simulation.params.items()}
-    return measure_diagnostics(
+    return measure_disagreement_effects(
         gradients, x, gradients.draw_sample_indices(simulation.done)[present], setup.algorithm.lr
     )
 
@@ -238,13 +240,13 @@ def _build_algorithm_with_overrides(
     return algorithm if lr is None else replace(algorithm, lr=lr)
 
 
-def _check_arguments(counts_by_name: dict[str, int], seed: int, nan: str) -> None:
+def _check_simulate_arguments(counts_by_name: dict[str, int], seed: int, nan_policy: str) -> None:
     for name, value in {**counts_by_name, "seed": seed}.items():
         least = 0 if name == "seed" else 1
         if not isinstance(value, int) or value < least:
             raise out_of_range(name, value, f"a whole number, {least} or more", "correct it")
-    if nan not in NAN:
-        raise unknown_name("NaN policy", nan, NAN)
+    if nan_policy not in NAN:
+        raise unknown_name("NaN policy", nan_policy, NAN)
 
 
 def _build_membership_schedule(
@@ -263,8 +265,8 @@ def _build_membership_schedule(
     return members
 
 
-def _describe_run(
-    settings: SimulationSettings, steps: int, record: int, cluster: Cluster | None
+def _collect_run_identity(
+    settings: SimulationSettings, steps: int, record_every: int, cluster: Cluster | None
 ) -> dict[str, Any]:
     """Return all settings that affect a run's result, to check that a checkpoint belongs to the same run."""
     problem, algorithm, topology = settings.problem, settings.algorithm, settings.topology
@@ -272,20 +274,22 @@ def _describe_run(
         "problem": problem.name,
         "parameters": sum(p.numel() for p in problem.model.parameters()),
         "model and start": hash_tensors(problem.model.state_dict().values(), problem.model),
-        "loss": describe_object_stably(problem.loss),
+        "loss": repr_without_addresses(problem.loss),
         "samples": problem.samples,
         "data": problem.data_fingerprint,
         **{
             f.name: repr(getattr(algorithm, f.name)) for f in fields(algorithm) if f.name not in _NOT_COMPARED
         },
-        "asked topology": topology if isinstance(topology, str) else repr([r.key for r in topology.rounds()]),
+        "asked topology": topology
+        if isinstance(topology, str)
+        else repr([r.fingerprint for r in topology.rounds()]),
         "workers": settings.workers,
         "steps": steps,
         "batch": settings.batch,
         "seed": settings.seed,
         "skew": settings.skew,
         "nan": "skip" if settings.skip else "stop",
-        "record": record,
+        "record": record_every,
         "cluster": repr(cluster),
         "members": repr(settings.members),
         "diagnostics": settings.diagnostics or None,  # None matches checkpoints without this key

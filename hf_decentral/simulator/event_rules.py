@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range
-from hf_decentral.names import NameRegistry, ParsedCall, RegistryEntry, parse_call
+from hf_decentral.names import NameRegistry, ParsedCallExpression, RegistryEntry, parse_call_expression
 from hf_decentral.simulator.pairs import NO_PARTNER, PairwiseGossipSimulator, Replicas
 from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.topology.base import Topology
@@ -153,7 +153,7 @@ class SwarmSGD(AsyncMessagingAlgorithm):
         return True
 
 
-class MailboxGossip(AsyncMessagingAlgorithm):
+class LatestNeighbourModelGossip(AsyncMessagingAlgorithm):
     """Asynchronous decentralized SGD (ADSGD): a worker averages with the newest model received from each
     neighbour, takes a step, and sends the result to its neighbours.
     """
@@ -261,8 +261,8 @@ class ParameterServer(AsyncMessagingAlgorithm):
         self._recent = [[self.model] for _ in range(workers)]
         self._waiting: list[tuple[Any, ...]] = []
 
-    def _set_worker_parameters(self, worker: int, model: Tensor) -> None:
-        self._x[worker], self._fetched[worker], self._recent[worker] = model, model, [model]
+    def _set_worker_parameters(self, worker: int, flat_params: Tensor) -> None:
+        self._x[worker], self._fetched[worker], self._recent[worker] = flat_params, flat_params, [flat_params]
 
     def _reset_worker(self, worker: int) -> None:
         self._set_worker_parameters(worker, self.model)
@@ -331,7 +331,7 @@ TABLE = NameRegistry(
     "event rule",
     {
         "swarm": RegistryEntry(SwarmSGD, "swarm, without arguments"),
-        "mailbox": RegistryEntry(MailboxGossip, "mailbox, without arguments"),
+        "mailbox": RegistryEntry(LatestNeighbourModelGossip, "mailbox, without arguments"),
         "layer_push": RegistryEntry(LayerwisePushGossip, "layer_push, without arguments"),
         "server": RegistryEntry(
             ParameterServer,
@@ -347,14 +347,17 @@ TABLE = NameRegistry(
 )
 
 
-def parse_async_rule(text: str) -> tuple[RegistryEntry, tuple[Any, ...]]:
+def parse_async_algorithm(text: str) -> tuple[RegistryEntry, tuple[Any, ...]]:
     """Parse the name of an asynchronous algorithm, such as ``"server(4)"``; return its registry entry and its
     arguments, with defaults filled in.
     """
     row = TABLE[text.partition("(")[0].strip()]
     error = out_of_range("averaging", text, row.summary, "correct the arguments, or leave them out")
     try:
-        given = [a.name if isinstance(a, ParsedCall) else a for a in parse_call(text).arguments or ()]
+        given = [
+            a.name if isinstance(a, ParsedCallExpression) else a
+            for a in parse_call_expression(text).arguments or ()
+        ]
     except ValueError:
         raise error from None
     if len(given) > len(row.defaults) or not all(map(_is_valid_algorithm_argument, given, row.defaults)):

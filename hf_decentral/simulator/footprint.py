@@ -24,7 +24,7 @@ _MODEL_COPIES = 4  # of one model: for training, for evaluation, and two for tri
 _PROBE_ELEMENTS = 4096  # size of the tensor on which a method's state is measured
 
 
-def check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: GossipPlan) -> int:
+def estimate_and_check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: GossipPlan) -> int:
     """Estimate the bytes of memory that a simulation needs and return them; raise SettingsError if that much
     is not free.
     """
@@ -41,9 +41,9 @@ def check_memory(model: nn.Module, make_optimizer: OptimizerFactory, plan: Gossi
     return workers * per_worker + shared
 
 
-def check_parameters_fit_in_memory(workers: int, elements: int) -> None:
+def check_parameters_fit_in_memory(workers: int, num_elements: int) -> None:
     """Reject a run whose parameters and buffers alone cannot fit, before its model is built."""
-    _check_fits_in_memory(workers, elements, _BASE_MULTIPLE * elements * torch.float32.itemsize, 0)
+    _check_fits_in_memory(workers, num_elements, _BASE_MULTIPLE * num_elements * torch.float32.itemsize, 0)
 
 
 def _check_fits_in_memory(

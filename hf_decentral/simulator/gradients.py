@@ -57,7 +57,7 @@ class WorkerGradientComputer:
         self._losses = torch.zeros(shards.workers)
         self.bad: list[int] = []  # workers whose loss or gradient was not finite in the last call
         _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.samples)])
-        self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.worker_bytes)))
+        self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.forward_backward_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:
         """Write every worker's gradient for ``step`` to ``.grad``, and return the losses ``[workers]`` in a
@@ -154,7 +154,7 @@ class WorkerGradientComputer:
         return self._loss(outputs, targets)
 
     @cached_property
-    def worker_bytes(self) -> int:
+    def forward_backward_bytes(self) -> int:
         """The total bytes that one worker's forward and backward pass allocate, an upper bound on its peak
         memory. A resumed run knows its chunk, and needs no trial pass.
         """

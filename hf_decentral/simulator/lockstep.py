@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from hf_decentral import topology as topologies
 from hf_decentral.engine import decentralize, gossip
-from hf_decentral.engine.plan import GossipPlan, Order, make_plan
+from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
@@ -20,12 +20,12 @@ from hf_decentral.simulator.members import Members, find_donors, find_neighbours
 from hf_decentral.simulator.results import (
     SimulationSettings,
     compute_consensus_distance,
-    evaluate,
+    compute_valid_loss_and_accuracy,
     make_optimizer_factory,
 )
 from hf_decentral.timing import Clock, Cluster
 from hf_decentral.timing.clock import RoundTraffic
-from hf_decentral.transport import InMemoryTransport, Pending, Send
+from hf_decentral.transport import InMemoryTransport, PendingExchange, Send
 
 BUCKET_MB = 4.0
 _MAX_NAMED_WORKERS = 8  # in an error message
@@ -49,7 +49,7 @@ class ByteCountingTransport(InMemoryTransport):
         self._rounds: dict[int, list[_Phase]] = {}
         self._turns: dict[tuple[int, int], int] = {}  # messages so far, by step and bucket
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
         """Start an in-memory exchange between the simulated workers, record the bytes that it sends, and
         return a handle to wait on.
         """
@@ -104,12 +104,12 @@ class LockstepSimulation:
         if setup.members is not None:
             self._neighbours = find_neighbours(arguments["topology"])
             arguments["topology"] = setup.members.restrict_to_live_workers(arguments["topology"])
-            plan = _build_plan_for_changing_workers(arguments, setup.members)
-        footprint.check_memory(problem.model, optimizer, plan)
+            plan = _build_elastic_gossip_plan(arguments, setup.members)
+        footprint.estimate_and_check_memory(problem.model, optimizer, plan)
         self.done = self.skipped = 0
         self.params = stack_parameters(problem.model, setup.workers)
         self.transport = ByteCountingTransport(setup.workers)
-        samples = shards.split_samples(problem, setup.workers, setup.skew, setup.seed)
+        samples = shards.split_samples_among_workers(problem, setup.workers, setup.skew, setup.seed)
         self.gradients = WorkerGradientComputer(problem, self.params, samples, setup.batch, chunk)
         self.optimizer = decentralize(
             per_worker.build_stacked_optimizer(self.params, problem.model, optimizer),
@@ -122,10 +122,10 @@ class LockstepSimulation:
         self.handle = gossip(self.optimizer)
         plan = self.handle.plan
         self.topology = self.handle.topology
-        self.transport.history = plan.extra_delay + 1
+        self.transport.history = plan.extra_delay_steps + 1
         self._clock: Clock | None = None
         if cluster is not None:
-            order, late_by = plan.order.value, plan.extra_delay
+            order, late_by = plan.order.value, plan.extra_delay_steps
             self._clock = Clock(cluster, setup.workers, order, setup.seed, late_by, self.topology)
         self.between_steps = True  # `state_dict` is valid only then
         self._sent = 0.0
@@ -165,7 +165,7 @@ class LockstepSimulation:
         self._losses = None
         if self._clock is not None:
             # The round whose result was applied in this step.
-            sent = self.transport.get_step_traffic(self.done - self.handle.plan.extra_delay)
+            sent = self.transport.get_step_traffic(self.done - self.handle.plan.extra_delay_steps)
             self._clock.advance(self._clock.build_exchange(sent), absent=self.absent)
         self.done += 1
         self.between_steps = True
@@ -183,7 +183,9 @@ class LockstepSimulation:
     def evaluate(self) -> tuple[float, float | None]:
         """Return the validation loss of the workers' mean model, and its accuracy for classification."""
         present = self._get_live_worker_indices()
-        return evaluate(self.setup.problem, {name: p[present].mean(0) for name, p in self.params.items()})
+        return compute_valid_loss_and_accuracy(
+            self.setup.problem, {name: p[present].mean(0) for name, p in self.params.items()}
+        )
 
     @torch.no_grad()
     def measure_consensus_distance(self) -> float:
@@ -267,7 +269,7 @@ def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
     return {**algorithm.to_arguments(topology.name), "topology": topology}
 
 
-def _build_plan_for_changing_workers(arguments: dict[str, Any], members: Members) -> GossipPlan:
+def _build_elastic_gossip_plan(arguments: dict[str, Any], members: Members) -> GossipPlan:
     """Build the gossip plan for a run in which workers leave or join; raise if the averaging method does not
     support that.
     """
@@ -296,7 +298,7 @@ def build_gossip_plan(arguments: dict[str, Any]) -> GossipPlan:
     and how averaging is ordered relative to the optimizer step.
     """
     topology, order, averaging, delay = (arguments[k] for k in ("topology", "order", "averaging", "delay"))
-    return make_plan(topology, order, averaging, topology.workers, None, BUCKET_MB, delay)
+    return make_gossip_plan(topology, order, averaging, topology.workers, None, BUCKET_MB, delay)
 
 
 def average_finite_losses(losses: Tensor) -> float:
@@ -305,21 +307,21 @@ def average_finite_losses(losses: Tensor) -> float:
     return mean if math.isfinite(mean) else float(losses[losses.isfinite()].double().mean())
 
 
-def make_non_finite_error(workers: Sequence[int], total: int, step: int) -> DecentralizedError:
-    """Return the error for ``workers``, out of ``total``, whose loss or gradient is not finite."""
-    names = ", ".join(map(str, workers[:_MAX_NAMED_WORKERS])) + (
-        " and more" if len(workers) > _MAX_NAMED_WORKERS else ""
+def make_non_finite_error(failed_workers: Sequence[int], num_workers: int, step: int) -> DecentralizedError:
+    """Return the error for ``failed_workers`` of ``num_workers``, whose loss or gradient is not finite."""
+    names = ", ".join(map(str, failed_workers[:_MAX_NAMED_WORKERS])) + (
+        " and more" if len(failed_workers) > _MAX_NAMED_WORKERS else ""
     )
-    many = len(workers) > 1
+    many = len(failed_workers) > 1
     advice = (
         "lower lr, or use a topology that allows a larger one"
-        if len(workers) == total
+        if len(failed_workers) == num_workers
         else f"look at the data of {'these workers' if many else 'this worker'} or lower lr; nan='skip' "
         "skips such gradients and continues"
     )
     return DecentralizedError(
-        f"{'workers' if many else 'worker'} {names} of {total} had a loss or gradient that is not finite in "
-        f"step {step}",
+        f"{'workers' if many else 'worker'} {names} of {num_workers} had a loss or gradient that is "
+        f"not finite in step {step}",
         "expected finite values from every worker",
         advice,
     )

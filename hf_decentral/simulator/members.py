@@ -11,7 +11,7 @@ from hf_decentral.errors import SettingsError, TopologyError, no_workers_left_er
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import without
-from hf_decentral.topology.custom import find_reachable
+from hf_decentral.topology.custom import find_reachable_workers
 
 Neighbours = Sequence[Sequence[int]]
 """The neighbours of each worker, ascending."""
@@ -40,7 +40,7 @@ def find_partners(neighbours: Neighbours, split: bool = False) -> list[list[int]
     pairs = [
         [j for j in near if j != i and not (split and (i - j) % 2 == 0)] for i, near in enumerate(neighbours)
     ]
-    unreachable = set(range(len(pairs))) - find_reachable(pairs, 0)
+    unreachable = set(range(len(pairs))) - find_reachable_workers(pairs, 0)
     if unreachable:
         odd = ", and with split=True an odd worker averages with even ones only" if split else ""
         raise TopologyError(

@@ -61,7 +61,7 @@ def build_stacked_optimizer(
     stacked = {id(p): params[name] for name, p in model.named_parameters() if name in params}
     for group in single.param_groups:
         group["params"] = [stacked[id(p)] for p in group["params"]]
-    return BatchedOptimizer.from_optimizer(
+    return VectorizedOptimizer.from_optimizer(
         single, lambda worker: SingleWorkerOptimizer(worker, params, model, make_optimizer)
     )
 
@@ -129,7 +129,7 @@ class PerWorkerOptimizer(StackedOptimizer):
             own.optimizer.load_state_dict(state)
 
 
-class BatchedOptimizer(StackedOptimizer):
+class VectorizedOptimizer(StackedOptimizer):
     """An elementwise optimizer that steps all simulated workers in one call, on their stacked parameters.
 
     This requires all workers to have the same step count. A worker that skips a step or joins late is
@@ -142,12 +142,12 @@ class BatchedOptimizer(StackedOptimizer):
     @staticmethod
     def from_optimizer(
         optimizer: Optimizer, make_worker_optimizer: Callable[[int], SingleWorkerOptimizer]
-    ) -> BatchedOptimizer:
-        """Turn ``optimizer`` into a ``BatchedOptimizer`` in place; it remains an instance of its class."""
+    ) -> VectorizedOptimizer:
+        """Turn ``optimizer`` into a ``VectorizedOptimizer`` in place; it remains an instance of its class."""
         kind = type(optimizer)
-        optimizer.__class__ = type(kind.__name__, (BatchedOptimizer, kind), {})
+        optimizer.__class__ = type(kind.__name__, (VectorizedOptimizer, kind), {})
         optimizer._patch_step_function()  # torch's hooks belong around the step of the new class
-        together = cast(BatchedOptimizer, optimizer)
+        together = cast(VectorizedOptimizer, optimizer)
         together._make, together._own = make_worker_optimizer, {}
         return together
 

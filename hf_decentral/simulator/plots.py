@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from hf_decentral import pictures
 from hf_decentral.simulator.tables import (
     Runs,
-    SeedRunGroup,
-    group_runs,
+    RunsAcrossSeeds,
+    compute_excess_loss,
+    group_runs_across_seeds,
     select_runs_with_finite_loss,
-    subtract_optimum,
 )
 
 
@@ -57,7 +57,7 @@ class PlotCurve(NamedTuple):
     ``seeds`` is the number of requested seeds.
     """
 
-    group: SeedRunGroup
+    group: RunsAcrossSeeds
     x: NDArray[np.float64]
     median: NDArray[np.float64]
     low: NDArray[np.float64]
@@ -65,25 +65,25 @@ class PlotCurve(NamedTuple):
     seeds: int
 
 
-def plot_runs(runs: Runs, folder: Path, title: str, seeds: int) -> list[Path]:
+def plot_runs(runs: Runs, folder: Path, title: str, num_seeds: int) -> list[Path]:
     """Plot a sweep's metrics against steps, bytes and time, and return the paths of the PNG files.
 
     Each file has a subplot for every combination of data skew and number of workers.
 
     Args:
         folder: where to write ``loss_bytes.png`` and so on.
-        seeds: the number of requested seeds. If some runs diverged, the panel says so and the curve shows
+        num_seeds: the number of requested seeds. If some runs diverged, the panel says so and the curve shows
             the others.
     """
     known = all(run.get("optimum") is not None for run in runs)
-    groups = group_runs([_subtract_optimum_from_losses(run) for run in runs] if known else runs)
+    groups = group_runs_across_seeds([_subtract_optimum_from_losses(run) for run in runs] if known else runs)
     styles = _assign_line_styles(groups)
     written = []
     for y_axis in Y_AXES:
         if known and y_axis.key == "loss":
             y_axis = y_axis._replace(label="validation loss of the mean model above the optimum")
         for x_axis in X_AXES:
-            drawn = (_compute_median_curve(group, x_axis.key, y_axis.key, seeds) for group in groups)
+            drawn = (_compute_median_curve(group, x_axis.key, y_axis.key, num_seeds) for group in groups)
             curves = [curve for curve in drawn if curve is not None]
             if curves:
                 path = folder / f"{y_axis.name}_{x_axis.name}.png"
@@ -98,11 +98,11 @@ def _subtract_optimum_from_losses(run: Mapping[str, Any]) -> Mapping[str, Any]:
     """
     return {
         **run,
-        "points": [{**point, "loss": subtract_optimum(run, point["loss"])} for point in run["points"]],
+        "points": [{**point, "loss": compute_excess_loss(run, point["loss"])} for point in run["points"]],
     }
 
 
-def _compute_median_curve(group: SeedRunGroup, x_key: str, y_key: str, seeds: int) -> PlotCurve | None:
+def _compute_median_curve(group: RunsAcrossSeeds, x_key: str, y_key: str, num_seeds: int) -> PlotCurve | None:
     """Return the median curve of the metric ``y_key`` against ``x_key``, over runs that differ only in seed.
 
     Runs whose final loss is not finite are left out, provided that another run remains. Return None if there
@@ -116,10 +116,10 @@ def _compute_median_curve(group: SeedRunGroup, x_key: str, y_key: str, seeds: in
     )
     if not np.isfinite(xs + ys).any():
         return None
-    return PlotCurve(group, np.median(xs, 0), np.median(ys, 0), ys.min(0), ys.max(0), seeds)
+    return PlotCurve(group, np.median(xs, 0), np.median(ys, 0), ys.min(0), ys.max(0), num_seeds)
 
 
-def find_common_topology(groups: Sequence[SeedRunGroup]) -> str | None:
+def find_common_topology(groups: Sequence[RunsAcrossSeeds]) -> str | None:
     """Return the topology that the plotted runs share, so that legend labels can omit it; None if there is no
     such topology.
 
@@ -131,12 +131,12 @@ def find_common_topology(groups: Sequence[SeedRunGroup]) -> str | None:
     return times[0][0] if len(times) == 1 or (not several and times[0][1] > times[1][1]) else None
 
 
-def _make_curve_label(group: SeedRunGroup, common_topology: str | None) -> str:
+def _make_curve_label(group: RunsAcrossSeeds, common_topology: str | None) -> str:
     """Return a curve's label: its algorithm, and its topology unless that is ``common_topology``."""
     return group.algorithm if group.topology == common_topology else f"{group.algorithm}, {group.topology}"
 
 
-def _assign_line_styles(groups: Sequence[SeedRunGroup]) -> dict[str, dict[str, Any]]:
+def _assign_line_styles(groups: Sequence[RunsAcrossSeeds]) -> dict[str, dict[str, Any]]:
     """Return the matplotlib line style for each curve's legend label.
 
     Colour shows the algorithm and dashes show the topology; with a single algorithm, colour shows the
@@ -183,7 +183,7 @@ def _build_subplot_grid(
         for column, skew in enumerate(skews):
             own = [c for c in curves if (c.group.workers, c.group.skew) == (workers, skew)]
             shards = "random shards" if skew is None else f"skewed shards (Dirichlet {skew:g})"
-            heading = f"{workers} workers, {shards}{_format_finite_loss_seed_counts(own, common)}"
+            heading = f"{workers} workers, {shards}{_format_diverged_seeds_note(own, common)}"
             panels[row][column].set_title(heading, fontsize=10)
         panels[row][0].set_ylabel(y_axis.label)
     for axes in panels[-1]:
@@ -200,7 +200,7 @@ def _build_subplot_grid(
     return figure
 
 
-def _format_finite_loss_seed_counts(curves: Sequence[PlotCurve], common_topology: str | None) -> str:
+def _format_diverged_seeds_note(curves: Sequence[PlotCurve], common_topology: str | None) -> str:
     """Return subplot title lines such as ``dadam: 2 of 3 seeds``, one for each curve on which only some seeds
     ended with a finite loss.
     """

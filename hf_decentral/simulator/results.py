@@ -65,7 +65,9 @@ def compute_consensus_distance(chunks: Iterable[Tensor]) -> float:
 
 
 @torch.no_grad()
-def evaluate(problem: Problem, params: dict[str, Tensor]) -> tuple[float, float | None]:
+def compute_valid_loss_and_accuracy(
+    problem: Problem, params: dict[str, Tensor]
+) -> tuple[float, float | None]:
     """Return the validation loss of ``params``, and their accuracy for classification."""
     model = copy.deepcopy(problem.model).eval()
     loss, correct, total = 0.0, 0, 0
@@ -73,7 +75,7 @@ def evaluate(problem: Problem, params: dict[str, Tensor]) -> tuple[float, float 
     for inputs, targets in zip(*parts, strict=True):
         outputs = functional_call(model, params, (inputs,))
         loss += float(problem.loss(outputs, targets)) * len(targets)
-        if problem.classifies and isinstance(outputs, Tensor) and outputs.shape[:-1] == targets.shape:
+        if problem.is_classification and isinstance(outputs, Tensor) and outputs.shape[:-1] == targets.shape:
             correct += int((outputs.argmax(-1) == targets).sum())
             total += targets.numel()
     return loss / len(problem.valid[1]), correct / total if total else None

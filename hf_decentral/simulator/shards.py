@@ -49,7 +49,9 @@ class DataShards:
         return torch.from_numpy(self.order[self.starts[:-1, None] + inside])
 
 
-def split_samples(problem: Problem, workers: int, skew: float | None = None, seed: int = 0) -> DataShards:
+def split_samples_among_workers(
+    problem: Problem, workers: int, skew: float | None = None, seed: int = 0
+) -> DataShards:
     """Split the training samples among the workers, in parts whose sizes differ by at most one.
 
     Args:
@@ -85,7 +87,7 @@ def get_sample_group_labels(problem: Problem) -> Tensor:
     targets = problem.train[1]
     if problem.groups is not None:
         return problem.groups.long().cpu()
-    if problem.classifies and targets.ndim == 1:
+    if problem.is_classification and targets.ndim == 1:
         return targets.long().cpu()
     deciles = torch.arange(len(targets)) * DECILES // len(targets)
     if targets.ndim == 1:

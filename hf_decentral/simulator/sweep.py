@@ -62,7 +62,7 @@ def list_combinations(settings: SweepSettings) -> list[SweepCombination]:
     planned: dict[SweepCombination, None] = {}
     for seed, skew, workers, topology, name in product(
         settings.seed_list,
-        settings.skews,
+        settings.dirichlet_alphas,
         settings.worker_counts,
         settings.topology_names,
         settings.algorithm_names,
@@ -75,7 +75,7 @@ def list_combinations(settings: SweepSettings) -> list[SweepCombination]:
     return list(planned)
 
 
-def describe_run(settings: SweepSettings, combination: SweepCombination) -> dict[str, Any]:
+def collect_run_identity(settings: SweepSettings, combination: SweepCombination) -> dict[str, Any]:
     """Return everything that a run's result depends on, as the key under which it is stored."""
     shared = {name: getattr(settings, name) for name in _SHARED_FLAGS}
     # Only if set, so that runs stored before these flags existed are still found.
@@ -85,7 +85,7 @@ def describe_run(settings: SweepSettings, combination: SweepCombination) -> dict
     return {**asdict(combination), **shared, "version": metadata.version("hf-decentral")}
 
 
-def make_file_name(description: dict[str, Any]) -> str:
+def make_run_file_name(description: dict[str, Any]) -> str:
     """Return the file name of a stored run: a readable prefix, and a hash of its description."""
     text = json.dumps(description, sort_keys=True)
     words = (
@@ -126,7 +126,7 @@ class SweepRunStore:
 
     def get_checkpoint_path(self, description: dict[str, Any]) -> Path:
         """Return the path of the checkpoint of an unfinished run."""
-        return self._folder / f"{make_file_name(description)}.checkpoint"
+        return self._folder / f"{make_run_file_name(description)}.checkpoint"
 
     def delete_checkpoint(self, description: dict[str, Any]) -> None:
         """Delete the checkpoint of a run."""
@@ -137,7 +137,7 @@ class SweepRunStore:
             raise not_writable_error(path, str(error)) from error
 
     def _get_result_path(self, description: dict[str, Any]) -> Path:
-        return self._folder / f"{make_file_name(description)}.json"
+        return self._folder / f"{make_run_file_name(description)}.json"
 
 
 class SweepResult(NamedTuple):
@@ -194,7 +194,7 @@ class SweepRunner:
             self._problem = None
             self._problem = seed, problems.build(settings.problem, settings.dim, seed)
         problem = self._problem[1]
-        description = {**describe_run(settings, combination), "data": problem.data_fingerprint}
+        description = {**collect_run_identity(settings, combination), "data": problem.data_fingerprint}
         run = self._store.read(description) if settings.resume else None
         if run or not settings.resume:
             # Ctrl-C may have left a checkpoint beside a finished run.

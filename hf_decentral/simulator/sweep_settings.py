@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING
 
 from hf_decentral import topology
 from hf_decentral.config.flag_values import (
-    check_averaging,
+    check_averaging_spelling,
     check_flag_minimums,
     check_known_name,
+    parse_hosts_flag,
     parse_list,
-    parse_names,
-    parse_positive,
+    parse_name_list,
+    parse_positive_float,
     parse_whole_numbers,
-    parse_worker_values,
-    resolve_hosts,
+    parse_worker_number_pairs,
 )
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
 from hf_decentral.names import split_outside_parentheses
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
-from hf_decentral.topology.report import ignores_hosts
+from hf_decentral.topology.report import is_independent_of_host_layout
 
 if TYPE_CHECKING:
     from hf_decentral.timing.cluster import Cluster
@@ -38,7 +38,7 @@ _clock_option = partial(option, rich_help_panel="Virtual time, deaths and joins"
 _output_option = partial(option, rich_help_panel="Output")
 
 
-def list_async_rule_names() -> set[str]:
+def list_async_algorithm_names() -> set[str]:
     """Return the names of the asynchronous update rules, such as ``swarm`` and ``server``, without importing
     torch.
     """
@@ -127,37 +127,37 @@ class SweepSettings:
         check_known_name("problem", self.problem, problems.names())
         check_known_name("order", self.order, ORDERS)
         check_known_name("NaN policy", self.nan, NAN)
-        rule = (self.averaging or "").partition("(")[0].strip() in list_async_rule_names()
+        rule = (self.averaging or "").partition("(")[0].strip() in list_async_algorithm_names()
         if rule:
-            from hf_decentral.simulator.event_rules import parse_async_rule
+            from hf_decentral.simulator.event_rules import parse_async_algorithm
 
-            parse_async_rule(str(self.averaging))
+            parse_async_algorithm(str(self.averaging))
         else:
-            check_averaging(self.averaging)
+            check_averaging_spelling(self.averaging)
         self.get_flag_value_for_algorithm("deadline", self.algorithm_names[0])
         self.get_lr(self.algorithm_names[0])
         _ = (
             self.parse_death_or_join_times("deaths"),
             self.parse_death_or_join_times("joins"),
             self.seed_list,
-            self.skews,
+            self.dirichlet_alphas,
         )
         for name in self.topology_names:
-            self._check_valid_for_some_worker_count(partial(topology.build, name))
-        self._check_valid_for_some_worker_count(self.build_cluster)
+            self._check_any_worker_count_builds(partial(topology.build, name))
+        self._check_any_worker_count_builds(self.build_cluster)
         if self.averaging is not None and not rule:
             from hf_decentral import averaging
 
             averaging.build(self.averaging)  # checks its numeric arguments
 
-    def _check_valid_for_some_worker_count(self, build: Callable[[int], object]) -> None:
-        """Check that ``build(workers)`` accepts at least one of the sweep's worker counts; otherwise re-raise
-        its SettingsError.
+    def _check_any_worker_count_builds(self, build_for_workers: Callable[[int], object]) -> None:
+        """Check that ``build_for_workers(workers)`` accepts at least one of the sweep's worker counts;
+        otherwise re-raise its SettingsError.
         """
         problem: SettingsError | None = None
         for workers in self.worker_counts:
             try:
-                build(workers)
+                build_for_workers(workers)
             except SettingsError as error:
                 problem = error
             except TopologyError:
@@ -167,7 +167,7 @@ class SweepSettings:
         if problem is not None:
             raise problem
 
-    def list_ignored_flags(self) -> list[str]:
+    def list_ignored_flag_warnings(self) -> list[str]:
         """Return a warning for each flag that some or all runs ignore."""
         warnings = []
         own = [name for name in self.algorithm_names if not algorithms.build(name).takes_any_topology]
@@ -192,7 +192,7 @@ class SweepSettings:
         """
         for workers in self.worker_counts:
             try:
-                if not ignores_hosts(name, workers, resolve_hosts(self.hosts, workers)):
+                if not is_independent_of_host_layout(name, workers, parse_hosts_flag(self.hosts, workers)):
                     return False
             except (SettingsError, TopologyError):
                 continue
@@ -209,7 +209,7 @@ class SweepSettings:
     @property
     def algorithm_names(self) -> list[str]:
         """The algorithms to run, without duplicates."""
-        given = parse_names("--algorithms", self.algorithms, algorithms.names())
+        given = parse_name_list("--algorithms", self.algorithms, algorithms.names())
         for name in given:
             check_known_name("algorithm", name, algorithms.names())
         return given
@@ -217,7 +217,7 @@ class SweepSettings:
     @property
     def topology_names(self) -> list[str]:
         """The topologies to run, without duplicates; not checked against the numbers of workers."""
-        return parse_names("--topology", self.topology, topology.names())
+        return parse_name_list("--topology", self.topology, topology.names())
 
     @property
     def worker_counts(self) -> list[int]:
@@ -233,19 +233,19 @@ class SweepSettings:
         return list(range(parse_whole_numbers("--seeds", self.seeds, 1, advice)[0]))
 
     @property
-    def skews(self) -> list[float | None]:
+    def dirichlet_alphas(self) -> list[float | None]:
         """The Dirichlet alphas of the data splits, without duplicates; None means an IID split."""
 
         def parse_skew(text: str) -> float | None:
-            return None if text == "iid" else parse_positive(text)
+            return None if text == "iid" else parse_positive_float(text)
 
         return parse_list(
             "--skew", self.skew, parse_skew, "iid, or numbers above 0", "write for example iid,0.1"
         )
 
-    def parse_death_or_join_times(self, name: str) -> dict[int, float]:
+    def parse_death_or_join_times(self, flag_name: str) -> dict[int, float]:
         """Parse ``--deaths`` or ``--joins`` into the time at which each listed worker leaves or joins."""
-        return parse_worker_values(f"--{name}", getattr(self, name), "3=100")
+        return parse_worker_number_pairs(f"--{flag_name}", getattr(self, flag_name), "3=100")
 
     def build_cluster(self, workers: int) -> Cluster | None:
         """Build the timing model (compute times, network links and hosts) of a cluster of ``workers`` from
@@ -257,8 +257,8 @@ class SweepSettings:
             return None
         from hf_decentral.timing.cluster import Cluster
 
-        slow = parse_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5")
-        return Cluster(slow=slow, hosts=resolve_hosts(self.hosts, workers), **given)  # type: ignore[arg-type]
+        slow = parse_worker_number_pairs("--slow-worker", self.slow_worker, "3=2,5=1.5")
+        return Cluster(slow=slow, hosts=parse_hosts_flag(self.hosts, workers), **given)  # type: ignore[arg-type]
 
     def get_lr(self, algorithm: str) -> float:
         """Return an algorithm's learning rate: the value that ``--lr`` gives for it by name, else the value
@@ -280,7 +280,7 @@ class SweepSettings:
             if name and name not in self.algorithm_names:
                 raise unknown_name(f"algorithm in --{flag}", name, self.algorithm_names)
             try:
-                numbers[name] = parse_positive(number)
+                numbers[name] = parse_positive_float(number)
             except ValueError:
                 raise out_of_range(f"--{flag}", part, expected, advice) from None
         if text is not None and not numbers:

@@ -11,7 +11,7 @@ from rich.table import Table
 Runs = Sequence[Mapping[str, Any]]  # results of ``SimulationResult.as_dict()``
 
 
-class SeedRunGroup(NamedTuple):
+class RunsAcrossSeeds(NamedTuple):
     """Runs that differ only in their seed, with the settings that they share."""
 
     algorithm: str
@@ -22,12 +22,12 @@ class SeedRunGroup(NamedTuple):
     runs: Runs
 
 
-def group_runs(runs: Runs) -> list[SeedRunGroup]:
+def group_runs_across_seeds(runs: Runs) -> list[RunsAcrossSeeds]:
     """Group runs that differ only in their seed, in order of first appearance."""
     groups: dict[tuple[Any, ...], list[Mapping[str, Any]]] = {}
     for run in runs:
-        groups.setdefault(tuple(run[name] for name in SeedRunGroup._fields[:-1]), []).append(run)
-    return [SeedRunGroup._make((*shared, own)) for shared, own in groups.items()]
+        groups.setdefault(tuple(run[name] for name in RunsAcrossSeeds._fields[:-1]), []).append(run)
+    return [RunsAcrossSeeds._make((*shared, own)) for shared, own in groups.items()]
 
 
 def select_runs_with_finite_loss(runs: Runs) -> Runs:
@@ -41,7 +41,7 @@ def get_final_metric(run: Mapping[str, Any], key: str) -> float | None:
     return value
 
 
-def subtract_optimum(run: Mapping[str, Any], loss: float | None) -> float | None:
+def compute_excess_loss(run: Mapping[str, Any], loss: float | None) -> float | None:
     """Return ``loss`` minus the lowest possible loss of the run's problem; None if either is unknown."""
     optimum = run.get("optimum")
     return None if loss is None or optimum is None else loss - float(optimum)
@@ -60,16 +60,16 @@ def format_mean_std(values: Sequence[float | None]) -> str:
     return f"{fmean(known):.4g} ± {stdev(known):.2g}"
 
 
-def _make_median_formatter(key: str, spec: str, scale: float = 1) -> Callable[[Runs], str]:
-    """Return a function that formats one table cell: the median of the metric ``key`` over a list of runs.
+def _make_median_formatter(metric: str, format_spec: str, scale: float = 1) -> Callable[[Runs], str]:
+    """Return a function that formats one table cell: the median of the metric ``metric`` over a list of runs.
 
     The metric is read from a run's top-level fields, or else from its last measurement.
     """
 
     def format_median(runs: Runs) -> str:
-        known = [run.get(key, get_final_metric(run, key)) for run in runs]
+        known = [run.get(metric, get_final_metric(run, metric)) for run in runs]
         known = [value for value in known if value is not None]
-        return f"{median(known) * scale:{spec}}" if known else ""
+        return f"{median(known) * scale:{format_spec}}" if known else ""
 
     return format_median
 
@@ -77,7 +77,7 @@ def _make_median_formatter(key: str, spec: str, scale: float = 1) -> Callable[[R
 # Each column's heading, and the function that formats a group's runs with a finite loss.
 _COLUMNS: Mapping[str, Callable[[Runs], str]] = {
     "loss": lambda runs: format_mean_std([run["loss"] for run in runs]),
-    "above optimum": lambda runs: format_mean_std([subtract_optimum(run, run["loss"]) for run in runs]),
+    "above optimum": lambda runs: format_mean_std([compute_excess_loss(run, run["loss"]) for run in runs]),
     "accuracy": lambda runs: format_mean_std([get_final_metric(run, "accuracy") for run in runs]),
     "consensus": _make_median_formatter("consensus_distance", ".3g"),
     "sent, MB": _make_median_formatter("sent_bytes", ",.4g", 1e-6),
@@ -89,16 +89,19 @@ _COLUMNS: Mapping[str, Callable[[Runs], str]] = {
 }
 
 
-def build_results_table(runs: Runs, title: str, seeds: int) -> Table:
+def build_results_table(runs: Runs, title: str, num_seeds: int) -> Table:
     """Return a table of a sweep's final metrics, with one row for the runs that differ only in seed. Empty
     columns are omitted.
 
     Args:
-        seeds: the number of requested seeds. If some runs diverged, the row says so and shows the values of
-            the others.
+        num_seeds: the number of requested seeds. If some runs diverged, the row says so and shows the values
+            of the others.
     """
-    groups = [group._replace(runs=select_runs_with_finite_loss(group.runs)) for group in group_runs(runs)]
-    diverged = any(len(group.runs) < seeds for group in groups)
+    groups = [
+        group._replace(runs=select_runs_with_finite_loss(group.runs))
+        for group in group_runs_across_seeds(runs)
+    ]
+    diverged = any(len(group.runs) < num_seeds for group in groups)
     skewed = len({group.skew for group in groups}) > 1
     empty = {
         "above optimum": any(run.get("optimum") is None for run in runs),
@@ -118,7 +121,7 @@ def build_results_table(runs: Runs, title: str, seeds: int) -> Table:
     for group in groups:
         cells = [group.algorithm, group.topology, str(group.workers)]
         cells += [format_skew(group.skew)] * skewed + [f"{group.lr:g}"]
-        cells += [f"{len(group.runs)} of {seeds}"] * diverged
+        cells += [f"{len(group.runs)} of {num_seeds}"] * diverged
         table.add_row(*cells, *(text(group.runs) for text in columns.values()))
     return table
 

@@ -1,10 +1,10 @@
 """Batch samplers that give each worker its own data and the same number of batches.
 
-For pretraining, `ContextBatches` and `StreamBatches` are endless iterators of ``[batch_size, block_size]``
-int64 tensors, with a ``state_dict`` for exact resuming. A *context* is one sequence of ``block_size`` tokens.
-Since the iterators never end, no worker can run out of data before another.
+For pretraining, `PackedSequenceBatches` and `StreamBatches` are endless iterators of ``[batch_size,
+block_size]`` int64 tensors, with a ``state_dict`` for exact resuming. A *context* is one sequence of
+``block_size`` tokens. Since the iterators never end, no worker can run out of data before another.
 
-For translation, `TokenBatches` groups sentences of similar length, up to a token budget.
+For translation, `TokenBudgetBatchSampler` groups sentences of similar length, up to a token budget.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _get_batch_index_range(batch_index: int, batch_size: int | Fraction) -> tupl
     return int(batch_index * batch_size), int((batch_index + 1) * batch_size)
 
 
-class ContextBatches(Iterator[torch.Tensor]):
+class PackedSequenceBatches(Iterator[torch.Tensor]):
     """An endless iterator over one worker's shuffled batches from a flat token array.
 
     The array is split into fixed-length sequences (contexts), which are shuffled in each epoch by the seed.
@@ -128,9 +128,9 @@ class StreamBatches(Iterator[torch.Tensor]):
         self.worker, self.workers = worker, workers
         self.epoch = self.documents = self.taken = 0
         self.rest: list[int] = []
-        self._reader = self._read_documents()
+        self._reader = self._iter_tokenized_documents()
 
-    def _read_documents(self) -> Iterator[list[int]]:
+    def _iter_tokenized_documents(self) -> Iterator[list[int]]:
         """Yield the tokens of this worker's documents endlessly, starting at index ``self.documents``."""
         while True:
             empty = self.documents == 0
@@ -170,7 +170,7 @@ class StreamBatches(Iterator[torch.Tensor]):
         self.epoch, self.documents = int(state["epoch"]), int(state["documents"])
         self.taken = int(state.get("taken", 0))
         self.rest = list(state["rest"]) if state["workers"] == self.workers else []
-        self._reader = self._read_documents()
+        self._reader = self._iter_tokenized_documents()
 
 
 def make_validation_batches(
@@ -196,13 +196,17 @@ def make_validation_batches(
     return [torch.from_numpy(rows[chosen[start : start + batch_size]].astype(np.int64)) for start in starts]
 
 
-def read_validation_tokens(corpus: Corpus, tokenizer: Any, fraction: float, count: int) -> Tokens:
-    """Return the first ``count`` validation tokens of a streamed corpus, or fewer if it ends before."""
-    tokens = itertools.chain.from_iterable(tokenize(corpus.iter_valid_documents(fraction), tokenizer))
-    return np.fromiter(itertools.islice(tokens, count), dtype=np.uint32)
+def read_validation_tokens(
+    corpus: Corpus, tokenizer: Any, validation_fraction: float, max_tokens: int
+) -> Tokens:
+    """Return the first ``max_tokens`` validation tokens of a streamed corpus, or fewer if it ends before."""
+    tokens = itertools.chain.from_iterable(
+        tokenize(corpus.iter_valid_documents(validation_fraction), tokenizer)
+    )
+    return np.fromiter(itertools.islice(tokens, max_tokens), dtype=np.uint32)
 
 
-class TokenBatches(Sampler[list[int]]):
+class TokenBudgetBatchSampler(Sampler[list[int]]):
     """A ``batch_sampler`` that yields one worker's batches of row indices, each within a token budget.
 
     Rows are sorted by length and split into steps of ``workers * k`` consecutive rows, with ``k`` as large as

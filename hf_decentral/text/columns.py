@@ -17,7 +17,7 @@ class JsonNumberText(str):
     """The text of a JSON number, as a ``str`` subclass so that readers can detect all-numeric columns."""
 
 
-class JsonFloat(float):
+class FloatWithSourceText(float):
     """A float parsed from JSON that keeps its original text, so that ``1.50`` does not become ``1.5`` in a
     sentence.
     """
@@ -75,7 +75,7 @@ class ColumnSelection:
 
 
 def _number_to_text(value: Any) -> JsonNumberText | None:
-    if isinstance(value, JsonFloat):
+    if isinstance(value, FloatWithSourceText):
         return JsonNumberText(value.text)
     return JsonNumberText(value) if type(value) is int else None  # a bool is an int too
 

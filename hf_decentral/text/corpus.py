@@ -71,8 +71,8 @@ class Corpus:
         period = self._get_validation_stride(fraction)
         return itertools.islice(self.documents(0), period // 2, None, period)
 
-    def _get_validation_stride(self, fraction: float) -> int:
-        return 0 if self.held_out is not None else max(2, round(1 / fraction))
+    def _get_validation_stride(self, validation_fraction: float) -> int:
+        return 0 if self.held_out is not None else max(2, round(1 / validation_fraction))
 
 
 def open_corpus(dataset: str | None, text_column: str = "text", *, streaming: bool = False) -> Corpus:
@@ -89,7 +89,7 @@ def open_corpus(dataset: str | None, text_column: str = "text", *, streaming: bo
     if dataset is None or dataset == "tiny":
         return _open_local_corpus("tiny", TINY, text_column)
     path = Path(dataset).expanduser()
-    if hub.is_saved_dataset(path):
+    if hub.is_save_to_disk_folder(path):
         return _open_hub_corpus(dataset, dataset, None, text_column, streaming)
     if path.exists():
         return _open_local_corpus(dataset, path, text_column)
@@ -111,7 +111,7 @@ def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
     def read(files: list[Path]) -> Iterator[str]:
         found = False
         for file in files:
-            texts = _iter_documents(file, column)
+            texts = _iter_nonblank_documents(file, column)
             if first := next(texts, ""):
                 found = True
                 yield first
@@ -148,7 +148,7 @@ def _split_train_validation_files(
 
 def _is_blank_file(file: Path, column: str) -> bool:
     try:
-        return file.stat().st_size <= _SMALL_BYTES and not any(_iter_documents(file, column))
+        return file.stat().st_size <= _SMALL_BYTES and not any(_iter_nonblank_documents(file, column))
     except (OSError, DataError):  # reported if the file is used
         return False
 
@@ -191,28 +191,28 @@ def read_documents(path: Path, column: str) -> Iterator[str]:
     Raises:
         DataError: the file is unreadable, empty, binary, not UTF-8 or malformed, or lacks the column.
     """
-    texts = _iter_documents(path, column)
+    texts = _iter_nonblank_documents(path, column)
     if not (first := next(texts, "")):
         raise make_empty_dataset_error(str(path))
     yield first
     yield from texts
 
 
-def _iter_documents(path: Path, column: str) -> Iterator[str]:
+def _iter_nonblank_documents(path: Path, column: str) -> Iterator[str]:
     if decoding.get_extension(path) in readers.EXTENSIONS:
         texts: Iterator[str] = (text for (text,) in readers.read_rows(path, ColumnSelection((column,))))
     else:
-        texts = _read_plain_text(path)
+        texts = _split_text_file_into_documents(path)
     for text in texts:
         if text.strip():
             # JSON can contain lone surrogates, which tokenizers reject.
             yield text if decoding.is_utf8_encodable(text) else decoding.SURROGATES.sub("\ufffd", text)
 
 
-def _read_plain_text(path: Path) -> Iterator[str]:
+def _split_text_file_into_documents(path: Path) -> Iterator[str]:
     lines: list[str] = []
     length = 0
-    for _, line in decoding.read_lines(path, LINE_BYTES, universal=True):
+    for _, line in decoding.read_lines(path, LINE_BYTES, universal_newlines=True):
         lines.append(line)
         length += len(line)
         if length >= DOCUMENT_CHARACTERS and (not line.strip() or length >= 8 * DOCUMENT_CHARACTERS):

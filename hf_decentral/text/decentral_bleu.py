@@ -40,7 +40,7 @@ class TextPairMetric(evaluate.Metric, ABC):  # type: ignore[misc]  # abstract, s
         Raises:
             DataError: unequal lengths or an entry that is not a string; its index is relative to this batch.
         """
-        hypotheses, lists = validate_inputs(predictions, references, least=0)
+        hypotheses, lists = validate_inputs(predictions, references, min_sentences=0)
         super().add_batch(predictions=hypotheses, references=lists, **kwargs)
 
     def add(self, *, prediction: Any = None, reference: Any = None, **kwargs: Any) -> None:

@@ -45,22 +45,24 @@ def read_lines_with_length_limit(path: Path, max_characters: int) -> Iterator[tu
         yield number, line
 
 
-def read_lines(path: Path, limit: int, *, universal: bool = False) -> Iterator[tuple[int, str]]:
+def read_lines(
+    path: Path, chunk_characters: int, *, universal_newlines: bool = False
+) -> Iterator[tuple[int, str]]:
     """Yield the number (from 1) and text of each line, with its line end.
 
     Args:
         path: a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark; it may be compressed.
-        limit: longer lines are yielded in chunks of this many characters.
-        universal: turn every CR and CRLF into LF. Otherwise a lone CR ends a line only if most lines end
-            that way, because crawled corpora have stray CRs inside sentences.
+        chunk_characters: longer lines are yielded in chunks of this many characters.
+        universal_newlines: turn every CR and CRLF into LF. Otherwise a lone CR ends a line only if most lines
+            end that way, because crawled corpora have stray CRs inside sentences.
 
     Raises:
         DataError: the file is unreadable, binary or in another encoding.
     """
     number = 1
     try:
-        with _open_text(path, universal) as file:
-            while line := file.readline(limit):
+        with _open_text(path, universal_newlines) as file:
+            while line := file.readline(chunk_characters):
                 if "\0" in line:
                     raise UnicodeError("it holds zero bytes")
                 if not is_utf8_encodable(line):
@@ -109,10 +111,10 @@ def is_utf8_encodable(text: str) -> bool:
     return True
 
 
-def make_too_long_error(path: Path, part: str, max_characters: int) -> DataError:
+def make_too_long_error(path: Path, location: str, max_characters: int) -> DataError:
     """Return the error for a line or JSON value of more than ``max_characters`` characters."""
     return DataError(
-        f"{part} of {str(path)!r} is longer than the limit of {max_characters:,} characters",
+        f"{location} of {str(path)!r} is longer than the limit of {max_characters:,} characters",
         "expected one row on each line",
         "check the file's format and line ends, or split the row; plain text in a .txt file has no limit",
     )

@@ -70,7 +70,7 @@ def _resolve_language_code(tokenizer: Any, language: str) -> str:
     )
 
 
-def encode(
+def tokenize_pairs(
     pairs: Any,
     tokenizer: Any,
     *,

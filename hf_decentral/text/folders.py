@@ -62,7 +62,7 @@ def warn_about_skipped_files(folder: Path, files: Sequence[Path], used_files: Co
     )
 
 
-def path_names_a_split(folder: Path, file: Path) -> bool:
+def has_split_name_in_path(folder: Path, file: Path) -> bool:
     """Return whether a file's path names a dataset split, such as ``train`` or ``test``."""
     return bool(_infer_split(folder, file)[0])
 
@@ -134,12 +134,12 @@ def _log_splits(folder: Path, splits: Mapping[str, Sequence[Path]]) -> None:
     logger.info("%s: %s", folder, "; ".join(parts))
 
 
-def warn_about_files(folder: Path, files: Sequence[Path], text: str) -> None:
-    """Log a warning that names ``files`` and gives ``text`` as the problem; do nothing if there are no
+def warn_about_files(folder: Path, files: Sequence[Path], problem: str) -> None:
+    """Log a warning that names ``files`` and gives ``problem`` as the problem; do nothing if there are no
     files.
     """
     if files:
-        logger.warning("%s: %s: %s", folder, _format_file_names(folder, files), text)
+        logger.warning("%s: %s: %s", folder, _format_file_names(folder, files), problem)
 
 
 def _format_file_names(folder: Path, files: Sequence[Path], max_names: int = 3) -> str:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError
-from hf_decentral.files import get_manual_path
+from hf_decentral.files import get_docs_page_path
 from hf_decentral.text import decoding, readers
 
 logger = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ def looks_like_path(name: str) -> bool:
     )
 
 
-def is_saved_dataset(folder: Path) -> bool:
+def is_save_to_disk_folder(folder: Path) -> bool:
     """Return whether ``save_to_disk`` wrote this folder."""
     return any((folder / file).exists() for file in ("dataset_info.json", "dataset_dict.json"))
 
@@ -57,7 +57,7 @@ def load_splits(name: str, config: str | None = None, *, streaming: bool = False
 
     name = resolve_dataset_id(name)
     with _reraise_as_data_error(name, config):
-        if is_saved_dataset(Path(name)):
+        if is_save_to_disk_folder(Path(name)):
             splits: Any = datasets.load_from_disk(name)
             return splits if isinstance(splits, dict) else {"train": splits}
         splits = datasets.load_dataset(name, config, streaming=streaming)
@@ -91,7 +91,9 @@ def _reraise_as_data_error(name: str, config: str | None) -> Iterator[None]:
         # Its list of available configurations is on the second line.
         cause = " ".join(str(error).splitlines()[:2]) or "no reason given"
         if Path(name).exists():
-            advice = f"check its files and the configuration; {get_manual_path('data.md')} lists the formats"
+            advice = (
+                f"check its files and the configuration; {get_docs_page_path('data.md')} lists the formats"
+            )
         elif "/" not in name:
             advice = f"there is no such folder, and an id needs its owner: OWNER/{name}"
         else:

@@ -248,7 +248,7 @@ def find_wordnet(wordnet: str | Path | None = None) -> Path | None:
     return next((place.resolve() for place in places if _contains_wordnet(place)), None)
 
 
-def get_wordnet_warning(wordnet: str | Path | None = None) -> str | None:
+def get_meteor_unavailable_warning(wordnet: str | Path | None = None) -> str | None:
     """Return a warning to show before training if METEOR cannot be computed here, else None.
 
     Raises:
@@ -344,18 +344,18 @@ def _import_optional(module: str) -> Any:
 
 
 def validate_inputs(
-    predictions: Any, references: Any, *, least: int = 1
+    predictions: Any, references: Any, *, min_sentences: int = 1
 ) -> tuple[list[str], list[list[str]]]:
     """Check a metric's inputs, and return the predictions and a list of references for each.
 
-    Raise if there are fewer than ``least`` sentences.
+    Raise if there are fewer than ``min_sentences`` sentences.
     """
     hypotheses = _require_string_list(predictions, "predictions")
     entries = [
         [entry] if isinstance(entry, str) else _require_string_list(entry, f"references[{k}]")
         for k, entry in enumerate(_require_list(references, "references"))
     ]
-    if len(hypotheses) != len(entries) or len(hypotheses) < least or [] in entries:
+    if len(hypotheses) != len(entries) or len(hypotheses) < min_sentences or [] in entries:
         empty = f", and references[{entries.index([])}] is empty" if [] in entries else ""
         raise DataError(
             f"there are {len(hypotheses)} predictions and {len(entries)} entries of references{empty}",

@@ -39,7 +39,7 @@ SIZES = {
 }
 
 
-def load_model(name: str) -> tuple[Any, Any]:
+def load_seq2seq_model_and_tokenizer(name: str) -> tuple[Any, Any]:
     """Load a pretrained seq2seq model and its tokenizer.
 
     Args:
@@ -88,7 +88,7 @@ def get_task_prefix(config: Any, source_lang: str, target_lang: str, given: str 
     return prefixes.get(task, "")
 
 
-def transformer(
+def build_transformer(
     size: str,
     tokenizer: Any,
     *,
@@ -131,7 +131,7 @@ def transformer(
     return model
 
 
-def read_inner_dropout(checkpoint: Path) -> float | None:
+def read_attention_ffn_dropout(checkpoint: Path) -> float | None:
     """Return the attention and feed-forward dropout rate of a saved model, or None if its configuration is
     unreadable.
     """

@@ -175,18 +175,21 @@ def fingerprint_tokenizer(tokenizer: Any) -> str:
 
 
 def tokenize_and_cache_corpus(
-    corpus: Corpus, tokenizer: Any, fraction: float, cache_dir: str | None = None
+    corpus: Corpus, tokenizer: Any, validation_fraction: float, cache_dir: str | None = None
 ) -> PackedTokens:
     """Tokenize a corpus, unless it is cached, and return memory-mapped training and validation tokens.
 
-    ``fraction`` is the share held out for validation.
+    ``validation_fraction`` is the share held out for validation.
     """
     name = make_cache_key(
-        form=2, text=corpus.fingerprint, tokenizer=fingerprint_tokenizer(tokenizer), fraction=fraction
+        form=2,
+        text=corpus.fingerprint,
+        tokenizer=fingerprint_tokenizer(tokenizer),
+        fraction=validation_fraction,
     )
     folder = build_cache_once(
         get_cache_root(cache_dir) / "tokens" / name,
-        lambda temporary: _write_token_files(corpus, tokenizer, fraction, temporary),
+        lambda temporary: _write_token_files(corpus, tokenizer, validation_fraction, temporary),
         _is_token_cache_complete,
     )
     kind = json.loads((folder / "about.json").read_text())["type"]
@@ -195,11 +198,11 @@ def tokenize_and_cache_corpus(
     )
 
 
-def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: Path) -> None:
+def _write_token_files(corpus: Corpus, tokenizer: Any, validation_fraction: float, folder: Path) -> None:
     kind = np.dtype(np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32)
     texts = {
-        "train": (text for _, text in corpus.iter_train_documents(fraction)),
-        "valid": corpus.iter_valid_documents(fraction),
+        "train": (text for _, text in corpus.iter_train_documents(validation_fraction)),
+        "valid": corpus.iter_valid_documents(validation_fraction),
     }
     counts = dict.fromkeys(texts, 0)
     with make_progress_bar(f"Tokenizing {corpus.name}", "documents", corpus.size) as bar:
@@ -215,7 +218,7 @@ def _write_token_files(corpus: Corpus, tokenizer: Any, fraction: float, folder: 
         raise make_empty_dataset_error(corpus.name)
     if 0 in counts.values():  # too few documents for both splits: split the tokens instead
         row = np.concatenate([np.fromfile(folder / f"{part}.bin", dtype=kind) for part in counts])
-        valid = max(1, round(total * fraction))
+        valid = max(1, round(total * validation_fraction))
         row[:-valid].tofile(folder / "train.bin")
         row[-valid:].tofile(folder / "valid.bin")
         counts = {"train": total - valid, "valid": valid}

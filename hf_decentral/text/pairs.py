@@ -123,7 +123,7 @@ def _check_file_is_supported(path: Path, columns: ColumnSelection) -> None:
         or len(parallel.find_source_and_target_files(path, columns)) == 2
     ):
         return
-    elif parallel.is_language_file(path, columns):
+    elif parallel.has_language_suffix(path, columns):
         raise parallel.make_missing_language_error(path, columns)
     else:
         given = f"{str(path)!r} has an unsupported extension"
@@ -170,10 +170,10 @@ def _load_pairs_from_files(paths: Sequence[Path], columns: ColumnSelection, limi
 
 
 def _read_sentence_pairs(
-    groups: Sequence[Sequence[Path]], columns: ColumnSelection, warnings: list[str]
+    file_groups: Sequence[Sequence[Path]], columns: ColumnSelection, warnings: list[str]
 ) -> Iterator[list[str]]:
     """Yield the sentence pairs from each group of files: either one table, or a source and a target file."""
-    for files in groups:
+    for files in file_groups:
         rows = (
             parallel.read_pairs(*files)
             if len(files) == 2
@@ -187,13 +187,13 @@ def _read_sentence_pairs(
 
 
 def _write_pairs_cache(
-    groups: Sequence[Sequence[Path]], columns: ColumnSelection, limit: int | None, folder: Path
+    file_groups: Sequence[Sequence[Path]], columns: ColumnSelection, limit: int | None, folder: Path
 ) -> None:
     import pyarrow  # type: ignore[import-untyped]
 
     warnings: list[str] = []
-    paths = [path for files in groups for path in files]
-    rows, count = itertools.islice(_read_sentence_pairs(groups, columns, warnings), limit), 0
+    paths = [path for files in file_groups for path in files]
+    rows, count = itertools.islice(_read_sentence_pairs(file_groups, columns, warnings), limit), 0
     schema = pyarrow.schema({"source": pyarrow.string(), "target": pyarrow.string()})
     with (
         (folder / "pairs.arrow").open("wb") as file,
@@ -252,7 +252,7 @@ def _find_split_files(folder: Path, config: str | None, columns: ColumnSelection
     """Return a dataset folder's files by split; an empty dict if the folder must be loaded by `datasets`
     instead.
     """
-    if hub.is_saved_dataset(folder):
+    if hub.is_save_to_disk_folder(folder):
         return {}
     if declared := hub.read_split_files_from_dataset_card(folder, config):
         splits = {SPLITS[split]: paths for split, paths in declared.items() if split in SPLITS}
@@ -284,7 +284,7 @@ def _list_translation_files(folder: Path, columns: ColumnSelection) -> list[Path
     named = [
         file
         for file in others
-        if folders.path_names_a_split(folder, file) and not parallel.is_language_file(file, columns)
+        if folders.has_split_name_in_path(folder, file) and not parallel.has_language_suffix(file, columns)
     ]
     if corpora and not (
         folders.select_files_by_extension(others, readers.EXTENSIONS)
@@ -298,7 +298,7 @@ def _list_translation_files(folder: Path, columns: ColumnSelection) -> list[Path
     if files and decoding.get_extension(files[0]) in SUFFIXES:
         folders.warn_about_skipped_files(folder, visible, files)
         return files
-    if not files and (lone := [file for file in others if parallel.is_language_file(file, columns)]):
+    if not files and (lone := [file for file in others if parallel.has_language_suffix(file, columns)]):
         raise parallel.make_missing_language_error(lone[0], columns)
     return []
 

@@ -12,7 +12,7 @@ from hf_decentral.text.columns import ColumnSelection
 LINE_CHARACTERS = 1 << 24
 
 
-def _split_corpus_and_language(file: Path) -> tuple[Path, str]:
+def _split_off_language_suffix(file: Path) -> tuple[Path, str]:
     """Split a file name into corpus name and language: ``train`` and ``en`` for ``train.en.txt.gz``."""
     file = decoding.strip_compression_suffix(file)
     if file.suffix.lower() == ".txt":
@@ -20,9 +20,9 @@ def _split_corpus_and_language(file: Path) -> tuple[Path, str]:
     return file.with_suffix(""), file.suffix[1:]
 
 
-def is_language_file(file: Path, columns: ColumnSelection) -> bool:
+def has_language_suffix(file: Path, columns: ColumnSelection) -> bool:
     """Return whether a file's suffix names the source or the target language, as in ``train.en``."""
-    language = _split_corpus_and_language(file)[1]
+    language = _split_off_language_suffix(file)[1]
     if language.isdecimal() or decoding.get_extension(file) in readers.EXTENSIONS:
         return False
     return any(columns.find_matching_key(name, [language]) == language for name in columns.names)
@@ -32,8 +32,8 @@ def pair_source_and_target_files(files: Iterable[Path], columns: ColumnSelection
     """Pair up the source and target language files of each corpus, such as ``train.en`` and ``train.de``."""
     corpora: dict[Path, dict[str, Path]] = {}
     for file in sorted(files):
-        if is_language_file(file, columns):
-            corpus, language = _split_corpus_and_language(file)
+        if has_language_suffix(file, columns):
+            corpus, language = _split_off_language_suffix(file)
             corpora.setdefault(corpus, {}).setdefault(language, file)
     found = (
         [each.get(columns.find_matching_key(name, each)) for name in columns.names]
@@ -46,10 +46,10 @@ def find_source_and_target_files(file: Path, columns: ColumnSelection) -> tuple[
     """Return the source and target language files of the corpus that ``file`` belongs to; only ``file`` if it
     has no counterpart, as for a CSV table.
     """
-    if not is_language_file(file, columns):
+    if not has_language_suffix(file, columns):
         return (file,)
-    corpus, language = _split_corpus_and_language(file)
-    names = ((other, *_split_corpus_and_language(other)) for other in file.parent.iterdir())
+    corpus, language = _split_off_language_suffix(file)
+    names = ((other, *_split_off_language_suffix(other)) for other in file.parent.iterdir())
     others = [other for other, stem, tag in names if stem == corpus and tag != language]
     return next(
         (pair for pair in pair_source_and_target_files([file, *others], columns) if file in pair), (file,)
@@ -58,7 +58,7 @@ def find_source_and_target_files(file: Path, columns: ColumnSelection) -> tuple[
 
 def make_missing_language_error(file: Path, columns: ColumnSelection) -> DataError:
     """Return the error for a file such as ``train.en`` whose counterpart in the other language is missing."""
-    corpus = _split_corpus_and_language(file)[0].name
+    corpus = _split_off_language_suffix(file)[0].name
     return DataError(
         f"{str(file)!r} has no file of the other language beside it",
         f"expected {' and '.join(f'{corpus}.{name}' for name in columns.names)}",

@@ -10,7 +10,7 @@ from hf_decentral.errors import out_of_range
 from hf_decentral.text import packing
 from hf_decentral.text import tokenizer as tokenizers
 from hf_decentral.text.batches import (
-    ContextBatches,
+    PackedSequenceBatches,
     StreamBatches,
     make_validation_batches,
     read_validation_tokens,
@@ -29,9 +29,9 @@ class TextData:
     fraction: float  # of the documents held out for validation, where the dataset has no split for it
     packed: packing.PackedTokens | None  # all tokens, mapped from the cache; None: the text is streamed
 
-    def batches(
+    def make_train_batches(
         self, block_size: int, batch_size: int | Fraction, *, worker: int = 0, workers: int = 1, seed: int = 0
-    ) -> ContextBatches | StreamBatches:
+    ) -> PackedSequenceBatches | StreamBatches:
         """Return an endless iterator of this worker's training batches. With a fractional ``batch_size``,
         batches vary in size and have that mean.
 
@@ -39,7 +39,7 @@ class TextData:
             DataError: there is too little text for one global batch.
         """
         if self.packed is not None:
-            return ContextBatches(
+            return PackedSequenceBatches(
                 self.packed.train, block_size, batch_size, worker=worker, workers=workers, seed=seed
             )
         return StreamBatches(

@@ -16,7 +16,7 @@ from typing import Any
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, delimited
-from hf_decentral.text.columns import ColumnSelection, JsonFloat, JsonNumberText
+from hf_decentral.text.columns import ColumnSelection, FloatWithSourceText, JsonNumberText
 
 logger = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ ROW_CHARACTERS, TABLE_CHARACTERS = 1 << 26, 1 << 30
 SAMPLE_ROWS = 1_000
 
 # Not strict: accepts raw control characters in strings.
-_DECODER = json.JSONDecoder(strict=False, parse_float=JsonFloat)
+_DECODER = json.JSONDecoder(strict=False, parse_float=FloatWithSourceText)
 _NOT_JSON_LINES = re.compile(r"\s*(?:\[\s*[{\]]|\{\s*\n|\{.*[\[{] *\r?\n)")
 _NEXT_VALUE = re.compile(r"[^\s,]|\Z")
 

@@ -33,7 +33,9 @@ MIN_FREQUENCY = 20
 MAX_TRAINING_PAIRS = 1_000_000
 
 
-def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | None = None) -> Any:
+def load_tokenizer(
+    name: str, corpus: Corpus, validation_fraction: float, cache_dir: str | None = None
+) -> Any:
     """Load a pretraining tokenizer with an end-of-text token, or train and cache one.
 
     ``name`` is an id on the Hub (``gpt2``), a folder, or ``bpe:SIZE`` for a BPE that is trained on the
@@ -51,9 +53,11 @@ def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | 
                 f"end-of-text) to {MAX_TEXT_VOCABULARY}",
                 "a small text needs no more than bpe:2048",
             )
-        texts = _iter_training_texts(corpus, fraction)
-        tokenizer = _load_or_train_bpe(texts, f"{corpus.fingerprint} {fraction}", int(size), cache_dir)
-        _warn_if_vocabulary_changed(tokenizer, corpus, fraction, int(size), cache_dir)
+        texts = _iter_bpe_training_texts(corpus, validation_fraction)
+        tokenizer = _load_or_train_bpe(
+            texts, f"{corpus.fingerprint} {validation_fraction}", int(size), cache_dir
+        )
+        _warn_if_older_bpe_differs(tokenizer, corpus, validation_fraction, int(size), cache_dir)
     else:
         tokenizer = _load_pretrained_tokenizer(name)
     if tokenizer.eos_token_id is None:
@@ -66,14 +70,14 @@ def load_tokenizer(name: str, corpus: Corpus, fraction: float, cache_dir: str | 
     return tokenizer
 
 
-def _warn_if_vocabulary_changed(
-    tokenizer: Any, corpus: Corpus, fraction: float, size: int, cache_dir: str | None
+def _warn_if_older_bpe_differs(
+    tokenizer: Any, corpus: Corpus, validation_fraction: float, vocab_size: int, cache_dir: str | None
 ) -> None:
     """Warn if an earlier version of the package trained a different BPE vocabulary on the same files, because
     old checkpoints may depend on it.
     """
     unversioned = corpus.fingerprint.removesuffix(READER_VERSION)
-    earlier = _get_bpe_cache_folder(f"{unversioned} {fraction}", size, cache_dir)
+    earlier = _get_bpe_cache_folder(f"{unversioned} {validation_fraction}", vocab_size, cache_dir)
     if unversioned == corpus.fingerprint or not (earlier / "tokenizer_config.json").exists():
         return
     if _load_pretrained_tokenizer(str(earlier)).get_vocab() != tokenizer.get_vocab():
@@ -86,10 +90,10 @@ def _warn_if_vocabulary_changed(
 
 
 def _get_bpe_cache_folder(
-    fingerprint: str, size: int, cache_dir: str | None, for_translation: bool = False
+    fingerprint: str, vocab_size: int, cache_dir: str | None, for_translation: bool = False
 ) -> Path:
     name = packing.make_cache_key(
-        form=2, size=size, text=fingerprint, sentences=for_translation and MIN_FREQUENCY
+        form=2, size=vocab_size, text=fingerprint, sentences=for_translation and MIN_FREQUENCY
     )
     return packing.get_cache_root(cache_dir) / "tokenizers" / name
 
@@ -113,9 +117,9 @@ def _load_pretrained_tokenizer(name: str) -> Any:
         ) from error
 
 
-def _iter_training_texts(corpus: Corpus, fraction: float) -> Iterator[str]:
+def _iter_bpe_training_texts(corpus: Corpus, validation_fraction: float) -> Iterator[str]:
     read = 0
-    for _, text in corpus.iter_train_documents(fraction):
+    for _, text in corpus.iter_train_documents(validation_fraction):
         read += len(text)
         yield text
         if read >= TRAINING_CHARACTERS:
@@ -153,7 +157,7 @@ def load_vocabulary(pairs: Any, size: int = 32_000, cache_dir: str | None = None
     for chunk in _iter_sentence_batches(pairs):
         digest.update("\n".join(chunk).encode())
     return _load_or_train_bpe(
-        _iter_sentence_batches(pairs), digest.hexdigest(), size, cache_dir, sentences=True
+        _iter_sentence_batches(pairs), digest.hexdigest(), size, cache_dir, for_translation=True
     )
 
 
@@ -166,7 +170,7 @@ def _iter_sentence_batches(pairs: Any) -> Iterator[list[str]]:
 
 
 def _load_or_train_bpe(
-    texts: Any, fingerprint: str, size: int, cache_dir: str | None, *, sentences: bool = False
+    texts: Any, fingerprint: str, vocab_size: int, cache_dir: str | None, *, for_translation: bool = False
 ) -> Any:
     """Load a BPE tokenizer from the cache, or train it on ``texts`` and cache it.
 
@@ -175,14 +179,14 @@ def _load_or_train_bpe(
     import transformers
 
     folder = packing.build_cache_once(
-        _get_bpe_cache_folder(fingerprint, size, cache_dir, sentences),
-        lambda temporary: _train_bpe(texts, size, sentences).save_pretrained(str(temporary)),
+        _get_bpe_cache_folder(fingerprint, vocab_size, cache_dir, for_translation),
+        lambda temporary: _train_bpe(texts, vocab_size, for_translation).save_pretrained(str(temporary)),
         lambda folder: (folder / "tokenizer_config.json").exists(),
     )
     return transformers.AutoTokenizer.from_pretrained(str(folder))
 
 
-def _train_bpe(texts: Any, size: int, for_translation: bool) -> Any:
+def _train_bpe(texts: Any, vocab_size: int, for_translation: bool) -> Any:
     """Train a byte-level BPE tokenizer: for sentence pairs if ``for_translation``, else for documents."""
     import tokenizers
     import transformers
@@ -192,7 +196,7 @@ def _train_bpe(texts: Any, size: int, for_translation: bool) -> Any:
     bpe.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=for_translation)
     bpe.decoder = tokenizers.decoders.ByteLevel()
     trainer = tokenizers.trainers.BpeTrainer(
-        vocab_size=size,
+        vocab_size=vocab_size,
         min_frequency=MIN_FREQUENCY if for_translation else 0,
         special_tokens=list(SPECIAL) if for_translation else [END_OF_TEXT],
         initial_alphabet=tokenizers.pre_tokenizers.ByteLevel.alphabet(),

@@ -17,6 +17,6 @@ _HOMES = {
     "cluster": ("Cluster", "Law", "law"),
     "planning": ("Plan", "PlannerResult", "Recommendation", "choose", "plan"),
     "predict": ("Prediction",),
-    "units": ("bits_per_second",),
+    "units": ("bits_per_second", "parse_bit_rate"),
 }
 __getattr__ = make_lazy_getattr(__name__, {name: home for home, names in _HOMES.items() for name in names})

@@ -44,7 +44,7 @@ class NominalClusterSpec:
     parameter_bytes: float | None = None  # bytes of the parameters
     hosts: int | None = None  # number of hosts
     workers_per_host: int | None = None  # workers on each host
-    link: str | None = None  # rate between hosts, as `bits_per_second` reads it
+    link: str | None = None  # rate between hosts, as `parse_bit_rate` reads it
     intra_link: str | None = None  # rate inside a host
     latency: float | None = None  # latency between hosts, in seconds
     step_seconds: float | None = None  # one worker's forward, backward and optimizer step
@@ -92,7 +92,7 @@ def assume_cluster(figures: NominalClusterSpec, model: str = "") -> ClusterProfi
 
 
 def override_measurements(
-    profile: ClusterProfile, overrides: NominalClusterSpec, flag: str = "--params"
+    profile: ClusterProfile, overrides: NominalClusterSpec, model_size_flag: str = "--params"
 ) -> tuple[ClusterProfile, list[str]]:
     """Replace measured values of a cluster, such as its link rate, with those that the user supplied.
 
@@ -100,14 +100,14 @@ def override_measurements(
     uncertainty of assumed ones. So do the link rates if the number of hosts or workers changes.
 
     Args:
-        flag: the flag that gave the model size, for error messages.
+        model_size_flag: the flag that gave the model size, for error messages.
 
     Raises:
         SettingsError: a model of another size without ``step_seconds``, or figures that are missing or
             out of range.
     """
     notes: list[str] = []
-    other = _override_step_time(_override_model_size(profile, overrides, flag), overrides)
+    other = _override_step_time(_override_model_size(profile, overrides, model_size_flag), overrides)
     other = _override_host_layout(other, overrides, notes)
     cluster, changes = other.cluster, dict[str, Any]()
     # A link that did not exist in the measurement has a latency of 0.
@@ -143,7 +143,9 @@ def matches_model_size(profile: ClusterProfile, parameter_bytes: float) -> bool:
     return abs(parameter_bytes / profile.work.parameter_bytes - 1) <= _SIZE_TOLERANCE
 
 
-def _override_model_size(profile: ClusterProfile, overrides: NominalClusterSpec, flag: str) -> ClusterProfile:
+def _override_model_size(
+    profile: ClusterProfile, overrides: NominalClusterSpec, model_size_flag: str
+) -> ClusterProfile:
     work, size = profile.work, overrides.parameter_bytes
     measured_dtype = profile.about.get("dtype", "float32")
     dtype = overrides.dtype or measured_dtype
@@ -152,8 +154,8 @@ def _override_model_size(profile: ClusterProfile, overrides: NominalClusterSpec,
     ratio = size / work.parameter_bytes
     if overrides.step_seconds is None:
         raise SettingsError(
-            f"{flag} makes {size / 1e6:,.4g} MB of parameters, and {work.parameter_bytes / 1e6:,.4g} MB "
-            "were measured",
+            f"{model_size_flag} makes {size / 1e6:,.4g} MB of parameters, and "
+            f"{work.parameter_bytes / 1e6:,.4g} MB were measured",
             "the measured step time does not apply to a model of another size",
             "give its --step-seconds, or calibrate with it",
         )
@@ -216,8 +218,8 @@ def count_workers_per_host(profile: ClusterProfile) -> list[int]:
     return [numbers.count(host) for host in dict.fromkeys(numbers)]
 
 
-def _widen_measurement_uncertainty(profile: ClusterProfile, names: Sequence[str]) -> ClusterProfile:
-    wider = {name: max(UNCERTAINTY[name], profile.uncertainty.get(name, 0.0)) for name in names}
+def _widen_measurement_uncertainty(profile: ClusterProfile, field_names: Sequence[str]) -> ClusterProfile:
+    wider = {name: max(UNCERTAINTY[name], profile.uncertainty.get(name, 0.0)) for name in field_names}
     return replace(profile, uncertainty={**profile.uncertainty, **wider})
 
 

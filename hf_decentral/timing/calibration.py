@@ -10,14 +10,14 @@ from typing import Any
 import torch
 
 from hf_decentral.timing.codec_costs import METHODS, CodecCosts, measure_codec_costs, measure_quantizer_costs
-from hf_decentral.timing.describe import describe_cluster
+from hf_decentral.timing.describe import build_cluster_profile
 from hf_decentral.timing.measured import ClusterProfile, LinkProbeResult, Shapes
 from hf_decentral.timing.probe import Progress, probe_links
 from hf_decentral.timing.timers import StepTimeSummary
 
 
 @dataclass(frozen=True)
-class RawMeasurements:
+class RawClusterMeasurements:
     """The raw step times, codec costs and link measurements of all workers."""
 
     steps: Sequence[StepTimeSummary]  # by worker
@@ -26,7 +26,7 @@ class RawMeasurements:
     shapes: Shapes  # of the trained parameters
     about: dict[str, Any] = field(default_factory=dict)  # extra information for the cluster file
 
-    def build_cluster_description(
+    def build_cluster_profile(
         self, step_summaries: Sequence[StepTimeSummary], model: str = ""
     ) -> ClusterProfile:
         """Build the planner's cluster description from these measurements and each worker's step times.
@@ -36,7 +36,7 @@ class RawMeasurements:
         scale = step_summaries[0].parameter_bytes / self.steps[0].parameter_bytes
         costs = [own.scaled(scale) for own in self.costs]
         shapes = self.shapes if scale == 1 else ()
-        return describe_cluster(
+        return build_cluster_profile(
             step_summaries, self.probed, costs, model=model, about=self.about, shapes=shapes
         )
 
@@ -55,7 +55,7 @@ def measure_cluster(
     gradients: bool = True,
     max_codec_bytes: int | None = None,
     progress: Progress = lambda what: None,
-) -> RawMeasurements:
+) -> RawClusterMeasurements:
     """Measure the speed of the network links and of the compression codecs on every worker. Collective.
 
     Args:
@@ -83,4 +83,4 @@ def measure_cluster(
         quantizers = measure_quantizer_costs(shapes, len(hosts), device, codec_seconds, barrier, dtype)
         costs = replace(costs, gradient_codings=quantizers)
     progress("codecs")
-    return RawMeasurements(step_summaries, gather(costs), probed, shapes)
+    return RawClusterMeasurements(step_summaries, gather(costs), probed, shapes)

@@ -12,20 +12,26 @@ import torch
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import LocalStepInfo, State
-from hf_decentral.codecs.formats import FORMATS, GRADIENT_ONLY, PLAIN, QUANTIZED, get_gossip_format
+from hf_decentral.codecs.formats import (
+    FORMATS,
+    GRADIENT_ONLY,
+    PLAIN,
+    QUANTIZED,
+    get_gossip_averaging_fallback,
+)
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
-from hf_decentral.engine.plan import make_plan
+from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.timing.assumed import STEP_PASSES
-from hf_decentral.timing.codec_costs import count_bytes_per_element, guess_transformer_shapes
+from hf_decentral.timing.codec_costs import compute_quantized_bytes_per_element, guess_transformer_shapes
 from hf_decentral.timing.measured import ClusterProfile, CompressionCost
 from hf_decentral.timing.units import DTYPES
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.static import complete
-from hf_decentral.topology.traffic import count_mean_copies_sent
-from hf_decentral.transport import InMemoryTransport, Pending, Send
+from hf_decentral.topology.traffic import count_mean_model_copies_sent
+from hf_decentral.transport import InMemoryTransport, PendingExchange, Send
 
 TOPOLOGIES = (
     "complete",
@@ -49,7 +55,7 @@ parameters per round."""
 
 _MATRIX_SIDE = 512  # large enough that incomplete blocks do not affect the byte count
 _WEIGHT_STD = 0.02  # typical for freshly initialized weights
-_BUCKET_MB = 4.0  # `make_plan` needs one, but it does not affect the result
+_BUCKET_MB = 4.0  # `make_gossip_plan` needs one, but it does not affect the result
 
 ENCODE_PASSES, DECODE_PASSES = 6, 3
 """Memory passes over the parameters to encode with error feedback, and to add a decoded message."""
@@ -78,14 +84,14 @@ class _CodecDetectingTransport(InMemoryTransport):
 
     saw_codec = False
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
         """Start an in-memory transfer, and set ``saw_codec`` if its payload is compressed."""
         self.saw_codec = self.saw_codec or request.codec is not None
         return super().start(request, step, bucket)
 
 
 @lru_cache(maxsize=64)
-def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
+def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) -> TrialExchangeResult:
     """Try an averaging method once on two in-memory workers with random parameters.
 
     Return the bytes sent relative to the parameters' size, and the fraction of the workers' difference that
@@ -94,7 +100,7 @@ def measure_payload(name: str, dtype: torch.dtype = torch.float32) -> TrialExcha
     Raises:
         SettingsError: no method has that name.
     """
-    method = methods.build(name)
+    method = methods.build(averaging_name)
     topology, transport, state = complete(2), _CodecDetectingTransport(2), State()
     state.local = LocalStepInfo(workers=(0, 1), loss=torch.ones(2))
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
@@ -121,19 +127,19 @@ def get_parameter_dtype(profile: ClusterProfile) -> torch.dtype:
     return dtype
 
 
-def estimate_averaging_cost(profile: ClusterProfile, name: str) -> CompressionCost | None:
+def estimate_averaging_cost(profile: ClusterProfile, averaging_name: str) -> CompressionCost | None:
     """Return an averaging method's compression cost, or None if it sends raw parameters.
 
-    Without a measurement, the bytes are counted by :func:`measure_payload`. The seconds are scaled
+    Without a measurement, the bytes are counted by :func:`run_trial_exchange`. The seconds are scaled
     from the optimizer step by the number of memory passes, since both are limited by memory bandwidth.
 
     Raises:
         SettingsError: no method has that name.
     """
-    known = profile.work.codings.get(name)
+    known = profile.work.codings.get(averaging_name)
     if known is not None:
         return known
-    counted = measure_payload(name, get_parameter_dtype(profile))
+    counted = run_trial_exchange(averaging_name, get_parameter_dtype(profile))
     if not counted.encoded and counted.share >= 1:
         return None
     one_pass = profile.work.local_seconds / STEP_PASSES
@@ -151,17 +157,20 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     work, width = profile.work, get_parameter_dtype(profile).itemsize
     shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
     share = (
-        count_bytes_per_element(shapes, fmt, profile.workers, profile.about.get("backend") == "gloo") / width
+        compute_quantized_bytes_per_element(
+            shapes, fmt, profile.workers, profile.about.get("backend") == "gloo"
+        )
+        / width
     )
     if known := work.gradient_codings.get(fmt) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if known := work.codings.get(get_gossip_format(fmt)):
+    if known := work.codings.get(get_gossip_averaging_fallback(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
     return CompressionCost(share, *FORMATS[fmt].passes).scaled(work.local_seconds / STEP_PASSES)
 
 
 @dataclass(frozen=True)
-class Candidate:
+class CandidateStrategy:
     """One configuration to compare: All-Reduce or a gossip topology, with an averaging method.
 
     Attributes:
@@ -181,16 +190,16 @@ class Candidate:
 
 def list_candidates(
     profile: ClusterProfile,
-    names: Sequence[str] | None = None,
+    topology_names: Sequence[str] | None = None,
     averagings: Sequence[str] | None = None,
     order: str = "awc",
     delay: int | None = None,
-) -> tuple[list[Candidate], dict[str, str]]:
+) -> tuple[list[CandidateStrategy], dict[str, str]]:
     """List the configurations to compare: All-Reduce first, then each topology with each averaging.
 
     Args:
         profile: the cluster.
-        names: topologies, as :func:`hf_decentral.topology.build` reads them; None: those of
+        topology_names: topologies, as :func:`hf_decentral.topology.build` reads them; None: those of
             :data:`TOPOLOGIES` that fit these workers, without duplicates.
         averagings: averaging methods; None: those of :data:`AVERAGINGS` and the measured ones that save
             bytes, and for All-Reduce also its gradient-only formats.
@@ -208,25 +217,31 @@ def list_candidates(
     tried = [name for name in asked if name not in GRADIENT_ONLY]
     for name in tried:
         methods.build(name)
-    chosen, left_out = [Candidate(ALLREDUCE, PLAIN)], dict[str, str]()
+    chosen, left_out = [CandidateStrategy(ALLREDUCE, PLAIN)], dict[str, str]()
     if profile.workers == 1:
         return chosen, left_out
-    chosen += [Candidate(ALLREDUCE, name) for name in _list_gradient_formats(profile) if name in asked]
-    left_out |= _explain_unusable_formats(profile, names or (), averagings or ())
-    for name, topology in _build_topologies(profile, names, left_out):
+    chosen += [
+        CandidateStrategy(ALLREDUCE, name) for name in _list_gradient_formats(profile) if name in asked
+    ]
+    left_out |= _explain_unusable_formats(profile, topology_names or (), averagings or ())
+    for name, topology in _build_topologies(profile, topology_names, left_out):
         for averaging in tried:
             optional = averaging != PLAIN and averagings is None
             if optional and not is_worth_compressing(topology, profile, averaging):
                 continue
             try:
-                plan = make_plan(
+                plan = make_gossip_plan(
                     topology, order, averaging, profile.workers, profile.hosts, _BUCKET_MB, delay
                 )
             except (SettingsError, TopologyError) as error:
-                if names is not None or averagings is not None:
+                if topology_names is not None or averagings is not None:
                     left_out[f"{name} + {averaging}"] = _format_error_in_one_line(error)
                 continue
-            chosen.append(Candidate(topology.name, averaging, topology, plan.order.value, plan.extra_delay))
+            chosen.append(
+                CandidateStrategy(
+                    topology.name, averaging, topology, plan.order.value, plan.extra_delay_steps
+                )
+            )
     return chosen, left_out
 
 
@@ -235,18 +250,18 @@ def _list_gradient_formats(profile: ClusterProfile) -> list[str]:
     hosts.
     """
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
-    hooks = [name for name in unquantized if measure_payload(name, get_parameter_dtype(profile)).share < 1]
+    hooks = [name for name in unquantized if run_trial_exchange(name, get_parameter_dtype(profile)).share < 1]
     return [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
 
 
 def _explain_unusable_formats(
-    profile: ClusterProfile, names: Sequence[str], averagings: Sequence[str]
+    profile: ClusterProfile, topology_names: Sequence[str], averagings: Sequence[str]
 ) -> dict[str, str]:
     """Return an explanation for each requested pair of topology and gradient format that cannot run.
 
     Some formats exist only for All-Reduce between hosts, so gossip and a single host cannot use them.
     """
-    reasons = {name: "only All-Reduce has this averaging" for name in names if name != ALLREDUCE}
+    reasons = {name: "only All-Reduce has this averaging" for name in topology_names if name != ALLREDUCE}
     if len(set(profile.hosts)) == 1:
         reasons[ALLREDUCE] = "gradients are quantized only between hosts"
     formats = [fmt for fmt in averagings if fmt in GRADIENT_ONLY]
@@ -254,38 +269,38 @@ def _explain_unusable_formats(
 
 
 def _build_topologies(
-    profile: ClusterProfile, names: Sequence[str] | None, left_out: dict[str, str]
+    profile: ClusterProfile, topology_names: Sequence[str] | None, skip_reasons: dict[str, str]
 ) -> Iterator[tuple[str, Topology]]:
     """Yield the name and object of each topology that supports this cluster's workers and hosts.
 
-    If a topology in ``names`` does not, the reason is stored in ``left_out``.
+    If a topology in ``topology_names`` does not, the reason is stored in ``skip_reasons``.
     """
     seen: set[Hashable] = set()
-    for name in dict.fromkeys(TOPOLOGIES if names is None else names):
+    for name in dict.fromkeys(TOPOLOGIES if topology_names is None else topology_names):
         if name == ALLREDUCE:
             continue
         try:
             topology = topologies.build(name, profile.workers, profile.hosts)
         except TopologyError as error:
-            if names is not None:
-                left_out[name] = _format_error_in_one_line(error)
+            if topology_names is not None:
+                skip_reasons[name] = _format_error_in_one_line(error)
             continue
-        if names is None and _exchanges_too_rarely(topology):
+        if topology_names is None and _is_mostly_idle_topology(topology):
             continue
-        key = get_topology_equivalence_key(topology) if names is None else topology.name
+        key = get_topology_equivalence_key(topology) if topology_names is None else topology.name
         if key not in seen:
             seen.add(key)
             yield name, topology
 
 
-def _exchanges_too_rarely(topology: Topology) -> bool:
+def _is_mostly_idle_topology(topology: Topology) -> bool:
     """Return whether a topology communicates in fewer than a quarter of its steps.
 
     How such rare averaging affects the loss was never measured. For example, ``aer`` with one worker per host
     communicates in every second round, so ``every(4, aer)`` does so in one step of eight.
     """
     rounds = topology.rounds() if topology.period is not None else ()
-    return 4 * sum(not round.idle for round in rounds) < len(rounds)
+    return 4 * sum(not round.is_idle for round in rounds) < len(rounds)
 
 
 def _format_error_in_one_line(error: Exception) -> str:
@@ -304,17 +319,17 @@ def is_worth_compressing(topology: Topology, profile: ClusterProfile, averaging:
     """Return whether an averaging method saves bytes on this topology without too much extra memory."""
     if topology.period is None:
         return False
-    active = list({id(round): round for round in topology.rounds() if not round.idle}.values())
+    active = list({id(round): round for round in topology.rounds() if not round.is_idle}.values())
     if methods.build(averaging).repeats and len(active) > MAX_STATEFUL_ROUNDS:
         return False
     if (
         averaging not in profile.work.codings
-        and not measure_payload(averaging, get_parameter_dtype(profile)).encoded
+        and not run_trial_exchange(averaging, get_parameter_dtype(profile)).encoded
     ):
         return False
     cost = estimate_averaging_cost(profile, averaging)
     if cost is None:
         return False
-    return cost.payload * count_mean_copies_sent(topology, active, compressed=True) < count_mean_copies_sent(
-        topology, active
-    )
+    return cost.payload * count_mean_model_copies_sent(
+        topology, active, compressed=True
+    ) < count_mean_model_copies_sent(topology, active)

@@ -132,7 +132,11 @@ class Clock:
                     raise out_of_range("round.workers", sent.round.workers, f"{self.workers}", advice)
             costs = [(self.links.get_round_costs(sent.round, sent.coded), sent.bytes) for sent in phase]
             transfers.append(
-                [(cost, size / cost.mean_copies_sent) for cost, size in costs if cost.mean_copies_sent]
+                [
+                    (cost, size / cost.mean_payload_copies_sent)
+                    for cost, size in costs
+                    if cost.mean_payload_copies_sent
+                ]
             )
         return StepTransfers(transfers) if any(transfers) else None
 
@@ -147,18 +151,18 @@ class Clock:
             absent: workers that skip this step; ``exchange`` must already exclude them.
         """
         computing = self._cluster.seconds(self.workers, self.step, self._seed)
-        self.advance_by(computing, exchange, local_seconds, absent)
+        self.advance_with_compute_times(computing, exchange, local_seconds, absent)
 
-    def advance_by(
+    def advance_with_compute_times(
         self,
-        computing: Vector,
+        compute_seconds: Vector,
         exchange: StepTransfers | None,
         local_seconds: float,
         absent: Collection[int] = (),
     ) -> None:
         """Simulate one step as :meth:`advance` does, with the compute times ``[W]`` already drawn."""
         begin = self._times
-        computed = begin + computing
+        computed = begin + compute_seconds
         if exchange is None:
             begun = after = computed + local_seconds
         elif self._order is Order.AWC:

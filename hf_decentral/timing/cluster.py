@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from hf_decentral.errors import SettingsError, out_of_range
 from hf_decentral.names import NameRegistry
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 from hf_decentral.topology.base import Hosts
 
 Vector = NDArray[np.float64]
@@ -37,7 +37,7 @@ class RandomStreamId(IntEnum):
 
 
 @lru_cache(maxsize=256)  # the compared methods draw the same steps again
-def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStreamId) -> Vector:
+def draw_uniform_per_worker(seed: int, step: int, workers: int, purpose: RandomStreamId) -> Vector:
     """Return one uniform random number in (0, 1) per worker, determined by seed, step and purpose.
 
     The array is cached: do not modify it.
@@ -51,15 +51,15 @@ def draw_uniforms(seed: int, step: int, workers: int, purpose: RandomStreamId) -
 
 
 @lru_cache(maxsize=16)
-def _draw_step_uniforms(seed: int, steps: int, workers: int, purpose: RandomStreamId) -> Vector:
-    """Return :func:`draw_uniforms` of the first ``steps`` steps, ``[steps, W]``; do not modify it."""
-    return np.array([draw_uniforms(seed, step, workers, purpose) for step in range(steps)])
+def _draw_uniforms_for_all_steps(seed: int, steps: int, workers: int, purpose: RandomStreamId) -> Vector:
+    """Return :func:`draw_uniform_per_worker` of the first ``steps`` steps, ``[steps, W]``; read only."""
+    return np.array([draw_uniform_per_worker(seed, step, workers, purpose) for step in range(steps)])
 
 
 def draw_uniform(seed: int, step: int, worker: int, purpose: RandomStreamId) -> float:
     """Return one worker's uniform random number in (0, 1), determined by seed, step and purpose."""
     workers = 64 * (worker // 64 + 1)  # so that the workers of a step share a cached draw
-    return float(draw_uniforms(seed, step, workers, purpose)[worker])
+    return float(draw_uniform_per_worker(seed, step, workers, purpose)[worker])
 
 
 _NUMBER = r"(?:\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)"
@@ -213,8 +213,8 @@ class Cluster:
 
     def __post_init__(self) -> None:
         parse_distribution(self.compute)
-        bits_per_second(self.link)
-        bits_per_second(self.inside)
+        parse_bit_rate(self.link)
+        parse_bit_rate(self.inside)
         for name in ("latency", "inside_latency"):
             value = getattr(self, name)
             if not 0 <= value < math.inf:
@@ -249,19 +249,19 @@ class Cluster:
 
     def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Draw each worker's random compute time for a step, ``[W]`` in seconds."""
-        own = draw_uniforms(seed, step, workers, RandomStreamId.COMPUTE)
-        return self._convert_to_seconds(self._correlate_quantiles(own, step, seed))
+        own = draw_uniform_per_worker(seed, step, workers, RandomStreamId.COMPUTE)
+        return self._quantiles_to_compute_seconds(self._correlate_quantiles(own, step, seed))
 
     def draw_step_seconds(self, workers: int, steps: int, seed: int = 0) -> Vector:
         """Draw :meth:`seconds` for the first ``steps`` steps at once, ``[steps, W]``."""
-        quantiles = _draw_step_uniforms(seed, steps, workers, RandomStreamId.COMPUTE)
+        quantiles = _draw_uniforms_for_all_steps(seed, steps, workers, RandomStreamId.COMPUTE)
         if self.correlation:
-            quantiles = self._mix_quantiles(
-                quantiles, _draw_step_uniforms(seed, steps, 1, RandomStreamId.COMMON)
+            quantiles = self._mix_in_shared_noise(
+                quantiles, _draw_uniforms_for_all_steps(seed, steps, 1, RandomStreamId.COMMON)
             )
-        return self._convert_to_seconds(quantiles)
+        return self._quantiles_to_compute_seconds(quantiles)
 
-    def _convert_to_seconds(self, quantiles: Vector) -> Vector:
+    def _quantiles_to_compute_seconds(self, quantiles: Vector) -> Vector:
         """Return the workers' compute times at the given probabilities, ``[..., W]``."""
         times = self.distribution.quantile(quantiles)
         for worker, factor in self.slow.items():
@@ -269,7 +269,7 @@ class Cluster:
         return times
 
     @cached_property
-    def steady(self) -> Cluster:
+    def without_jitter(self) -> Cluster:
         """This cluster with every step taking the mean compute time."""
         return replace(self, compute=f"{self.distribution.mean:.12g}", correlation=0.0)
 
@@ -287,14 +287,16 @@ class Cluster:
         """
         if not self.correlation:
             return quantiles
-        return self._mix_quantiles(quantiles, draw_uniforms(seed, step, 1, RandomStreamId.COMMON))
+        return self._mix_in_shared_noise(
+            quantiles, draw_uniform_per_worker(seed, step, 1, RandomStreamId.COMMON)
+        )
 
-    def _mix_quantiles(self, quantiles: Vector, common: Vector) -> Vector:
+    def _mix_in_shared_noise(self, quantiles: Vector, shared_quantiles: Vector) -> Vector:
         """Mix the uniform random numbers ``[..., 1]`` that all workers share into their own, ``[..., W]``."""
         import torch
 
         mixed = math.sqrt(1 - self.correlation) * normal_quantile(quantiles) + math.sqrt(
             self.correlation
-        ) * normal_quantile(common)
+        ) * normal_quantile(shared_quantiles)
         shared: Vector = torch.special.ndtr(torch.from_numpy(mixed)).numpy()
         return shared

@@ -16,11 +16,11 @@ from hf_decentral import averaging
 from hf_decentral.averaging import ResumeOnMainThread, State
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.codecs.quantizer import make_quantizer
-from hf_decentral.codecs.tiles import GradientChunk, choose_chunk_size, split_into_chunks
+from hf_decentral.codecs.tiles import GradientChunk, choose_chunk_size, split_gradients_into_chunks
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import CompressionCost, Shapes
 from hf_decentral.transport.combine import WeightedSumCalculator, sum_decoded_messages
-from hf_decentral.transport.stopwatch import read_clock
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.transport.wire import Send
 
 METHODS = ("bf16", "fp16", "int8", "int4")
@@ -142,7 +142,7 @@ def run_microbenchmarks(workloads: Sequence[Workload], seconds: float, device: t
     Each workload is a function that returns the durations of its own stages, such as encoding and decoding.
     The result holds the median duration of each stage.
     """
-    clock = partial(read_clock, device)
+    clock = partial(read_clock_after_device_sync, device)
     for part in workloads:
         part(clock)
     took: list[tuple[float, ...]] = []
@@ -169,12 +169,12 @@ def guess_transformer_shapes(parameters: float) -> Shapes:
 @lru_cache(maxsize=256)
 def _plan_gradient_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[GradientChunk]:
     named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
-    return split_into_chunks(
+    return split_gradients_into_chunks(
         named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[fmt]
     )
 
 
-def count_bytes_per_element(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> float:
+def compute_quantized_bytes_per_element(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> float:
     """Return the bytes that a quantized All-Reduce sends per gradient element.
 
     This includes low-rank factors, scales, padding and one-dimensional parameters.
@@ -202,7 +202,7 @@ def measure_quantizer_costs(
     codings, on_cpu = {}, device.type == "cpu"
     for fmt in QUANTIZED:
         barrier()
-        payload = count_bytes_per_element(shapes, fmt, workers, on_cpu) / dtype.itemsize
+        payload = compute_quantized_bytes_per_element(shapes, fmt, workers, on_cpu) / dtype.itemsize
         sizes = {p: math.prod(p.shape) for p in _plan_gradient_chunks(shapes, fmt, workers, on_cpu) if p.bits}
         codings[fmt] = CompressionCost(payload)
         if sizes:

@@ -117,7 +117,7 @@ def _fit_empirical_quantiles(times: Vector) -> tuple[float, ...]:
     return tuple(np.maximum.accumulate(distribute(held) / distribute(np.ones(cells))).tolist())
 
 
-def describe_cluster(
+def build_cluster_profile(
     step_summaries: Sequence[StepTimeSummary],
     link_probe: LinkProbeResult,
     costs: Sequence[CodecCosts] = (),

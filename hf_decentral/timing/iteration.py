@@ -106,15 +106,18 @@ class StepTimeSimulator:
         ends = np.zeros((steps + 1, self._workers))
         copies = 0.0
         for step, computing in enumerate(self._cluster.draw_step_seconds(self._workers, steps, self._seed)):
-            costs, exchange = self._get_transfers(step - self._method.late_by)
-            copies += 0.0 if costs is None else costs.mean_copies_sent
+            costs, exchange = self._get_step_transfer_costs(step - self._method.late_by)
+            copies += 0.0 if costs is None else costs.mean_payload_copies_sent
             if self._method.order is not None:
-                self._clock.advance_by(computing, exchange, self._work.local_seconds)
+                self._clock.advance_with_compute_times(computing, exchange, self._work.local_seconds)
                 ends[step + 1] = self._clock.times
             elif costs is None or exchange is None:
                 ends[step + 1] = ends[step] + computing + self._work.local_seconds
             else:
-                averaged = self._average_gradients(ends[step], computing, costs) + exchange.overhead_seconds
+                averaged = (
+                    self._simulate_gradient_averaging(ends[step], computing, costs)
+                    + exchange.overhead_seconds
+                )
                 ends[step + 1] = averaged + self._work.combine_seconds + self._work.local_seconds
         self.sent_bytes = copies * self._payload_bytes / steps
         return ends
@@ -142,7 +145,7 @@ class StepTimeSimulator:
         before = coding.before_seconds + (costs.max_messages_received - 1) * coding.after_seconds
         return StepTransfers(phases, before, coding.after_seconds, overhead, chunks, at_once=True)
 
-    def _get_transfers(self, step: int) -> tuple[RoundCosts | None, StepTransfers | None]:
+    def _get_step_transfer_costs(self, step: int) -> tuple[RoundCosts | None, StepTransfers | None]:
         """Return the costs of the transfers that start in ``step``; they are computed once for a period."""
         period = 1 if self._method.topology is None else self._method.topology.period
         key = step % period if period and step >= 0 else step
@@ -153,12 +156,14 @@ class StepTimeSimulator:
             self._transfers[key] = costs, None if costs is None else self._build_parameter_exchange(costs)
         return self._transfers[key]
 
-    def _average_gradients(self, begin: Vector, computing: Vector, costs: RoundCosts) -> Vector:
+    def _simulate_gradient_averaging(self, begin: Vector, computing: Vector, costs: RoundCosts) -> Vector:
         """Return when each worker has computed its gradients and averaged them during backward, ``[W]``."""
         computed, backward = begin + computing, (1 - self._work.forward_share) * computing
-        full = computed[:, None] - backward[:, None] * self._backward_left  # each bucket, `[W, buckets]`
+        full = (
+            computed[:, None] - backward[:, None] * self._backward_fraction_after_bucket
+        )  # each bucket, `[W, buckets]`
         if self._method.topology is None:
-            return np.maximum(computed, self._finish_all_reduce(full.max(axis=0).tolist(), costs))
+            return np.maximum(computed, self._compute_all_reduce_end_time(full.max(axis=0).tolist(), costs))
         encoded = arrived = decoded = np.full_like(begin, -np.inf)
         for ready, (before, size, after) in zip(full.T, self._bucket_costs, strict=True):
             encoded = np.maximum(ready, encoded) + before  # encoding, sending and decoding are pipelined
@@ -166,10 +171,11 @@ class StepTimeSimulator:
             decoded = np.maximum(arrived, decoded) + after
         return np.maximum(computed, decoded)
 
-    def _finish_all_reduce(self, full: Sequence[float], costs: RoundCosts) -> float:
+    def _compute_all_reduce_end_time(self, bucket_ready_times: Sequence[float], costs: RoundCosts) -> float:
         """Return when the last bucket is decoded, given when each is full on the slowest worker.
 
-        All workers wait for that one, so the pipeline of :meth:`_average_gradients` needs no vectors.
+        All workers wait for that one, so the pipeline of :meth:`_simulate_gradient_averaging` needs no
+        vectors.
         """
         if not self._all_reduce_stages:
             self._all_reduce_stages = [
@@ -177,30 +183,32 @@ class StepTimeSimulator:
                 for before, size, after in self._bucket_costs
             ]
         encoded = arrived = decoded = -np.inf
-        for ready, (before, seconds, after) in zip(full, self._all_reduce_stages, strict=True):
+        for ready, (before, seconds, after) in zip(bucket_ready_times, self._all_reduce_stages, strict=True):
             encoded = (ready if ready > encoded else encoded) + before  # max() takes three times as long
             arrived = (encoded if encoded > arrived else arrived) + seconds
             decoded = (arrived if arrived > decoded else decoded) + after
         return decoded
 
     @cached_property
-    def _buckets(self) -> list[tuple[float, float]]:
+    def _bucket_time_and_byte_fractions(self) -> list[tuple[float, float]]:
         """For each gradient bucket, the share of backward after which it is full, and that of all bytes."""
         work, size = self._work, self._method.bucket_bytes
         buckets = plan_ddp_buckets(work, size)
         return split_gradient_buckets(buckets, size / work.parameter_bytes) if self._method.owned else buckets
 
     @cached_property
-    def _backward_left(self) -> Vector:
+    def _backward_fraction_after_bucket(self) -> Vector:
         """The fraction of backward that is left when each gradient bucket is full, ``[buckets]``."""
-        return np.array([1 - time for time, _ in self._buckets])
+        return np.array([1 - time for time, _ in self._bucket_time_and_byte_fractions])
 
     @cached_property
     def _bucket_costs(self) -> list[tuple[float, float, float]]:
         """For each gradient bucket, the seconds to encode it, the bytes sent and the seconds to decode it."""
         coding, size = self._method.coding, self._payload_bytes
         before, after = (0.0, 0.0) if coding is None else (coding.before_seconds, coding.after_seconds)
-        return [(share * before, share * size, share * after) for _, share in self._buckets]
+        return [
+            (share * before, share * size, share * after) for _, share in self._bucket_time_and_byte_fractions
+        ]
 
     def _estimate_overhead_seconds(self, costs: RoundCosts) -> Vector:
         """Return the seconds by which one step's communication slows each worker's compute, ``[W]``."""
@@ -223,11 +231,15 @@ class StepTimeSimulator:
             return self._all_reduce
         round = self._method.topology(step)
         return (
-            None if round.idle else self._clock.links.get_round_costs(round, self._method.coding is not None)
+            None
+            if round.is_idle
+            else self._clock.links.get_round_costs(round, self._method.coding is not None)
         )
 
 
-def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: float) -> RoundCosts:
+def estimate_quantized_all_reduce_costs(
+    cluster: Cluster, workers: int, quantized_byte_fraction: float
+) -> RoundCosts:
     """Return the latency, per-byte time and traffic of a quantized All-Reduce on this cluster.
 
     The gradients are split into shards. Each shard is sent to the worker that sums it, and the sums are sent
@@ -239,7 +251,7 @@ def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: f
     Args:
         cluster: the links.
         workers: the number of workers.
-        share: the quantized bytes as a share of the gradients' bytes.
+        quantized_byte_fraction: the quantized bytes as a share of the gradients' bytes.
     """
     sizes = np.unique(range(workers) if cluster.hosts is None else cluster.hosts, return_counts=True)[1]
     inside = int(sizes[0]) if len(set(sizes)) == 1 else 1
@@ -255,9 +267,12 @@ def estimate_quantized_all_reduce_costs(cluster: Cluster, workers: int, share: f
         np.zeros(1, dtype=np.int64),
         np.array([workers]),
         direct + 2 * exact.groups.latency,
-        crossing * between.groups.per_byte[:, :1] + 2 / share * exact.groups.per_byte,
+        crossing * between.groups.per_byte[:, :1] + 2 / quantized_byte_fraction * exact.groups.per_byte,
     )
-    sent = between.mean_copies_sent / inside + 2 / share * exact.mean_copies_sent
+    sent = (
+        between.mean_payload_copies_sent / inside
+        + 2 / quantized_byte_fraction * exact.mean_payload_copies_sent
+    )
     return RoundCosts(np.full(workers, sent), between.messages, seconds)
 
 
@@ -312,7 +327,7 @@ def simulate_step_breakdown(
     step, sent_bytes = simulate_step_time(measured, method, steps, seed)
     steady = step
     if cluster.distribution.kind != "constant":
-        even = replace(measured, cluster=cluster.steady)
+        even = replace(measured, cluster=cluster.without_jitter)
         steady, _ = simulate_step_time(even, method, min(steps, 24), seed)
     wire = max(0.0, steady - slowest)
     stragglers = max(0.0, step - compute - wire)

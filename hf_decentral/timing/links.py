@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster, Vector
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
 from hf_decentral.topology.traffic import count_model_copies_sent
@@ -69,7 +69,7 @@ class RoundCosts:
     groups: CollectiveCosts  # transfers by collectives
 
     @cached_property
-    def mean_copies_sent(self) -> float:
+    def mean_payload_copies_sent(self) -> float:
         """The bytes that a worker sends on average, as a multiple of the size of one full message."""
         return float(self.sent.mean())
 
@@ -101,7 +101,7 @@ class RoundCosts:
 
     def _get_transfer_seconds(self, size: float) -> tuple[Vector, Vector]:
         """Return the seconds for ``size`` bytes of each message, without latency, and of each collective."""
-        known = self._seconds_by_size
+        known = self._transfer_seconds_cache
         if size not in known:
             if len(known) == _CACHE_SIZE:
                 known.clear()
@@ -109,7 +109,7 @@ class RoundCosts:
         return known[size]
 
     @cached_property
-    def _seconds_by_size(self) -> dict[float, tuple[Vector, Vector]]:
+    def _transfer_seconds_cache(self) -> dict[float, tuple[Vector, Vector]]:
         return {}
 
 
@@ -129,7 +129,7 @@ class NetworkCostModel:
         self._host = np.unique(np.asarray(numbers, dtype=np.int64), return_inverse=True)[1]
         both = 2 if cluster.half_duplex else 1  # every exchange goes in both directions at once
         self._between, self._inside = (
-            both * 8 / (bits_per_second(rate) or math.inf) for rate in (cluster.link, cluster.inside)
+            both * 8 / (parse_bit_rate(rate) or math.inf) for rate in (cluster.link, cluster.inside)
         )
 
     def estimate_pair_exchange_seconds(self, i: int, j: int, payload_bytes: float) -> float:
@@ -150,7 +150,7 @@ class NetworkCostModel:
         if key not in self._known:
             if len(self._known) == _CACHE_SIZE:
                 self._known.clear()
-            shards = self._shards.get(round.key, {}) if self._shards and not coded else {}
+            shards = self._shards.get(round.fingerprint, {}) if self._shards and not coded else {}
             self._known[key] = round, self._compute_round_costs(round, coded, shards)
         return self._known[key][1]
 

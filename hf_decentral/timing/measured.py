@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 
 from hf_decentral.errors import SettingsError, out_of_range
-from hf_decentral.files import read_config, write_json
+from hf_decentral.files import read_config_dict, write_json
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import NetworkCostModel
-from hf_decentral.timing.units import bits_per_second, serialize_rate
+from hf_decentral.timing.units import parse_bit_rate, serialize_rate
 
 logger = logging.getLogger(__name__)
 
@@ -71,12 +71,14 @@ def summarize_message_timings(size: int, seconds: Sequence[float]) -> MessageTim
 
 def fit_link_estimate(timings: Sequence[MessageTiming], host_rates: Sequence[float]) -> LinkEstimate:
     """Fit a rate and a latency to message timings. Uses the lower quartiles, since noise only adds time."""
-    latency, per_byte = fit_latency_and_rate([row.bytes for row in timings], [row.low for row in timings])
+    latency, per_byte = fit_latency_and_seconds_per_byte(
+        [row.bytes for row in timings], [row.low for row in timings]
+    )
     spread = max(row.relative_iqr for row in timings[-2:])
     return LinkEstimate(8 / per_byte, latency, spread, tuple(host_rates), tuple(timings))
 
 
-def fit_latency_and_rate(sizes: Sequence[float], seconds: Sequence[float]) -> tuple[float, float]:
+def fit_latency_and_seconds_per_byte(sizes: Sequence[float], seconds: Sequence[float]) -> tuple[float, float]:
     """Fit ``seconds = latency + size * per_byte``, and return ``latency`` and ``per_byte``, both >= 0.
 
     ``per_byte`` is the median slope between pairs of the largest sizes (Theil 1950, Sen 1968). That tolerates
@@ -249,7 +251,7 @@ class ClusterProfile:
         c = self.cluster
 
         def scale_rate(text: str, factor: float) -> str:
-            bits = bits_per_second(text)
+            bits = parse_bit_rate(text)
             return serialize_rate(bits and bits / factor)
 
         longer = replace(
@@ -280,7 +282,7 @@ def read_cluster_file(path: Path) -> ClusterProfile:
         SettingsError: the file is missing or is not a valid cluster file.
     """
     try:
-        content = read_config(path)
+        content = read_config_dict(path)
     except ValueError as error:
         raise _make_invalid_cluster_file_error(str(path), str(error)) from error
     return deserialize_cluster(content, str(path))

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 MAX_ROWS = 5
 
 
-def describe_cluster(profile: ClusterProfile) -> str:
+def format_cluster_summary(profile: ClusterProfile) -> str:
     """Describe the model and the cluster in one line."""
     from hf_decentral.timing.assumed import count_workers_per_host
 
@@ -45,7 +45,7 @@ def select_rows_to_print(plan: PlanResult) -> list[Prediction]:
     first = [pick_best_prediction([row for row in others if row.topology == name]) for name in names]
     first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
     rows = [row for row in plan.rows if (row.topology, row.codec) in always]
-    return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.same_loss_seconds)
+    return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.loss_adjusted_step_seconds)
 
 
 def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
@@ -133,5 +133,5 @@ def plot_scaling(profile: ClusterProfile, points: Sequence[ScalingPoint], path: 
     left.yaxis.set_major_formatter("{x:,.0f}")
     left.yaxis.set_minor_formatter("{x:,.0f}")
     pictures.label_line_ends(right, right.lines, 8)
-    figure.suptitle(describe_cluster(profile), fontsize=9)
+    figure.suptitle(format_cluster_summary(profile), fontsize=9)
     pictures.save(figure, path)

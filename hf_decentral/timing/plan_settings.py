@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 from hf_decentral import files
 from hf_decentral.codecs.formats import GRADIENT_ONLY
 from hf_decentral.config.flag_values import (
-    check_averaging,
+    check_averaging_spelling,
     check_known_name,
-    check_topologies,
+    check_topology_spelling,
     parse_list,
-    parse_worker_values,
+    parse_worker_number_pairs,
 )
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, missing_flag_error
@@ -79,8 +79,10 @@ class PlanSettings:
         check_known_name("dtype", self.dtype, DTYPES)
         for method in self.parse_list_flag("averaging") or ():
             if method not in GRADIENT_ONLY:
-                check_averaging(method)
-        check_topologies(name for name in self.parse_list_flag("topology") or () if name != "allreduce")
+                check_averaging_spelling(method)
+        check_topology_spelling(
+            name for name in self.parse_list_flag("topology") or () if name != "allreduce"
+        )
         for name, least, most, unit, question in (
             ("steps", 1, 1e12, "steps", "leave it out"),
             ("global_batch", 1, 1e12, "samples", "count the samples of all workers in one optimizer step"),
@@ -91,7 +93,7 @@ class PlanSettings:
         ):
             value = getattr(self, name)
             if value is not None:
-                units.check_range(f"--{name.replace('_', '-')}", value, least, most, unit, question)
+                units.check_flag_in_range(f"--{name.replace('_', '-')}", value, least, most, unit, question)
         if self.write is not None and self.write.is_file() and not self.force:
             raise SettingsError(
                 f"{str(self.write)!r} already exists",
@@ -101,7 +103,7 @@ class PlanSettings:
         for path in filter(None, (self.json, self.png, self.write)):
             files.check_writable(path)
 
-    def load_cluster(self) -> tuple[ClusterProfile, list[str]]:
+    def load_cluster_profile(self) -> tuple[ClusterProfile, list[str]]:
         """Return the cluster from ``--cluster`` and the other flags, with notes on what was assumed.
 
         Raises:
@@ -119,16 +121,16 @@ class PlanSettings:
             parameter_bytes=size,
             hosts=self.hosts,
             workers_per_host=self.workers_per_host,
-            link=None if self.link is None else units.normalize_rate("--link", self.link),
+            link=None if self.link is None else units.normalize_bit_rate_flag("--link", self.link),
             intra_link=None
             if self.intra_link is None
-            else units.normalize_rate("--intra-link", self.intra_link),
+            else units.normalize_bit_rate_flag("--intra-link", self.intra_link),
             latency=self.latency if self.latency_us is None else self.latency_us / 1e6,
             step_seconds=self._resolve_step_seconds(
                 size or (0.0 if known is None else known.work.parameter_bytes)
             ),
             step_cv=self.step_cv,
-            slow=parse_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5") or None,
+            slow=parse_worker_number_pairs("--slow-worker", self.slow_worker, "3=2,5=1.5") or None,
             dtype=self.dtype,
         )
         if known is not None:
@@ -148,7 +150,7 @@ class PlanSettings:
         elif seconds > most:
             question = f"are these milliseconds? Did you mean --step-seconds {seconds / 1e3:g}?"
         read = f", with {parameter_bytes / 1e6:,.4g} MB of parameters to be read" if least > 1e-3 else ""
-        return units.check_range("--step-seconds", seconds, least, most, f"seconds{read}", question)
+        return units.check_flag_in_range("--step-seconds", seconds, least, most, f"seconds{read}", question)
 
     def _count_parameter_bytes(self, dtype: str) -> float | None:
         """Return the size of the parameters in ``--dtype``, or in ``dtype`` if that flag was not given."""

@@ -13,7 +13,13 @@ from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
-from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, QUANTIZED, describe_format, get_gossip_format
+from hf_decentral.codecs.formats import (
+    GRADIENT_ONLY,
+    PLAIN,
+    QUANTIZED,
+    get_gossip_averaging_fallback,
+    get_gradient_format_title,
+)
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import missing_flag_error, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
@@ -23,16 +29,16 @@ from hf_decentral.timing.assumed import (
     count_workers_per_host,
     resize_cluster,
 )
-from hf_decentral.timing.candidates import Candidate, list_candidates
+from hf_decentral.timing.candidates import CandidateStrategy, list_candidates
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.predict import (
     Prediction,
-    predict_candidates,
+    predict_candidate_performance,
     predict_step_time,
-    shift_by_uncertainty,
+    shift_profile_by_uncertainty,
 )
-from hf_decentral.timing.prices import GOSSIP, get_step_ratio, validate_step_ratios
-from hf_decentral.timing.units import bits_per_second, format_number
+from hf_decentral.timing.prices import GOSSIP, get_steps_to_loss_ratio, validate_steps_to_loss_ratios
+from hf_decentral.timing.units import format_number, parse_bit_rate
 
 TIE_RATIO = 1.03
 """Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""
@@ -64,20 +70,20 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
     over the low-bit ones that only All-Reduce has, faster mixing, and fewer bytes.
     """
     good = [row for row in rows if not row.mark] or rows
-    limit = TIE_RATIO * min(row.same_loss_seconds for row in good)
+    limit = TIE_RATIO * min(row.loss_adjusted_step_seconds for row in good)
 
     def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:
         rounds = math.inf if row.rounds_to_consensus is None else row.rounds_to_consensus
         coarse = 1 + GRADIENT_ONLY.index(row.codec) if row.codec in GRADIENT_ONLY else 0
         return row.topology != ALLREDUCE, row.codec != PLAIN, coarse, rounds, row.sent_bytes, row.step_seconds
 
-    return min((row for row in good if row.same_loss_seconds <= limit), key=preference)
+    return min((row for row in good if row.loss_adjusted_step_seconds <= limit), key=preference)
 
 
 def format_method_name(prediction: Prediction | ScalingPoint | Recommendation) -> str:
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if prediction.topology == ALLREDUCE:
-        return describe_format(prediction.codec)
+        return get_gradient_format_title(prediction.codec)
     return (
         prediction.topology if prediction.codec == PLAIN else f"{prediction.topology} with {prediction.codec}"
     )
@@ -145,13 +151,13 @@ def plan(
     if price is not None and not 0 <= price < math.inf:
         raise out_of_range("price", price, "money per worker and hour, 0 or more", "leave it out")
     compared, left_out = list_candidates(measured, topologies, averagings)
-    own = validate_step_ratios(prices or {})
-    rows = predict_candidates(
+    own = validate_steps_to_loss_ratios(prices or {})
+    rows = predict_candidate_performance(
         measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own
     )
     bounds = _make_step_time_range_estimator(measured, compared)
     return PlannerResult(
-        sorted(rows, key=lambda row: row.same_loss_seconds),
+        sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
         _make_recommendation(measured, rows, bounds),
         left_out,
         _find_gossip_break_even(measured, rows, bounds, own),
@@ -184,7 +190,7 @@ def choose(
         SettingsError: a name that does not exist.
     """
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
-    rows = predict_candidates(measured, compared, interval=False)
+    rows = predict_candidate_performance(measured, compared, interval=False)
     reduced = [row for row in rows if row.topology == ALLREDUCE and row.codec in (averagings or (row.codec,))]
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
     if not among:
@@ -221,14 +227,16 @@ _BoundsLookup = Callable[[int], list[float]]
 
 
 def _make_step_time_range_estimator(
-    profile: ClusterProfile, candidates: Sequence[Candidate]
+    profile: ClusterProfile, candidates: Sequence[CandidateStrategy]
 ) -> _BoundsLookup:
     """Return a cached function that maps a candidate's index to its step times under measurement error.
 
     The function gives four step times, one for each combination of fastest or slowest compute with fastest or
     slowest transfers.
     """
-    clusters = [shift_by_uncertainty(profile, compute, wire) for compute in (-1, 1) for wire in (-1, 1)]
+    clusters = [
+        shift_profile_by_uncertainty(profile, compute, wire) for compute in (-1, 1) for wire in (-1, 1)
+    ]
     return cache(lambda index: [predict_step_time(cluster, candidates[index]) for cluster in clusters])
 
 
@@ -246,7 +254,7 @@ def _find_gossip_break_even(
     def keeps_all_reduce(percent: int) -> bool:
         tried = {**step_ratios, GOSSIP: percent / 100}
         adjusted = [
-            replace(row, steps_to_same_loss=get_step_ratio(row.topology, row.codec, tried))
+            replace(row, steps_to_same_loss=get_steps_to_loss_ratio(row.topology, row.codec, tried))
             for row in predictions
         ]
         return _make_recommendation(profile, adjusted, get_time_range).topology == ALLREDUCE
@@ -312,7 +320,7 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
     """Return a sentence on why none of the other configurations is worth leaving plain All-Reduce for."""
     if not alternatives:
         return "there is nothing else to compare it with"
-    row = min(alternatives, key=lambda row: (bool(row.mark), row.same_loss_seconds))
+    row = min(alternatives, key=lambda row: (bool(row.mark), row.loss_adjusted_step_seconds))
     if row.mark:
         return f"every alternative is likely to train badly (the best, {format_method_name(row)}: {row.mark})"
     percent = 100 * (row.speedup_over_allreduce - 1)
@@ -322,7 +330,7 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
 _COARSEST = min(QUANTIZED, key=QUANTIZED.__getitem__)
-_SCALING_FORMATS = (get_gossip_format(_COARSEST), _COARSEST)  # the coarsest of gossip, and of all
+_SCALING_FORMATS = (get_gossip_averaging_fallback(_COARSEST), _COARSEST)  # the coarsest of gossip, and of all
 
 
 class ScalingPoint(NamedTuple):
@@ -364,7 +372,7 @@ def predict_scaling(
         SettingsError: a name that does not exist, or an unknown rate between hosts.
     """
     sizes = count_workers_per_host(profile)
-    if len(sizes) == 1 and bits_per_second(profile.cluster.link) is None:
+    if len(sizes) == 1 and parse_bit_rate(profile.cluster.link) is None:
         raise missing_flag_error("--link with a rate", "for step times on more than one host")
     alone = profile.cluster.distribution.mean + profile.work.local_seconds
     points, hosts = [], 1
@@ -372,7 +380,7 @@ def predict_scaling(
         grown = resize_cluster(profile, hosts, sizes[0])
         compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))
         if topologies is averagings is None and hosts > 1:
-            compared[1:1] = [Candidate(ALLREDUCE, name) for name in _SCALING_FORMATS]
+            compared[1:1] = [CandidateStrategy(ALLREDUCE, name) for name in _SCALING_FORMATS]
         for candidate in compared if grown.workers > 1 else ():
             step = predict_step_time(grown, candidate)
             points.append(

@@ -16,11 +16,11 @@ from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.engine.bucket import MAX_BUCKETS
 from hf_decentral.timing.assumed import count_workers_per_host
 from hf_decentral.timing.candidates import (
-    Candidate,
+    CandidateStrategy,
     estimate_averaging_cost,
     estimate_quantizer_cost,
     get_parameter_dtype,
-    measure_payload,
+    run_trial_exchange,
 )
 from hf_decentral.timing.codec_costs import BUCKET_BYTES
 from hf_decentral.timing.iteration import (
@@ -32,10 +32,10 @@ from hf_decentral.timing.iteration import (
     simulate_step_time,
 )
 from hf_decentral.timing.measured import ClusterProfile, CompressionCost
-from hf_decentral.timing.prices import get_step_ratio
+from hf_decentral.timing.prices import get_steps_to_loss_ratio
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
-from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing, spectral_radius
+from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing_speed, spectral_radius
 from hf_decentral.transport.combine import HALF_DTYPES
 
 MAX_DRIFT = 10.0
@@ -90,14 +90,14 @@ class Prediction(StepTimeBreakdown):
     ddp_bucket_mb: int | None = None
 
     @property
-    def same_loss_seconds(self) -> float:
+    def loss_adjusted_step_seconds(self) -> float:
         """The seconds that this configuration needs to lower the loss as much as one All-Reduce step does."""
         return self.step_seconds * self.steps_to_same_loss
 
 
-def predict_candidates(
+def predict_candidate_performance(
     profile: ClusterProfile,
-    candidates: Sequence[Candidate],
+    candidates: Sequence[CandidateStrategy],
     *,
     interval: bool = True,
     steps: int | None = None,
@@ -116,14 +116,17 @@ def predict_candidates(
         prices: the user's ratios of each configuration's steps to All-Reduce's, for equal loss.
     """
     rows: list[Prediction] = []
-    bounds = [shift_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
+    bounds = [shift_profile_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
-        method, scaled = build_sync_method(profile, candidate), _scale_to_sent_bytes(profile, candidate)
+        method, scaled = (
+            build_sync_method(profile, candidate),
+            _replace_model_size_with_sent_bytes(profile, candidate),
+        )
         times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(profile))
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
-        ratio = get_step_ratio(candidate.topology, candidate.averaging, prices)
+        ratio = get_steps_to_loss_ratio(candidate.topology, candidate.averaging, prices)
         mixes, problem = _assess_mixing_rate(profile, candidate)
         row = Prediction(
             **vars(times),
@@ -146,29 +149,29 @@ def predict_candidates(
     return rows
 
 
-def _assess_mixing_rate(profile: ClusterProfile, candidate: Candidate) -> tuple[MixingRate, str]:
+def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -> tuple[MixingRate, str]:
     """Return how fast a configuration brings the workers' parameters together, and a warning if that is too
     slow.
     """
     if candidate.rounds is None:  # All-Reduce keeps the workers identical
         return MixingRate(0, 1.0), ""
     plain = candidate.averaging == PLAIN
-    left = 0.0 if plain else measure_payload(candidate.averaging, get_parameter_dtype(profile)).remaining
+    left = 0.0 if plain else run_trial_exchange(candidate.averaging, get_parameter_dtype(profile)).remaining
     return compute_mixing_rate(candidate.rounds, profile.hosts), explain_poor_mixing(
         candidate.rounds, profile.hosts, left
     )
 
 
-def predict_step_time(profile: ClusterProfile, candidate: Candidate) -> float:
+def predict_step_time(profile: ClusterProfile, candidate: CandidateStrategy) -> float:
     """Return a candidate's predicted step time in seconds."""
     return simulate_step_time(
-        _scale_to_sent_bytes(profile, candidate),
+        _replace_model_size_with_sent_bytes(profile, candidate),
         build_sync_method(profile, candidate),
         _choose_steps_to_simulate(profile),
     )[0]
 
 
-def shift_by_uncertainty(
+def shift_profile_by_uncertainty(
     profile: ClusterProfile, compute_shift: float, network_shift: float
 ) -> ClusterProfile:
     """Return a best-case or worst-case cluster: compute and transfer times moved by their measurement
@@ -191,7 +194,7 @@ def _choose_steps_to_simulate(profile: ClusterProfile) -> int:
     return next((steps for workers, steps in _STEPS_BY_WORKERS if profile.workers <= workers), _MIN_STEPS)
 
 
-def build_sync_method(profile: ClusterProfile, candidate: Candidate) -> SyncMethodSpec:
+def build_sync_method(profile: ClusterProfile, candidate: CandidateStrategy) -> SyncMethodSpec:
     """Convert a candidate configuration into the step simulator's input: topology, compression cost and
     bucket size.
     """
@@ -226,7 +229,7 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
 
 def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
     """Describe plain DDP for the step simulation, with 1 MiB buckets if those are faster than the default."""
-    even = profile.cluster.steady
+    even = profile.cluster.without_jitter
     methods = SyncMethodSpec(), SyncMethodSpec(bucket_bytes=MIB)
     usual, small = (
         simulate_step_time(replace(profile, cluster=even), simulated, 3)[0] for simulated in methods
@@ -234,7 +237,9 @@ def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
     return methods[usual > _MIN_BUCKET_GAIN * small]
 
 
-def _scale_to_sent_bytes(profile: ClusterProfile, candidate: Candidate) -> ClusterProfile:
+def _replace_model_size_with_sent_bytes(
+    profile: ClusterProfile, candidate: CandidateStrategy
+) -> ClusterProfile:
     """Return the cluster description with the model's size replaced by the bytes that a configuration sends.
 
     Some methods send more than the model's size, because they send extra vectors or use a wider dtype.
@@ -246,7 +251,7 @@ def _scale_to_sent_bytes(profile: ClusterProfile, candidate: Candidate) -> Clust
             else get_upcast_traffic_factor(candidate.rounds, get_parameter_dtype(profile))
         )
     elif candidate.rounds is not None and estimate_averaging_cost(profile, candidate.averaging) is None:
-        share = measure_payload(candidate.averaging, get_parameter_dtype(profile)).share
+        share = run_trial_exchange(candidate.averaging, get_parameter_dtype(profile)).share
     else:
         return profile
     work = profile.work
@@ -261,9 +266,10 @@ def get_upcast_traffic_factor(topology: Topology, dtype: torch.dtype) -> float:
     if dtype not in HALF_DTYPES or topology.period is None:
         return 1.0
     shards = find_sharded_rounds(topology)
-    active = [round for round in topology.rounds() if not round.idle]
+    active = [round for round in topology.rounds() if not round.is_idle]
     summed = [
-        any(len(group) > 2 for group in round.groups or ()) and round.key not in shards for round in active
+        any(len(group) > 2 for group in round.groups or ()) and round.fingerprint not in shards
+        for round in active
     ]
     return 1.0 + fmean(summed or [False])
 
@@ -288,7 +294,7 @@ def compute_mixing_rate(topology: Topology, hosts: tuple[int, ...]) -> MixingRat
     Results are cached. ``hosts`` is part of the cache key, because a topology of the same name can differ
     between host layouts.
     """
-    run, period = measure_mixing(topology, _CONSENSUS_FACTOR), topology.period
+    run, period = measure_mixing_speed(topology, _CONSENSUS_FACTOR), topology.period
     if run.exact_after is not None:
         return MixingRate(run.rounds, 1.0)
     if period is None:
@@ -305,7 +311,7 @@ def compute_mixing_rate(topology: Topology, hosts: tuple[int, ...]) -> MixingRat
 
 
 @lru_cache(maxsize=1024)
-def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining: float = 0.0) -> float:
+def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], unmixed_fraction: float = 0.0) -> float:
     """Return how far the workers' parameters drift apart under a topology when their data differ.
 
     The unit is the difference between their updates in one step. Exact averaging in every step gives 1, and
@@ -319,7 +325,7 @@ def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining:
     Args:
         topology: who averages with whom.
         hosts: only tells equally named topologies apart in the cache.
-        remaining: the share of a difference that survives a compressed exchange.
+        unmixed_fraction: the share of a difference that survives a compressed exchange.
     """
     workers = topology.workers
     own = (
@@ -337,7 +343,7 @@ def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining:
     block = period * -(-_CHECK_EVERY // period)
     for step in range(max(_MAX_STEPS * min(period, _MAX_PERIOD), 2 * block)):
         averaged = average(step % period if topology.period else step)(differences)
-        differences = (1 - remaining) * averaged + remaining * differences + own
+        differences = (1 - unmixed_fraction) * averaged + unmixed_fraction * differences + own
         longest = max(longest, float(np.linalg.norm(differences)) / begin)
         if (step + 1) % block == 0:
             if longest <= (1 + _STEADY_GROWTH) * before or longest > _CUTOFF_FACTOR * MAX_DRIFT:
@@ -346,7 +352,7 @@ def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], remaining:
     return longest
 
 
-def explain_poor_mixing(topology: Topology, hosts: tuple[int, ...], remaining: float = 0.0) -> str:
+def explain_poor_mixing(topology: Topology, hosts: tuple[int, ...], unmixed_fraction: float = 0.0) -> str:
     """Return a warning if the workers' parameters would drift too far apart to train well, else an empty
     string.
 
@@ -357,9 +363,8 @@ def explain_poor_mixing(topology: Topology, hosts: tuple[int, ...], remaining: f
     drift = estimate_worker_drift(topology, hosts)
     if drift > MAX_DRIFT:
         return f"mixes slowly: workers differ {drift:.0f} times as much as after one step"
-    lossy = estimate_worker_drift(topology, hosts, remaining) if remaining else drift
+    lossy = estimate_worker_drift(topology, hosts, unmixed_fraction) if unmixed_fraction else drift
     if lossy > MAX_DRIFT:
-        return (
-            f"lossy: {remaining:.0%} of a difference survives a round, workers drift {lossy:.0f} steps apart"
-        )
+        survives = f"{unmixed_fraction:.0%} of a difference survives a round"
+        return f"lossy: {survives}, workers drift {lossy:.0f} steps apart"
     return ""

@@ -19,31 +19,35 @@ from hf_decentral.codecs.formats import (
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
-    StepsToLossRatio,
-    check_gossip_supports,
+    StepsToBaselineLossRatio,
+    check_gossip_averaging,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
-from hf_decentral.files import read_config
+from hf_decentral.files import read_config_dict
 
 GOSSIP = "gossip"
 MEASURED_ON = "2,000 steps of a 1 M GPT-2"
 """The runs behind :data:`STEP_RATIOS`; other models and run lengths have other ratios."""
 
 
-STEP_RATIOS: Mapping[str, StepsToLossRatio] = {
+STEP_RATIOS: Mapping[str, StepsToBaselineLossRatio] = {
     ALLREDUCE: FORMATS[PLAIN].step_ratio,
     **{f"{ALLREDUCE}+{name}": FORMATS[name].step_ratio for name in QUANTIZED},
-    GOSSIP: StepsToLossRatio(
+    GOSSIP: StepsToBaselineLossRatio(
         1.3, "1.25 to 1.4", "`complete` and `aer` 3.3 to 4.0 % above All-Reduce's loss, 3 seeds"
     ),
-    "every": StepsToLossRatio(1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"),
+    "every": StepsToBaselineLossRatio(
+        1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"
+    ),
 }
 """The default ratios, from a GPT-2 with 1.06 M parameters on 4 workers, over 2,000 steps of 512 tokens.
 Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts as a ratio of ``2^(p / 9)``."""
 
 
-def get_step_ratio(topology: str, averaging: str, step_ratios: Mapping[str, float] | None = None) -> float:
+def get_steps_to_loss_ratio(
+    topology: str, averaging: str, step_ratios: Mapping[str, float] | None = None
+) -> float:
     """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
     Args:
@@ -60,7 +64,7 @@ def get_step_ratio(topology: str, averaging: str, step_ratios: Mapping[str, floa
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 
 
-def validate_step_ratios(step_ratios: Mapping[str, Any]) -> dict[str, float]:
+def validate_steps_to_loss_ratios(step_ratios: Mapping[str, Any]) -> dict[str, float]:
     """Check the user's ratios of steps needed (relative to All-Reduce), and return them with whitespace
     removed from the configuration names.
 
@@ -75,7 +79,7 @@ def validate_step_ratios(step_ratios: Mapping[str, Any]) -> dict[str, float]:
         elif kind not in (known := [*STEP_RATIOS, *topologies.names()]):
             raise unknown_name("step ratio", name, known)
         if plus and not (kind == ALLREDUCE and averaging in GRADIENT_ONLY):
-            check_gossip_supports(averaging, f"in the step ratio of {name}")
+            check_gossip_averaging(averaging, f"in the step ratio of {name}")
             methods.build(averaging)
         if isinstance(steps, bool) or not isinstance(steps, int | float) or not 0 < steps < math.inf:
             advice = "1.3 means 30 % more steps to reach All-Reduce's loss"
@@ -83,21 +87,21 @@ def validate_step_ratios(step_ratios: Mapping[str, Any]) -> dict[str, float]:
     return {_strip_whitespace(name): float(steps) for name, steps in step_ratios.items()}
 
 
-def read_step_ratios(path: Path) -> dict[str, float]:
+def read_steps_to_loss_ratios(path: Path) -> dict[str, float]:
     """Read from a YAML or JSON file how many steps each configuration needs, relative to All-Reduce.
 
     Raises:
         SettingsError: the file is unreadable or invalid.
     """
     try:
-        prices = read_config(path)
+        prices = read_config_dict(path)
     except ValueError as error:
         raise SettingsError(
             f"{str(path)!r} cannot be read as step ratios ({error})",
             "expected YAML or JSON with a factor for each name",
             'write for example {"gossip": 1.1, "allreduce+int4": 1.0}',
         ) from error
-    return validate_step_ratios(prices)
+    return validate_steps_to_loss_ratios(prices)
 
 
 def _strip_whitespace(name: str) -> str:

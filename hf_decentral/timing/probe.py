@@ -29,9 +29,9 @@ from hf_decentral.timing.measured import (
     summarize_message_timings,
 )
 from hf_decentral.topology.base import group_by_host
-from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
+from hf_decentral.transport.lost import WorkerStatusStore, is_connection_error, summarize_distributed_error
 from hf_decentral.transport.processes import get_backend, get_comm_device
-from hf_decentral.transport.stopwatch import read_clock
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
 LARGE_BYTES, MAX_MESSAGE_BYTES = 4 * 2**20, 64 * 2**20
 """The lower and upper bounds on the largest message, whatever the size of the model."""
@@ -76,7 +76,7 @@ def plan_pairwise_exchanges(members: Sequence[int]) -> list[Pattern]:
     turns = 0 if count < 2 else 1 if count == 2 else 2 + count % 2
     rotated = [[*members[k:], *members[:k]] for k in range(turns)]
     return [
-        _merge_peer_assignments(
+        _merge_worker_to_peers_maps(
             ({a: ExchangePeers((b,), (b,)), b: ExchangePeers((a,), (a,))})
             for a, b in _pair_adjacent_workers(turn)
         )
@@ -86,7 +86,7 @@ def plan_pairwise_exchanges(members: Sequence[int]) -> list[Pattern]:
 
 def plan_one_way_transfers(members: Sequence[int]) -> Pattern:
     """Return each worker's peers for a test transfer in which one worker of each pair only sends."""
-    return _merge_peer_assignments(
+    return _merge_worker_to_peers_maps(
         {a: ExchangePeers((b,), ()), b: ExchangePeers((), (a,))} for a, b in _pair_adjacent_workers(members)
     )
 
@@ -101,14 +101,14 @@ def plan_intra_host_exchanges(hosts: Sequence[int]) -> list[Pattern]:
     turns = zip_longest(
         *(plan_pairwise_exchanges(group) for group in group_by_host(len(hosts), hosts)), fillvalue={}
     )
-    return [_merge_peer_assignments(patterns) for patterns in turns]
+    return [_merge_worker_to_peers_maps(patterns) for patterns in turns]
 
 
 def plan_cross_host_exchange(hosts: Sequence[int]) -> Pattern:
     """Return each worker's peer for a test transfer in which all exchange with a worker of another host."""
     groups = group_by_host(len(hosts), hosts)
     ranks = [[group[k] for group in groups if k < len(group)] for k in range(max(map(len, groups)))]
-    return _merge_peer_assignments(
+    return _merge_worker_to_peers_maps(
         plan_pairwise_exchanges(members)[0] for members in ranks if len(members) > 1
     )
 
@@ -132,7 +132,7 @@ def _pair_adjacent_workers(members: Sequence[int]) -> Iterable[tuple[int, int]]:
     return zip(members[::2], members[1::2], strict=False)
 
 
-def _merge_peer_assignments(assignments: Iterable[Pattern]) -> Pattern:
+def _merge_worker_to_peers_maps(assignments: Iterable[Pattern]) -> Pattern:
     """Merge several mappings from worker to peers into one; no worker may appear in two."""
     return {worker: part for pattern in assignments for worker, part in pattern.items()}
 
@@ -166,9 +166,9 @@ class TransferTimer:
         for k in range(repeats):
             if use_barrier:
                 self.barrier()
-            began = read_clock(self.device)
+            began = read_clock_after_device_sync(self.device)
             counts = action()
-            own[k] = read_clock(self.device) - began if counts else 0.0
+            own[k] = read_clock_after_device_sync(self.device) - began if counts else 0.0
         own[repeats] = time.perf_counter() - self._began
         own = own.to(self.device)
         every = [torch.empty_like(own) for _ in range(self.workers)]
@@ -211,7 +211,7 @@ class TransferTimer:
     def barrier(self) -> None:
         """Wait for all workers and for the device."""
         dist.all_reduce(torch.zeros(1, device=self.device))
-        read_clock(self.device)
+        read_clock_after_device_sync(self.device)
 
 
 def probe_links(
@@ -284,7 +284,9 @@ class LinkProbe:
             reduced=rows,
         )
 
-    def _measure_link(self, patterns: Sequence[Pattern], seconds: float, label: str) -> LinkEstimate | None:
+    def _measure_link(
+        self, patterns: Sequence[Pattern], budget_seconds: float, label: str
+    ) -> LinkEstimate | None:
         """Time test transfers of several sizes between the given peers, and return the link's rate and
         latency.
 
@@ -294,11 +296,11 @@ class LinkProbe:
             return None
         actions = [partial(self._timer.exchange, pattern) for pattern in patterns]
         once = float(self._timer.time_transfer(partial(actions[0], MIN_RATE_BYTES), 1).max())
-        fits = MIN_RATE_BYTES * seconds / once / _TARGET_REPEATS / len(actions)
+        fits = MIN_RATE_BYTES * budget_seconds / once / _TARGET_REPEATS / len(actions)
         ascending = choose_message_sizes(
             self._clamp_message_size(fits / 2)
         )  # all sizes sum to about twice the largest
-        rows, latest = self._time_message_sizes(actions, ascending, seconds, label)
+        rows, latest = self._time_message_sizes(actions, ascending, budget_seconds, label)
         return fit_link_estimate(rows, self._compute_host_rates(latest, ascending[-1]))
 
     def _clamp_message_size(self, size: float) -> int:
@@ -306,9 +308,9 @@ class LinkProbe:
         return int(min(max(size, MIN_RATE_BYTES), self._largest))
 
     def _time_message_sizes(
-        self, actions: Sequence[Transfer], sizes: Sequence[int], seconds: float, label: str
+        self, actions: Sequence[Transfer], sizes: Sequence[int], budget_seconds: float, label: str
     ) -> tuple[list[MessageTiming], list[Times]]:
-        """Time test transfers of each message size repeatedly, for about ``seconds``.
+        """Time test transfers of each message size repeatedly, for about ``budget_seconds``.
 
         The sizes are interleaved, so that a brief network disturbance cannot spoil all repeats of one size.
 
@@ -323,7 +325,7 @@ class LinkProbe:
                     times.append(self._timer.time_transfer(partial(action, size), 1))
                 self._progress(label)
             took = self._timer.elapsed - began
-            if repeat >= MIN_REPEATS and took + took / repeat > seconds:
+            if repeat >= MIN_REPEATS and took + took / repeat > budget_seconds:
                 break
         whole = [[np.concatenate(times, axis=1) for times in parts] for parts in repeats]
         rows = [
@@ -332,53 +334,65 @@ class LinkProbe:
         ]
         return rows, whole[-1]
 
-    def _is_half_duplex(self, two_way: LinkEstimate, seconds: float) -> bool:
+    def _is_half_duplex(self, two_way_link: LinkEstimate, budget_seconds: float) -> bool:
         """Return whether the links between hosts are half duplex: a one-way transfer takes about half as long
         as a two-way one.
         """
-        at = _pick_message_size_within_budget(two_way, seconds)
-        alone = self._time_exchange(plan_one_way_transfers(self._firsts), at, seconds, "one way")
-        return two_way.latency + _compute_transmission_seconds(two_way, at) >= _HALF_DUPLEX_RATIO * alone
+        at = _pick_message_timing_within_budget(two_way_link, budget_seconds)
+        alone = self._time_exchange(plan_one_way_transfers(self._firsts), at, budget_seconds, "one way")
+        return (
+            two_way_link.latency + _compute_transmission_seconds(two_way_link, at)
+            >= _HALF_DUPLEX_RATIO * alone
+        )
 
-    def _measure_link_contention(self, link: LinkEstimate | None, seconds: float) -> float:
+    def _measure_link_contention(self, link: LinkEstimate | None, budget_seconds: float) -> float:
         """Measure how much concurrent messages slow each other down: 1 if two take twice as long as one."""
         pattern = plan_two_peer_exchange(self._hosts)
         if link is None or not pattern:
             return 1.0
-        at = _pick_message_size_within_budget(link, seconds / 2)
-        both = self._time_exchange(pattern, at, seconds / 2, "two at once")
+        at = _pick_message_timing_within_budget(link, budget_seconds / 2)
+        both = self._time_exchange(pattern, at, budget_seconds / 2, "two at once")
         return max(
             0.5, (both - link.latency) / (2 * _compute_transmission_seconds(link, at))
         )  # two are never faster than one
 
-    def _measure_single_worker_rate_fraction(self, link: LinkEstimate, seconds: float) -> float:
+    def _measure_single_worker_rate_fraction(self, link: LinkEstimate, budget_seconds: float) -> float:
         """Measure the fraction of a host's network rate that one of its workers reaches on its own."""
         pattern = plan_cross_host_exchange(self._hosts)
         most = max(len(pattern.keys() & group) for group in group_by_host(len(self._hosts), self._hosts))
         if most == 1:
             return 1.0
-        at = _pick_message_size_within_budget(link, seconds / most)
-        took = self._time_exchange(pattern, at, seconds / most, "all workers between hosts")
+        at = _pick_message_timing_within_budget(link, budget_seconds / most)
+        took = self._time_exchange(pattern, at, budget_seconds / most, "all workers between hosts")
         return max(1 / most, (took - link.latency) / (most * _compute_transmission_seconds(link, at)))
 
-    def _time_exchange(self, pattern: Pattern, timing: MessageTiming, seconds: float, label: str) -> float:
+    def _time_exchange(
+        self, pattern: Pattern, timing: MessageTiming, budget_seconds: float, label: str
+    ) -> float:
         """Return the median seconds of a few test transfers between the given peers, each started at a
         barrier.
         """
-        repeats = int(min(max(seconds / timing.seconds, 1), _TARGET_REPEATS))
+        repeats = int(min(max(budget_seconds / timing.seconds, 1), _TARGET_REPEATS))
         times = self._timer.time_transfer(
             partial(self._timer.exchange, pattern, timing.bytes), repeats, use_barrier=True
         )
         self._progress(label)
         return float(np.median(times.max(axis=0)))
 
-    def _time_all_reduces(self, links: Cluster, seconds: float) -> tuple[MessageTiming, ...]:
+    def _time_all_reduces(self, cluster: Cluster, budget_seconds: float) -> tuple[MessageTiming, ...]:
         """Time all-reduces of three sizes, as large as the time budget allows."""
-        took = NetworkCostModel(links, len(self._hosts)).estimate_all_reduce_costs().groups
-        fits = MIN_RATE_BYTES * seconds / float(took.estimate_seconds(MIN_RATE_BYTES)[0]) / _TARGET_REPEATS
+        took = NetworkCostModel(cluster, len(self._hosts)).estimate_all_reduce_costs().groups
+        fits = (
+            MIN_RATE_BYTES
+            * budget_seconds
+            / float(took.estimate_seconds(MIN_RATE_BYTES)[0])
+            / _TARGET_REPEATS
+        )
         largest = self._clamp_message_size(fits / 2)
         ascending = [largest // 16, largest // 4, largest]
-        return tuple(self._time_message_sizes([self._timer.all_reduce], ascending, seconds, "all-reduce")[0])
+        return tuple(
+            self._time_message_sizes([self._timer.all_reduce], ascending, budget_seconds, "all-reduce")[0]
+        )
 
     def _compute_host_rates(self, times: Sequence[Times], size: int) -> tuple[float, ...]:
         """Return each host's link rate in bits per second, from the times of messages of ``size`` bytes.
@@ -405,14 +419,14 @@ def choose_message_sizes(max_bytes: int) -> list[int]:
     return [size for size in first if size < last[0] / 2] + last
 
 
-def _pick_message_size_within_budget(link: LinkEstimate, seconds: float) -> MessageTiming:
+def _pick_message_timing_within_budget(link: LinkEstimate, budget_seconds: float) -> MessageTiming:
     """Pick a message size for a follow-up link test, and return its earlier timing.
 
-    It is the largest measured size that can be sent several times within ``seconds``. The fallback is the
-    smallest size that is large enough to show the link's rate.
+    It is the largest measured size that can be sent several times within ``budget_seconds``. The fallback is
+    the smallest size that is large enough to show the link's rate.
     """
     large = [row for row in link.rows if row.bytes >= MIN_RATE_BYTES]
-    return next((row for row in reversed(large) if row.seconds * _TARGET_REPEATS < seconds), large[0])
+    return next((row for row in reversed(large) if row.seconds * _TARGET_REPEATS < budget_seconds), large[0])
 
 
 def _compute_transmission_seconds(link: LinkEstimate, timing: MessageTiming) -> float:
@@ -443,5 +457,5 @@ def translate_connection_errors() -> Iterator[None]:
         me = dist.get_rank()
         others = [worker for worker in range(dist.get_world_size()) if worker != me]
         raise WorkerStatusStore(me, "probe").make_peer_lost_error(
-            others, -1, describe_cause(error)
+            others, -1, summarize_distributed_error(error)
         ) from error

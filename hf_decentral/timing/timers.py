@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from hf_decentral.engine.hooks import ModelHook
+from hf_decentral.engine.hooks import CopySafeModuleHook
 from hf_decentral.transport.stopwatch import DEVICES_WITH_STREAMS
 
 Timestamp = Any
@@ -134,7 +134,7 @@ class StepPhaseTimer:
             ),
         ]
         if model is not None:
-            self._hooks.append(model.register_forward_hook(ModelHook(self._record_forward_end)))
+            self._hooks.append(model.register_forward_hook(CopySafeModuleHook(self._record_forward_end)))
 
     @property
     def records(self) -> list[StepPhaseTimes]:
@@ -214,16 +214,18 @@ class StepPhaseTimer:
         )
 
 
-def summarize_step_records(records: Sequence[StepPhaseTimes], sizes: Sequence[int]) -> StepTimeSummary:
+def summarize_step_records(
+    records: Sequence[StepPhaseTimes], parameter_bytes: Sequence[int]
+) -> StepTimeSummary:
     """Combine per-step timestamps into a summary of compute, optimizer and gradient-ready times.
 
-    ``sizes`` holds the bytes of each trainable parameter.
+    ``parameter_bytes`` holds the bytes of each trainable parameter.
     """
     forward = [
         record.forward_seconds / record.compute_seconds for record in records if record.forward_seconds
     ]
     ready = []
-    for k, size in enumerate(sizes):
+    for k, size in enumerate(parameter_bytes):
         shares = [record.ready_seconds[k] / record.compute_seconds for record in records]
         known = [share for share in shares if not math.isnan(share)]
         if known:
@@ -233,5 +235,5 @@ def summarize_step_records(records: Sequence[StepPhaseTimes], sizes: Sequence[in
         tuple(record.local_seconds for record in records),
         median(forward) if forward else None,
         tuple(ready),
-        sum(sizes),
+        sum(parameter_bytes),
     )

@@ -47,7 +47,7 @@ _TYPED_RATE = re.compile(
 )
 
 
-def bits_per_second(rate: str) -> float | None:
+def parse_bit_rate(rate: str) -> float | None:
     """Parse a rate such as ``"200mbit"`` into bits per second; return None for ``"none"``."""
     if rate == "none":
         return None
@@ -59,12 +59,12 @@ def bits_per_second(rate: str) -> float | None:
 
 
 def serialize_rate(bits: float | None) -> str:
-    """Return a rate as text that :func:`bits_per_second` parses; ``"none"`` for None or infinity."""
+    """Return a rate as text that :func:`parse_bit_rate` parses; ``"none"`` for None or infinity."""
     return "none" if bits is None or math.isinf(bits) else f"{bits / 1e6:.6f}mbit"
 
 
-def normalize_rate(flag: str, text: str) -> str:
-    """Validate a rate that the user typed, and return it in the form that :func:`bits_per_second` parses.
+def normalize_bit_rate_flag(flag: str, text: str) -> str:
+    """Validate a rate that the user typed, and return it in the form that :func:`parse_bit_rate` parses.
 
     Args:
         text: ``25gbit``, ``25 Gbit/s``, ``25Gbps``, ``1.6tbit``, or a name of :data:`LINKS`.
@@ -77,7 +77,7 @@ def normalize_rate(flag: str, text: str) -> str:
         raise _make_invalid_rate_error(f"{flag}={text!r} was given")
     number, prefix = match[1], match[2].lower()
     known = f"{number}{prefix}bit"
-    bits = bits_per_second(known) or 0.0
+    bits = parse_bit_rate(known) or 0.0
     if not match[3] or match[3] == "Bps":
         raise SettingsError(
             f"{flag}={text!r} was given",
@@ -105,7 +105,7 @@ def format_number(value: float) -> str:
 
 def format_link_rate(text: str) -> str:
     """Convert a link rate as stored in a cluster file into short text for display, such as ``25gbit``."""
-    return format_rate(bits_per_second(text))
+    return format_rate(parse_bit_rate(text))
 
 
 def parse_parameter_count(flag: str, text: str) -> float:
@@ -121,12 +121,14 @@ def parse_parameter_count(flag: str, text: str) -> float:
     return value
 
 
-def check_range(flag: str, value: float, minimum: float, maximum: float, unit: str, question: str) -> float:
+def check_flag_in_range(
+    flag: str, value: float, minimum: float, maximum: float, unit: str, advice: str
+) -> float:
     """Return ``value`` if it is between ``minimum`` and ``maximum``; otherwise raise a
     :class:`SettingsError`.
     """
     if not minimum <= value <= maximum:  # also refuses NaN
-        raise out_of_range(flag, value, f"{minimum:g} to {maximum:,.6g} {unit}".rstrip(), question)
+        raise out_of_range(flag, value, f"{minimum:g} to {maximum:,.6g} {unit}".rstrip(), advice)
     return value
 
 

@@ -93,19 +93,19 @@ class Topology:
         """Return the rounds in which some workers communicate. For a random topology without a period, look
         at the first 64 steps.
         """
-        return [round for round in self.list_repeating_rounds() or self.rounds() if not round.idle]
+        return [round for round in self.list_repeating_rounds() or self.rounds() if not round.is_idle]
 
     def rounds(self, count: int | None = None) -> tuple[Round, ...]:
         """Return the first ``count`` rounds; by default one full cycle, or 64 rounds if they never repeat."""
         return tuple(self.at(step) for step in range(count or self.period or 64))
 
 
-def compose_rounds(matrices: Iterable[Tensor]) -> Tensor:
+def multiply_mixing_matrices(matrices: Iterable[Tensor]) -> Tensor:
     """Return the mixing matrix of several rounds that are applied one after the other."""
     return reduce(lambda before, weights: weights @ before, matrices)
 
 
-def unsupported_workers_error(
+def make_worker_count_error(
     name: str, workers: int, requirement: str, is_supported: Callable[[int], bool]
 ) -> TopologyError:
     """Return the error for an unsupported number of workers, which names the nearest supported ones."""

@@ -139,7 +139,7 @@ def _merge_parallel_rounds(schedules: Sequence[list[_RoundGroupsAndEdges]]) -> l
 
 
 def _build_round(step: _RoundGroupsAndEdges, workers: int) -> Round:
-    rows: list[Row] = list(Round.average(step.groups, workers).rows)
+    rows: list[Row] = list(Round.from_averaging_groups(step.groups, workers).rows)
     peers: dict[int, dict[int, float]] = {}
     for i, j, weight in step.edges:
         peers.setdefault(i, {})[j] = weight

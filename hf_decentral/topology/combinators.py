@@ -9,7 +9,7 @@ from math import gcd, inf
 
 from hf_decentral.errors import SettingsError, no_workers_left_error, out_of_range
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Topology, compose_rounds
+from hf_decentral.topology.base import Topology, multiply_mixing_matrices
 
 _MAX_PERIOD = 1_000_000  # steps in a period; checks iterate over all of them
 
@@ -100,7 +100,9 @@ def rounds(count: int, topology: Topology) -> Topology:
     def compose(step: int) -> Round:
         if count == 1:
             return topology(step)
-        return Round.from_matrix(compose_rounds(topology(step * count + k).matrix() for k in range(count)))
+        return Round.from_matrix(
+            multiply_mixing_matrices(topology(step * count + k).matrix() for k in range(count))
+        )
 
     return Topology(
         f"rounds({count}, {topology.name})",
@@ -135,7 +137,7 @@ def lazy(topology: Topology) -> Topology:
 
 
 def _halve_neighbour_mixing_weights(round: Round) -> Round:
-    if round.idle:
+    if round.is_idle:
         return round
     rows = ({j: weight / 2 for j, weight in row} for row in round.rows)
     halves = ({**row, i: row.get(i, 0.0) + 0.5} for i, row in enumerate(rows))
@@ -190,7 +192,7 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
         lambda step: (
             _drop_workers_from_push_sum_round(topology(step), gone)
             if topology.push
-            else topology(step).without(gone)
+            else topology(step).without_workers(gone)
         ),
         phases=tuple(without(gone, phase) for phase in topology.phases),
         change=topology.change,

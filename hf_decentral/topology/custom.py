@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import TopologyError, out_of_range
 from hf_decentral.rounds import Round
-from hf_decentral.topology.base import Topology, compose_rounds
+from hf_decentral.topology.base import Topology, multiply_mixing_matrices
 from hf_decentral.topology.spectrum import spectral_radius
 from hf_decentral.topology.static import build_metropolis_round
 
@@ -44,13 +44,13 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
         count = workers
     edges = {(min(i, j), max(i, j)) for i, j in edges if i != j}
     round = build_metropolis_round(count, edges)
-    part = find_reachable([round.senders(worker) for worker in range(count)], 0)
+    part = find_reachable_workers([round.senders(worker) for worker in range(count)], 0)
     if len(part) < count:
         raise _not_connected_error(sorted(part), sorted(set(range(count)) - part))
-    return Topology.from_rounds(name or f"graph-{round.key}", [round])
+    return Topology.from_rounds(name or f"graph-{round.fingerprint}", [round])
 
 
-def find_reachable(successors: Sequence[Iterable[int]], start: int) -> set[int]:
+def find_reachable_workers(successors: Sequence[Iterable[int]], start: int) -> set[int]:
     """Return the workers reachable from ``start``, itself included, given each one's successors."""
     seen, todo = {start}, [start]
     while todo:
@@ -159,7 +159,7 @@ def custom(matrix: Any, name: str | None = None, push: bool = False) -> Topology
     _check_reaches_consensus(matrices)
     rounds = [Round.from_matrix(weights) for weights in matrices]
     if name is None:
-        keys = " ".join(round.key for round in rounds)
+        keys = " ".join(round.fingerprint for round in rounds)
         name = f"custom-{hashlib.blake2b(keys.encode(), digest_size=6).hexdigest()}"
     return Topology.from_rounds(name, rounds, push=push)
 
@@ -231,15 +231,15 @@ def _check_reaches_consensus(matrices: Sequence[Tensor]) -> None:
     linked = torch.stack([weights > 0 for weights in matrices]).any(0)
     senders, receivers = ([row.nonzero().flatten().tolist() for row in way] for way in (linked, linked.T))
     all_workers = set(range(workers))
-    receiving = find_reachable(receivers, 0)
+    receiving = find_reachable_workers(receivers, 0)
     if receiving != all_workers:
         raise _not_connected_error(sorted(receiving), sorted(all_workers - receiving))
-    sending = find_reachable(senders, 0)
+    sending = find_reachable_workers(senders, 0)
     if sending != all_workers:
         raise _not_connected_error(sorted(all_workers - sending), sorted(sending))
     if all(bool((weights.diagonal() > 0).all()) for weights in matrices):
         return  # a connected graph with positive own weights always mixes
-    if spectral_radius(compose_rounds(matrices) - 1 / workers) > 1 - 1e-9:
+    if spectral_radius(multiply_mixing_matrices(matrices) - 1 / workers) > 1 - 1e-9:
         raise TopologyError(
             "the rounds pass values around and never approach the mean",
             "differences shrink over a period (its second eigenvalue is below 1)",

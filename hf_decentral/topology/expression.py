@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name
-from hf_decentral.names import ParsedCall, parse_call
+from hf_decentral.names import ParsedCallExpression, parse_call_expression
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then
 
@@ -26,30 +26,32 @@ COMBINATORS: dict[str, tuple[Callable[..., Topology], Kinds]] = {
 
 
 def evaluate_expression(
-    text: str, known: Mapping[str, int], build: Callable[[str, tuple[int, ...]], Topology]
+    text: str,
+    max_arguments_by_name: Mapping[str, int],
+    build_topology: Callable[[str, tuple[int, ...]], Topology],
 ) -> Topology:
     """Build the topology that an expression describes.
 
     Args:
         text: for example ``"every(8, ring)"``.
-        known: the names of topologies, and how many arguments each takes.
-        build: builds a topology from its name and arguments.
+        max_arguments_by_name: the names of topologies, and how many arguments each takes.
+        build_topology: builds a topology from its name and arguments.
     """
 
     def evaluate_node(call: Any, kind: type) -> Any:
         if kind is not Topology and type(call) in (int, kind):
             return call
-        if kind is not Topology or not isinstance(call, ParsedCall):
+        if kind is not Topology or not isinstance(call, ParsedCallExpression):
             raise _syntax_error(text)
         name, arguments = call
-        if name in known:
+        if name in max_arguments_by_name:
             if arguments is not None:
-                _check_arguments(text, name, arguments, known[name])
-            return build(name, arguments or ())
+                _check_arguments(text, name, arguments, max_arguments_by_name[name])
+            return build_topology(name, arguments or ())
         if arguments is None:
-            raise unknown_name("topology", name, known)
+            raise unknown_name("topology", name, max_arguments_by_name)
         if name not in COMBINATORS:
-            taking = [name for name, most in known.items() if most]
+            taking = [name for name, most in max_arguments_by_name.items() if most]
             raise unknown_name("combinator of topologies", name, [*COMBINATORS, *taking])
         make, kinds = COMBINATORS[name]
         if len(arguments) != len(kinds):
@@ -57,7 +59,7 @@ def evaluate_expression(
         return make(*map(evaluate_node, arguments, kinds))
 
     try:
-        call = parse_call(text)
+        call = parse_call_expression(text)
     except ValueError:
         raise _syntax_error(text) from None
     topology: Topology = evaluate_node(call, Topology)

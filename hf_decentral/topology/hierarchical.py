@@ -28,18 +28,23 @@ def hierarchical(workers: int, hosts: Hosts = None) -> Topology:
     members = group_by_host(workers, hosts)
     count = len(members)
     if count == 1:
-        return Topology.from_rounds("hierarchical", [Round.average(members, workers)])
+        return Topology.from_rounds("hierarchical", [Round.from_averaging_groups(members, workers)])
     if len({len(group) for group in members}) == 1:
-        rounds = [_build_host_mean_round(edges, members, workers) for edges in list_base2_edges(range(count))]
+        rounds = [
+            _build_weighted_host_pair_round(edges, members, workers)
+            for edges in list_base2_edges(range(count))
+        ]
     else:
         rounds = [
-            _build_host_pair_round(_pair_hosts(1 << k, count), members, workers)
+            _build_host_pair_average_round(_pair_hosts_at_distance(1 << k, count), members, workers)
             for k in range((count - 1).bit_length())
         ]
     return Topology.from_rounds("hierarchical", rounds, hosts)
 
 
-def _build_host_mean_round(edges: Sequence[WeightedEdge], host_groups: list[Group], workers: int) -> Round:
+def _build_weighted_host_pair_round(
+    edges: Sequence[WeightedEdge], host_groups: list[Group], workers: int
+) -> Round:
     """Return the round in which the workers of each host take their host's mean, mixed with a partner host's
     mean by the weight of their edge. All hosts have the same number of workers.
     """
@@ -55,12 +60,14 @@ def _build_host_mean_round(edges: Sequence[WeightedEdge], host_groups: list[Grou
     return Round(tuple(rows))
 
 
-def _build_host_pair_round(pairs: Sequence[tuple[int, int]], host_groups: list[Group], workers: int) -> Round:
+def _build_host_pair_average_round(
+    pairs: Sequence[tuple[int, int]], host_groups: list[Group], workers: int
+) -> Round:
     """Return the round in which all workers of each pair of hosts average together; an unpaired host averages
     internally.
     """
     unions = [host_groups[i] + host_groups[j] for i, j in pairs]
-    return Round.average([*unions, *_find_unpaired_hosts(pairs, host_groups)], workers)
+    return Round.from_averaging_groups([*unions, *_find_unpaired_hosts(pairs, host_groups)], workers)
 
 
 def _find_unpaired_hosts(pairs: Sequence[tuple[int, int]], host_groups: list[Group]) -> list[Group]:
@@ -83,14 +90,16 @@ def aer(workers: int, hosts: Hosts = None) -> Topology:
     members = group_by_host(workers, hosts)
     count = len(members)
     if count == 1:
-        return Topology.from_rounds("aer", [Round.average(members, workers)])
+        return Topology.from_rounds("aer", [Round.from_averaging_groups(members, workers)])
     even = len({len(group) for group in members}) == 1
     if even and count & (count - 1):
         rounds = [
             _build_cross_host_round(edges, members, workers) for edges in list_base2_edges(range(count))
         ]
     else:
-        rounds = [Round.average(groups, workers) for groups in _list_worker_groups_per_round(members)]
+        rounds = [
+            Round.from_averaging_groups(groups, workers) for groups in _list_worker_groups_per_round(members)
+        ]
     return Topology.from_rounds("aer", rounds)
 
 
@@ -101,7 +110,7 @@ def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]
     rounds: list[list[Group]] = []
     number = 0  # the count of pairs continues across distances
     for bit in range((len(host_groups) - 1).bit_length()):
-        pairs = _pair_hosts(1 << bit, len(host_groups))
+        pairs = _pair_hosts_at_distance(1 << bit, len(host_groups))
         first = _find_unpaired_hosts(pairs, host_groups)
         second = list(first)
         for i, j in pairs:
@@ -113,7 +122,7 @@ def _list_worker_groups_per_round(host_groups: list[Group]) -> list[list[Group]]
     return rounds
 
 
-def _pair_hosts(distance: int, count: int) -> list[tuple[int, int]]:
+def _pair_hosts_at_distance(distance: int, count: int) -> list[tuple[int, int]]:
     """Return the most disjoint pairs of hosts ``(j, j + distance)`` that fit on a ring of ``count`` hosts,
     sorted.
 
@@ -144,7 +153,7 @@ def _build_cross_host_round(edges: Sequence[WeightedEdge], host_groups: list[Gro
     the Base-2 graph's first round has only weights of 1/2.
     """
     if all(weight == 0.5 for _, _, weight in edges):
-        return _build_host_pair_round([(i, j) for i, j, _ in edges], host_groups, workers)
+        return _build_host_pair_average_round([(i, j) for i, j, _ in edges], host_groups, workers)
     rows: list[Row] = [((worker, 1.0),) for worker in range(workers)]
     for i, j, weight in edges:
         for a, b in zip(host_groups[i], host_groups[j], strict=True):

@@ -23,7 +23,7 @@ def random_matching(workers: int, hosts: Hosts = None, seed: int = 0) -> Topolog
     @lru_cache(maxsize=_CACHED_ROUNDS)
     def at(step: int) -> Round:
         order = draw_permutation(workers, "matching", seed, step)
-        return Round.average(zip(order[::2], order[1::2], strict=False), workers)
+        return Round.from_averaging_groups(zip(order[::2], order[1::2], strict=False), workers)
 
     return Topology("random_matching", workers, None, at)
 
@@ -57,5 +57,7 @@ def random_groups(workers: int, hosts: Hosts = None, size: int = 4, seed: int = 
         raise out_of_range("size", size, "3 or more", "use random_matching for pairs")
     count = max(1, workers // size)
     orders = [draw_permutation(workers, "groups", seed, draw) for draw in range(_DRAWS if count > 1 else 1)]
-    rounds = [Round.average([order[k::count] for k in range(count)], workers) for order in orders]
+    rounds = [
+        Round.from_averaging_groups([order[k::count] for k in range(count)], workers) for order in orders
+    ]
     return Topology.from_rounds("random_groups", rounds)

@@ -9,14 +9,19 @@ from hf_decentral.errors import SettingsError, TopologyError, get_expectation
 from hf_decentral.rounds import Round
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.topology.spectrum import MAX_ROUNDS, Spectrum, measure_contraction, measure_mixing
-from hf_decentral.topology.traffic import count_mean_copies_sent
+from hf_decentral.topology.spectrum import (
+    MAX_ROUNDS,
+    Spectrum,
+    measure_consensus_contraction,
+    measure_mixing_speed,
+)
+from hf_decentral.topology.traffic import count_mean_model_copies_sent
 
 MAX_SPECTRUM_WORKERS = 128  # the spectrum of larger matrices takes minutes
 REDUCTION_FACTOR = 1e6  # by which `measure_rounds_to_consensus` shrinks the consensus distance
 
 
-def ignores_hosts(name: str, workers: int, hosts: Hosts) -> bool:
+def is_independent_of_host_layout(name: str, workers: int, hosts: Hosts) -> bool:
     """Return whether a topology has the same rounds on ``hosts`` as with one worker per host."""
     return build(name, workers, hosts).rounds() == build(name, workers).rounds()
 
@@ -25,7 +30,7 @@ def format_round(round: Round) -> str:
     """Format a round as one line of text: ``{0,1}`` is a group that averages, ``0 <-> 2 (0.67)`` a pair with
     its weight, and ``0 <- 1 (0.5)`` a one-way link.
     """
-    if round.idle:
+    if round.is_idle:
         return "no exchange"
     if round.groups is None and (shifts := _find_common_neighbour_offsets(round)):
         return "each i <- " + ", ".join(f"i{shift:+d} ({weight:.3g})" for shift, weight in shifts)
@@ -73,11 +78,11 @@ def summarize_topology(topology: Topology, mixing: Spectrum | None) -> dict[str,
         "rounds": [
             {"rows": round.rows} if round.groups is None else {"groups": round.groups} for round in rounds
         ],
-        "sent_multiple": count_mean_copies_sent(topology, rounds),
+        "sent_multiple": count_mean_model_copies_sent(topology, rounds),
         "exact_after": period and period.exact,
         "second_eigenvalue": period and period.second_eigenvalue,
         "spectral_gap": period and 1 - period.second_eigenvalue,
-        "expected_contraction": measure_contraction(topology)
+        "expected_contraction": measure_consensus_contraction(topology)
         if topology.list_repeating_rounds() is None
         else None,
         "contraction": period and period.contraction,
@@ -91,7 +96,7 @@ def measure_rounds_to_consensus(topology: str, workers: int) -> dict[str, Any]:
     """
     cell = {"topology": topology, "workers": workers}
     try:
-        result = measure_mixing(build(topology, workers), REDUCTION_FACTOR)
+        result = measure_mixing_speed(build(topology, workers), REDUCTION_FACTOR)
     except (SettingsError, TopologyError) as error:
         return {**cell, "rounds": None, "exact_after": None, "how": None, "reason": get_expectation(error)}
     return {

@@ -77,5 +77,5 @@ def find_sharded_rounds(topology: Topology) -> dict[str, dict[int, ShardAssignme
         for round in dict.fromkeys(topology.rounds()):
             shards = assign_shards(round, topology.hosts)
             if shards:
-                by_round[round.key] = shards
+                by_round[round.fingerprint] = shards
     return by_round

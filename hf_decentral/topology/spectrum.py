@@ -11,7 +11,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from hf_decentral.rounds import Round, Row
-from hf_decentral.topology.base import Topology, compose_rounds
+from hf_decentral.topology.base import Topology, multiply_mixing_matrices
 
 if TYPE_CHECKING:
     from numpy import ndarray as Array
@@ -52,18 +52,18 @@ def spectrum(topology: Topology) -> Spectrum:
 
     matrices = [round.matrix() for round in topology.rounds()]
     mean = torch.full_like(matrices[0], 1.0 / topology.workers)
-    rest = compose_rounds(matrices) - mean
+    rest = multiply_mixing_matrices(matrices) - mean
     # For redrawn rounds the count would hold for one draw only.
     exact = None if topology.list_repeating_rounds() is None else _count_rounds_to_exact_mean(matrices, mean)
     return Spectrum(
         exact=exact,
         second_eigenvalue=0.0 if exact else spectral_radius(rest),
         contraction=0.0 if exact else float(torch.linalg.matrix_norm(rest, 2)),
-        largest_stable_step=largest_stable_step(matrices),
+        largest_stable_step=compute_max_stable_step_size(matrices),
     )
 
 
-def measure_contraction(topology: Topology) -> float:
+def measure_consensus_contraction(topology: Topology) -> float:
     """Return the mean factor by which a round shrinks the workers' squared distance from their mean,
     ``sum_i |x_i - mean|^2``.
 
@@ -78,7 +78,7 @@ def measure_contraction(topology: Topology) -> float:
     return (squares - 1) / (workers - 1) if workers > 1 else 0.0
 
 
-def largest_stable_step(matrices: Sequence[Tensor]) -> float:
+def compute_max_stable_step_size(matrices: Sequence[Tensor]) -> float:
     """Return the largest learning rate times curvature, ``a``, up to which gossip SGD with the mixing
     matrices ``M_t`` is stable, that is, ``prod_t (M_t - a I)`` has spectral radius <= 1.
 
@@ -89,7 +89,7 @@ def largest_stable_step(matrices: Sequence[Tensor]) -> float:
     eye = torch.eye(len(matrices[0]), dtype=torch.float64)
 
     def is_unstable(a: float, slack: float) -> bool:
-        period = compose_rounds(weights - a * eye for weights in matrices)
+        period = multiply_mixing_matrices(weights - a * eye for weights in matrices)
         return spectral_radius(period, stop_below=1.0) > 1 + slack
 
     low = 0.0
@@ -153,7 +153,9 @@ class MixingSpeed:
     how: str = "run"
 
 
-def measure_mixing(topology: Topology, factor: float = 1e6, max_rounds: int = MAX_ROUNDS) -> MixingSpeed:
+def measure_mixing_speed(
+    topology: Topology, factor: float = 1e6, max_rounds: int = MAX_ROUNDS
+) -> MixingSpeed:
     """Count the rounds that a topology needs to bring random worker values ``factor`` times closer to their
     mean.
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from math import isqrt
 
 from hf_decentral.rounds import Round, Row
-from hf_decentral.topology.base import Hosts, Topology, build_circulant_round, unsupported_workers_error
+from hf_decentral.topology.base import Hosts, Topology, build_circulant_round, make_worker_count_error
 
 
 def ring(workers: int, hosts: Hosts = None) -> Topology:
@@ -14,13 +14,13 @@ def ring(workers: int, hosts: Hosts = None) -> Topology:
     is the complete graph.
     """
     if workers < 4:
-        return Topology.from_rounds("ring", [Round.average([range(workers)], workers)])
+        return Topology.from_rounds("ring", [Round.from_averaging_groups([range(workers)], workers)])
     return Topology.from_rounds("ring", [build_circulant_round({-1: 1 / 3, 0: 1 / 3, 1: 1 / 3}, workers)])
 
 
 def complete(workers: int, hosts: Hosts = None) -> Topology:
     """Return the complete graph: every round is the mean of all workers. ``hosts`` is ignored."""
-    return Topology.from_rounds("complete", [Round.average([range(workers)], workers)])
+    return Topology.from_rounds("complete", [Round.from_averaging_groups([range(workers)], workers)])
 
 
 def star(workers: int, hosts: Hosts = None) -> Topology:
@@ -64,7 +64,7 @@ def hypercube(workers: int, hosts: Hosts = None) -> Topology:
     All weights are ``1 / (r + 1)``, and the second eigenvalue is ``1 - 2 / (r + 1)``. ``hosts`` is ignored.
     """
     if not is_power_of_two(workers):
-        raise unsupported_workers_error("hypercube", workers, "a power of two of workers", is_power_of_two)
+        raise make_worker_count_error("hypercube", workers, "a power of two of workers", is_power_of_two)
     bits = [1 << bit for bit in range(workers.bit_length() - 1)]
     weight = 1 / (len(bits) + 1)
     rows = [tuple((j, weight) for j in sorted([i, *(i ^ bit for bit in bits)])) for i in range(workers)]
@@ -88,7 +88,7 @@ def torus(workers: int, hosts: Hosts = None) -> Topology:
         return Topology.from_rounds("torus", [Round.identity(1)])
     a, b = _choose_grid_shape(workers)
     if a == 1:
-        raise unsupported_workers_error("torus", workers, "a x b workers, a and b 3 or more", can_form_torus)
+        raise make_worker_count_error("torus", workers, "a x b workers, a and b 3 or more", can_form_torus)
     rows = []
     for i in range(workers):
         row, column = divmod(i, b)

@@ -34,13 +34,15 @@ def count_model_copies_sent(
     )
 
 
-def count_mean_copies_sent(topology: Topology, rounds: Sequence[Round], compressed: bool = False) -> float:
+def count_mean_model_copies_sent(
+    topology: Topology, rounds: Sequence[Round], compressed: bool = False
+) -> float:
     """Return what a worker sends per round, in multiples of the parameters' size, averaged over all workers
     and the given rounds of a topology.
     """
     shards = find_sharded_rounds(topology)
     return fmean(
-        fmean(count_model_copies_sent(round, compressed, shards.get(round.key) if shards else None))
+        fmean(count_model_copies_sent(round, compressed, shards.get(round.fingerprint) if shards else None))
         for round in rounds
     )
 

@@ -15,7 +15,7 @@ from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
 from hf_decentral.config.options import option
-from hf_decentral.config.settings import SettingFlags, Settings, read_flags
+from hf_decentral.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name
 from hf_decentral.log import warn_once
@@ -56,7 +56,7 @@ class DecentralizedArguments(SettingFlags):
     )
 
     def __post_init__(self) -> None:
-        use_algorithm_optimizer(self)
+        set_optim_from_algorithm(self)
         name = parse_optimizer_name(self.optim)
         resolve_training_settings(self)  # reject conflicting settings early
         if not getattr(self, "use_cpu", False):
@@ -96,9 +96,9 @@ def _get_optimizer_name(optim: Any) -> str:
     return str(getattr(optim, "value", optim))  # transformers may hold a member of its enumeration
 
 
-def use_algorithm_optimizer(args: Any) -> None:
+def set_optim_from_algorithm(args: Any) -> None:
     """Replace the default ``--optim`` by the optimizer that ``--algorithm`` implies, and warn of it."""
-    run = resolve_settings(read_flags(args))
+    run = resolve_settings(get_settings_from_flags(args))
     algorithm = run.build_algorithm()
     if algorithm is None or _get_optimizer_name(args.optim) != str(TrainingArguments.default_optim):
         return
@@ -108,7 +108,7 @@ def use_algorithm_optimizer(args: Any) -> None:
     )
     adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
     changed = [flag for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag)]
-    if changed and "betas" not in table.list_settings(name):
+    if changed and "betas" not in table.get_optimizer_argument_names(name):
         message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
     warn_once(message)
     args.optim = args._adopted_optim = name
@@ -120,10 +120,12 @@ def warn_if_optim_unused(args: Any, script_optimizer: Any) -> None:
         warn_once(f"--optim {args.optim} is not used: the script passes its own optimizer to the Trainer.")
 
 
-def replaced_default_optimizer(args: Any) -> bool:
+def was_default_optimizer_replaced(args: Any) -> bool:
     """Return whether ``--algorithm`` replaced the default AdamW by an optimizer with incompatible state."""
     name = _get_optimizer_name(args.optim)
-    return name == getattr(args, "_adopted_optim", None) and "amsgrad" not in table.list_settings(name)
+    return name == getattr(
+        args, "_adopted_optim", None
+    ) and "amsgrad" not in table.get_optimizer_argument_names(name)
 
 
 def revert_to_default_optimizer(args: Any) -> None:
@@ -156,16 +158,16 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     Values in ``--optim_args`` override the other training arguments.
     """
     name, run = parse_optimizer_name(args.optim), resolve_training_settings(args)
-    row, known = table.get_row(name), table.list_settings(name)
+    row, known = table.get_row(name), table.get_optimizer_argument_names(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
-    if not row.model_builder:
+    if not row.from_model_factory:
         values |= {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
         values |= {setting: getattr(run, setting) for setting in table.WINDOW}
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= _parse_optim_args(args.optim_args)
     table.check_settings(name, values)
     # The Trainer treats this as a factory, and calls it with the model.
-    return partial(partial, table.build, name) if row.model_builder else row.make, values
+    return partial(partial, table.build, name) if row.from_model_factory else row.make, values
 
 
 def _parse_optim_args(text: str | None) -> dict[str, Any]:
@@ -188,20 +190,20 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
 
 def resolve_training_settings(args: TrainingArguments) -> Settings:
     """Return the hf_decentral settings for a ``TrainingArguments`` object, with where each was set."""
-    run = resolve_settings(read_flags(args))
+    run = resolve_settings(get_settings_from_flags(args))
     return run if is_our_optimizer(args.optim) else default_to_all_reduce(run)
 
 
 def make_plugin(args: TrainingArguments) -> DecentralizedPlugin:
     """Return a ``DecentralizedPlugin`` for these training arguments, not yet attached to an Accelerator."""
-    plugin = DecentralizedPlugin(**read_flags(args))
+    plugin = DecentralizedPlugin(**get_settings_from_flags(args))
     plugin.settings = resolve_training_settings(args)
     return plugin
 
 
-def warn_of_fallbacks(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
+def warn_of_all_reduce_or_fsdp_fallback(plugin: DecentralizedPlugin, args: TrainingArguments) -> None:
     """Warn on rank 0 if the run falls back to All-Reduce, or if FSDP will save no model file."""
-    named = plugin.settings.is_given("topology") or plugin.averaging != Settings.averaging
+    named = plugin.settings.is_explicitly_set("topology") or plugin.averaging != Settings.averaging
     if not plugin.gossips and not named and plugin.workers > 1 and args.process_index == 0:
         logger.warning(
             "no topology was given, so --optim %s uses All-Reduce; with --topology aer the workers "

@@ -12,7 +12,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.plugin.meter import Meter, estimate_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.lockstep import make_checked_gather
+from hf_decentral.trainer.lockstep import make_desync_detecting_gather
 
 
 class StepTimer(TrainerCallback):
@@ -68,7 +68,7 @@ class WorkerMetrics:
         self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
         self._steps += 1
 
-    def collect_metrics(self, plugin: DecentralizedPlugin, distance: bool) -> dict[str, Any]:
+    def collect_metrics(self, plugin: DecentralizedPlugin, with_consensus_distance: bool) -> dict[str, Any]:
         """Return the workers' loss range, bytes sent and waiting time, to add to a log entry.
 
         With ``distance=True`` the call is collective, and adds how far the workers' weights are from their
@@ -80,7 +80,7 @@ class WorkerMetrics:
         ] or self.losses
         metrics: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
         self.losses, self._shares, self._steps = [], [], 0
-        if distance:
+        if with_consensus_distance:
             metrics["consensus_distance"] = estimate_distance(plugin)
         metrics["sent_bytes"] = plugin.sent_bytes - self._before[0]
         metrics["waited_seconds"] = plugin.waited_seconds - self._before[1]
@@ -101,7 +101,7 @@ class WeightAverager:
         )
 
     @contextmanager
-    def averaged(self, model: nn.Module, operation: str) -> Iterator[None]:
+    def use_averaged_weights(self, model: nn.Module, operation: str) -> Iterator[None]:
         """Give the model the workers' average weights in this context. Collective unless already equal."""
         if (
             self._inside
@@ -110,7 +110,7 @@ class WeightAverager:
         ):
             yield
             return
-        make_checked_gather(self._plugin, operation)(
+        make_desync_detecting_gather(self._plugin, operation)(
             None
         )  # fails clearly if only some workers made this call
         with self._plugin.averaged(model):

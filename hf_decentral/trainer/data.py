@@ -50,10 +50,10 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
         args.output_dir = folder
 
 
-def average_over_shard_group(items: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
+def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
     """Average a token count over the processes that share one FSDP2 replica. All of them must call it."""
     group = accelerator.torch_device_mesh["dp_shard_cp"].get_group()
-    total = items.to(accelerator.device, torch.float32)
+    total = token_count.to(accelerator.device, torch.float32)
     dist.all_reduce(total, group=group)
     return total / dist.get_world_size(group)
 
@@ -71,13 +71,13 @@ def _describe_loader_size(loader: Any) -> str:
     return batches + rows
 
 
-def agree_on_step_counts(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any, ...]:
+def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the epoch and step counts of the worker with the fewest batches, on all workers. Collective.
 
     The input and the result are tuples as ``Trainer.set_initial_training_values`` returns them: epochs, steps
     per epoch, examples, training samples, batch size, batches per epoch, total steps.
     """
-    gathered = gather((schedule[5], schedule[0], schedule[1], schedule[6]))
+    gathered = gather((step_counts[5], step_counts[0], step_counts[1], step_counts[6]))
     batches, fewest = [count for count, *_ in gathered], min(gathered)
     if fewest[0] == 0:
         workers = [worker for worker, count in enumerate(batches) if count == 0]
@@ -88,10 +88,10 @@ def agree_on_step_counts(gather: Gather, schedule: tuple[Any, ...]) -> tuple[Any
             "dataloader_drop_last=True drops what does not fill a batch on every worker",
         )
     if fewest == gathered[0] == max(gathered):
-        return schedule
+        return step_counts
     logger.warning("workers have %s batches; each epoch ends for all after %d", batches, fewest[0])
     count, epochs, updates, steps = fewest
-    return (epochs, updates, *schedule[2:5], count, steps)
+    return (epochs, updates, *step_counts[2:5], count, steps)
 
 
 class StreamEndGuard:
@@ -137,7 +137,7 @@ class StreamEndGuard:
         return []
 
 
-def find_stream_resume_position(checkpoint: str, accumulation: int, max_steps: int) -> tuple[int, int]:
+def find_stream_resume_position(checkpoint: str, accumulation_steps: int, max_steps: int) -> tuple[int, int]:
     """Return the epoch at which a run on a stream resumes, and how many of its batches to skip.
 
     On data of unknown length the stock Trainer counts all steps as part of the first epoch, so a run that
@@ -148,10 +148,10 @@ def find_stream_resume_position(checkpoint: str, accumulation: int, max_steps: i
     """
     state = TrainerState.load_from_json(str(Path(checkpoint) / TRAINER_STATE_NAME))
     if state.global_step >= max_steps:
-        return 0, max_steps * accumulation
+        return 0, max_steps * accumulation_steps
     # Trainer._run_epoch: epoch + batches / (max_steps * accumulation), of the run that was saved.
     epoch, part = divmod(state.epoch or 0, 1)
-    return int(epoch), round(part * state.max_steps * accumulation)
+    return int(epoch), round(part * state.max_steps * accumulation_steps)
 
 
 class RowShardedStream(IterableDataset[Any]):
@@ -172,7 +172,7 @@ class RowShardedStream(IterableDataset[Any]):
         self._stream.set_epoch(epoch)
 
 
-def ensure_even_split(data: Any, workers: int) -> Any:
+def make_dataset_evenly_shardable(data: Any, workers: int) -> Any:
     """Return a data set that Accelerate will split evenly among the workers.
 
     A stream whose file shards do not divide evenly is wrapped, so that it is split by row.
@@ -181,12 +181,12 @@ def ensure_even_split(data: Any, workers: int) -> Any:
     return RowShardedStream(data) if uneven else data
 
 
-def warn_if_epoch_length_changed(state: Any, per_epoch: int) -> None:
+def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:
     """Warn if a resumed run has a different number of steps per epoch than its checkpoint had."""
     step, epoch = state.global_step, state.epoch or 0
-    if state.is_local_process_zero and abs(epoch * per_epoch - step) > 1:
+    if state.is_local_process_zero and abs(epoch * steps_per_epoch - step) > 1:
         logger.warning(
             "The checkpoint reached epoch %.2f in %d steps, but an epoch now has %d steps. The run continues "
             "as if at epoch %.2f, with %d steps left. To keep its length, set --max_steps.",
-            epoch, step, per_epoch, step / per_epoch, max(0, state.max_steps - step),
+            epoch, step, steps_per_epoch, step / steps_per_epoch, max(0, state.max_steps - step),
         )  # fmt: skip

@@ -8,10 +8,14 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.checkpoint.disks import find_writer_ranks, warn_if_disks_not_shared, write_files_atomically
+from hf_decentral.checkpoint.disks import (
+    elect_one_writer_per_disk,
+    warn_if_disks_not_shared,
+    write_files_atomically,
+)
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.saving import save_on_any_rank
+from hf_decentral.trainer.saving import allow_save_pretrained_on_any_rank
 from hf_decentral.trainer.upstream import TrainerMixin
 
 logger = logging.getLogger(__name__)
@@ -29,7 +33,7 @@ class PerDiskSaveMixin(TrainerMixin):
         plugin, folder = self.plugin, str(self.args.output_dir)
         if plugin.processes == 1:
             return
-        writers = find_writer_ranks(Path(folder), self.args.process_index, plugin.handler.gather)
+        writers = elect_one_writer_per_disk(Path(folder), self.args.process_index, plugin.handler.gather)
         supported = not (plugin.handler.uses_stock_all_reduce and launch.is_sharded(self.accelerator))
         self._writers = writers if supported else None
         if self.args.process_index == 0 and supported:
@@ -87,7 +91,7 @@ class PerDiskSaveMixin(TrainerMixin):
             return
         plain = self.accelerator.unwrap_model(self.model, keep_torch_compile=False)
         with ExitStack() as stack:
-            stack.enter_context(save_on_any_rank(plain))
+            stack.enter_context(allow_save_pretrained_on_any_rank(plain))
             if args.process_index > 0 and not self._in_checkpoint:
                 # Other hosts may write to this folder too, and save_model() need not be collective.
                 output_dir = str(

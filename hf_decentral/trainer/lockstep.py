@@ -33,7 +33,7 @@ _AGREED_AT = {
 _ONLY_IN_COLLECTIVE_BLOCK = ("on_evaluate", "on_log", "on_save")
 
 
-def make_checked_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
+def make_desync_detecting_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
     """Return an all-gather function that detects workers which are in different Trainer operations.
 
     ``operation`` names what this worker is doing. If another worker names something else, the function raises

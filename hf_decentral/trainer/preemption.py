@@ -20,7 +20,7 @@ from hf_decentral.checkpoint.directory import (
 )
 from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest, remove_stale_manifest
 from hf_decentral.checkpoint.preemption import StopSignalCoordinator
-from hf_decentral.checkpoint.replicas import averaging_needs_network
+from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.checkpoint.state import can_resume_exactly
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 _NEED_MEAN = ("should_evaluate", "should_save")
 
 
-def skip_model_files(trainer: Trainer) -> AbstractContextManager[None]:
+def disable_model_save_and_push(trainer: Trainer) -> AbstractContextManager[None]:
     """Make the Trainer save checkpoints without model files or a push to the Hub, inside this context."""
     return _disable_methods(trainer, "save_model", "_save", "_push_from_checkpoint")
 
@@ -94,7 +94,7 @@ class SaveOnSignalMixin(TrainerMixin):
             self._preemption = None
             preemption.close()
         if preemption.signals.received:
-            preemption.postpone_signal()
+            preemption.defer_signal_to_next_training()
             logger.warning(
                 "The signal came during the last step: training is complete, the script continues. "
                 "A further training will save and stop after its first step."
@@ -117,7 +117,7 @@ class SaveOnSignalMixin(TrainerMixin):
 
     def _postpone_eval_and_save_on_signal(self) -> None:
         """After a stop signal, postpone a due evaluation or checkpoint, since averaging takes too long."""
-        if self._preemption is None or not averaging_needs_network(self.plugin.handler):
+        if self._preemption is None or not has_multiple_gossip_workers(self.plugin.handler):
             return
         due = self._postponed | {flag for flag in _NEED_MEAN if getattr(self.control, flag)}
         if self.control.should_training_stop:  # the run ends anyway
@@ -152,7 +152,7 @@ class SaveOnSignalMixin(TrainerMixin):
         # Without the optimizer's state a resume would silently restart the schedule. Gossip has it in the
         # workers' files.
         model_only, handler = self.args.save_only_model, self.plugin.handler
-        has_workers = averaging_needs_network(handler) and getattr(self.args, "save_workers", True)
+        has_workers = has_multiple_gossip_workers(handler) and getattr(self.args, "save_workers", True)
         if self._saved_step != self.state.global_step or (model_only and not has_workers):
             self.control.should_save = True
             for callback in self.callback_handler.callbacks:

@@ -41,16 +41,16 @@ from hf_decentral.checkpoint.folder import (
     WORKER,
     CheckpointWriter,
     UnusableCheckpointError,
-    describe_load_failure,
+    format_load_error_parts,
     has_manifest,
     lacks_averaged_weights,
-    make_mismatch_error,
-    needs_manifest,
+    make_run_mismatch_error,
     read_manifest,
     run_on_all_ranks,
+    was_written_by_hf_decentral,
 )
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.errors import CheckpointError, SettingsError, format_by_worker
+from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ _FROZEN = "frozen_weights.pt"
 
 
 @contextmanager
-def save_on_any_rank(model: Any) -> Iterator[None]:
+def allow_save_pretrained_on_any_rank(model: Any) -> Iterator[None]:
     """Make ``model.save_pretrained(is_main_process=True)`` write on whichever rank calls it.
 
     Transformers writes on rank 0 only, so with ``save_on_each_node`` other hosts would get no weights.
@@ -83,9 +83,10 @@ def collect_worker_state(
     EMA teacher's.
     """
     scaler = plugin.accelerator.scaler
-    state = snapshot.get_replica_state(plugin.accelerator)
+    state = snapshot.get_model_and_optimizer_states(plugin.accelerator)
     frozen = [
-        snapshot.list_frozen_keys(model, local_tensors) for model in snapshot.get_models(plugin.accelerator)
+        snapshot.list_frozen_parameter_keys(model, local_tensors)
+        for model in snapshot.get_models(plugin.accelerator)
     ]
     pairs = zip(state["models"], frozen, strict=True)
     return {
@@ -156,9 +157,9 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
     def apply_state() -> None:
         plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
         frozen = replicas.load_memory_mapped(folder / _FROZEN)
-        snapshot.load_partial_weights(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
+        snapshot.load_weights_non_strict(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
-    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load_failure(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.format_partial_load_error_parts(folder))
 
 
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -174,29 +175,31 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
         read_manifest(folder),
     )
     fits = path.is_file() and (not manifest or checkpoint.has_same_world_size(plugin, manifest))
-    checkpoint.check_same_checkpoint(plugin, folder, manifest.get("token"))
+    checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
 
     def apply_state() -> None:
         plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
 
-    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partial_load_failure(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.format_partial_load_error_parts(folder))
 
 
 def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether each worker resumes from its own state file, not from the Trainer's standard files."""
     if plugin.handler.replicas_differ or lacks_averaged_weights(folder):
         return bool(checkpoint.list_saved_ranks(folder))
-    return read_manifest(folder).get("topology") == plugin.topology and has_all_shards(plugin, folder)
+    return read_manifest(folder).get("topology") == plugin.topology and has_state_files_for_world_size(
+        plugin, folder
+    )
 
 
-def has_all_shards(plugin: DecentralizedPlugin, folder: Path) -> bool:
+def has_state_files_for_world_size(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether a checkpoint has per-worker state files, saved by as many processes as this run has."""
     return bool(checkpoint.list_saved_ranks(folder)) and checkpoint.has_same_world_size(
         plugin, read_manifest(folder)
     )
 
 
-def is_sharded(folder: Path) -> bool:
+def is_fsdp_sharded_checkpoint(folder: Path) -> bool:
     """Return whether a checkpoint holds its weights in the stock Trainer's FSDP format."""
     return any(folder.glob(f"{FSDP_MODEL_NAME}*"))
 
@@ -216,7 +219,9 @@ def rotate_checkpoints(output: str, limit: int | None, best: str | None) -> None
     """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights."""
     if limit is not None and limit > 0:
         folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
-        CheckpointDir(output, TRAINER_PREFIX).rotate(limit, None if best is None else Path(best), folders)
+        CheckpointDir(output, TRAINER_PREFIX).rotate_checkpoints(
+            limit, None if best is None else Path(best), folders
+        )
 
 
 def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -233,34 +238,36 @@ def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> Non
             raise UnusableCheckpointError(
                 f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host"
             )
-        if needs_manifest(folder):
+        if was_written_by_hf_decentral(folder):
             checkpoint.verify_worker_files(plugin, folder)  # stock checkpoints have no manifest
         elif (folder / JIT_MARKER).exists():
             raise UnusableCheckpointError(
                 f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
             )
 
-    run_on_all_ranks(plugin.handler.gather, check_folder, describe_load_failure(folder))
+    run_on_all_ranks(plugin.handler.gather, check_folder, format_load_error_parts(folder))
 
 
-def resolve_checkpoint(plugin: DecentralizedPlugin, output: str, resume_from: Any, stock: bool) -> str | None:
+def resolve_checkpoint(
+    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool
+) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
     auto, rank = resume_from == "auto", plugin.accelerator.process_index
     latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
     named = Path(resume_from).expanduser() if resume_from and not latest else None
     # A resumed run may have been killed while it rewrote its checkpoint.
-    directory = CheckpointDir(named.parent if named else output, TRAINER_PREFIX)
+    directory = CheckpointDir(named.parent if named else output_dir, TRAINER_PREFIX)
     directory.restore_backups(rank, plugin.handler.gather, folder_name=named.name if named else None)
     if latest:
-        resume_from = _has_checkpoint_to_resume(plugin, Path(output)) or not auto
+        resume_from = _has_checkpoint_to_resume(plugin, Path(output_dir)) or not auto
     _check_workers_agree_on_resuming(plugin.handler.gather(bool(resume_from)))
     if not resume_from:
         return None
-    folder = named or _require_latest_checkpoint(plugin, Path(output))
+    folder = named or _require_latest_checkpoint(plugin, Path(output_dir))
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
         _check_checkpoint_readable(plugin, folder)
-        checkpoint.check_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
-    elif not stock or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
+        checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
+    elif not is_plain_ddp or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
         _check_checkpoint_readable(plugin, folder)
     else:
         _check_same_checkpoint_step(plugin, folder)
@@ -286,7 +293,7 @@ def _check_same_checkpoint_step(plugin: DecentralizedPlugin, folder: Path) -> No
         own = f"no {TRAINER_STATE_NAME}"
     if len(set(steps := plugin.handler.gather(own))) > 1:
         raise CheckpointError(
-            f"the workers found different checkpoints ({format_by_worker(dict(enumerate(steps)))})",
+            f"the workers found different checkpoints ({join_worker_messages(dict(enumerate(steps)))})",
             "all workers resume from the same step; without a shared disk each host needs its own copy",
             "name a checkpoint that every host has; resume_from_checkpoint=True finds the last such one",
         )
@@ -296,7 +303,11 @@ def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool
     """Return whether any worker has a checkpoint; raise if the newest is from an elastic run. Collective."""
     directory = CheckpointDir(output, TRAINER_PREFIX)
     latest = directory.find_latest(*directory.list_host_directories())
-    own = (directory.parse_number(latest), latest.parent == output, str(latest)) if latest else (0, True, "")
+    own = (
+        (directory.parse_checkpoint_number(latest), latest.parent == output, str(latest))
+        if latest
+        else (0, True, "")
+    )
     _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
     if not ordinary:
         raise CheckpointError(
@@ -339,10 +350,10 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
 
     def apply_state(state: State, exact: bool) -> None:
         if exact:
-            snapshot.load_replica_state(accelerator, plugin.handles, state)
+            snapshot.load_model_and_optimizer_states(accelerator, plugin.handles, state)
         else:
             consensus = [snapshot.clone_state_dict(m.state_dict()) for m in snapshot.get_models(accelerator)]
-            snapshot.restart_from_weights(accelerator, plugin.handles, consensus, state)
+            snapshot.load_weights_and_reset_optimizers(accelerator, plugin.handles, consensus, state)
         scheduler.load_state_dict(state["scheduler"])
         if accelerator.scaler is not None and state["scaler"]:
             accelerator.scaler.load_state_dict(state["scaler"])
@@ -364,7 +375,7 @@ def has_adam_state(folder: Path) -> bool:
 
 
 @contextmanager
-def check_loaded_optimizer(optimizer: Any, algorithm: str | None, folder: str) -> Iterator[None]:
+def check_loaded_optimizer_type(optimizer: Any, algorithm: str | None, folder: str) -> Iterator[None]:
     """Return a context that raises if the optimizer state loaded inside it is of another optimizer type.
 
     It checks only runs with an ``algorithm``, which chooses the optimizer.
@@ -390,4 +401,4 @@ def _check_saved_weight_shapes(plugin: DecentralizedPlugin, state: State) -> Non
             saved = values.get(name)
             if saved is None or saved.shape != tensor.shape:
                 was = "not there" if saved is None else str(list(saved.shape))
-                raise make_mismatch_error(name, was, str(list(tensor.shape)))
+                raise make_run_mismatch_error(name, was, str(list(tensor.shape)))

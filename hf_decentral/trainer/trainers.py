@@ -26,7 +26,7 @@ from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.disks import PerDiskSaveMixin
-from hf_decentral.trainer.preemption import SaveOnSignalMixin, skip_model_files
+from hf_decentral.trainer.preemption import SaveOnSignalMixin, disable_model_save_and_push
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
@@ -81,7 +81,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         # A subclass may replace the others with code that needs a model file.
         for name, wrapper in (
             ("evaluation_loop", self._evaluate_without_padding_rows),
-            ("_maybe_log_save_evaluate", self._log_save_evaluate),
+            ("_maybe_log_save_evaluate", self._gather_losses_and_log_save_eval),
             ("_load_from_checkpoint", self._load_checkpoint_weights),
             ("_load_best_model", self._load_best_weights),
         ):
@@ -89,7 +89,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         self._install_stop_signal_hooks()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_plain_ddp:
-            gather = self._make_gather("a decision of a callback")
+            gather = self._make_desync_detecting_gather("a decision of a callback")
             self.callback_handler = lockstep.SyncedCallbackHandler(
                 self.callback_handler, gather, lambda: self._use_averaged_weights("a checkpoint")
             )
@@ -108,7 +108,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Accelerator and attach the plugin to it."""
         super().create_accelerator_and_postprocess()
-        arguments.use_algorithm_optimizer(self.args)  # stock arguments have not done so
+        arguments.set_optim_from_algorithm(self.args)  # stock arguments have not done so
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
             raise LaunchError(
@@ -118,7 +118,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
                 "(CUDA_VISIBLE_DEVICES=0)",
             )
         self._consensus = WeightAverager(self.plugin)
-        arguments.warn_of_fallbacks(self.plugin, self.args)
+        arguments.warn_of_all_reduce_or_fsdp_fallback(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:
             if self.args.auto_find_batch_size:
                 raise SettingsError(
@@ -138,9 +138,9 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     def _is_plain_ddp(self) -> bool:
         return self.plugin.handler.uses_stock_all_reduce or self.plugin.workers == 1
 
-    def _make_gather(self, operation: str) -> Gather:
+    def _make_desync_detecting_gather(self, operation: str) -> Gather:
         # Looked up at each call: a hyperparameter search attaches a new plugin for each trial.
-        return lambda value: lockstep.make_checked_gather(self.plugin, operation)(value)
+        return lambda value: lockstep.make_desync_detecting_gather(self.plugin, operation)(value)
 
     # ---- optimizer ----
 
@@ -166,7 +166,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     def set_initial_training_values(self, args: TrainingArguments, dataloader: Any) -> tuple[Any, ...]:
         """Compute the numbers of epochs and steps from the worker with the fewest batches."""
         own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
-        return data.agree_on_step_counts(self._make_gather("the steps"), own)
+        return data.sync_step_counts_to_shortest_loader(self._make_desync_detecting_gather("the steps"), own)
 
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
@@ -196,7 +196,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     @_skip_override_under_plain_ddp
     def _get_dataloader(self, dataset: Any, *args: Any, **kwargs: Any) -> Any:
         """Build a loader that splits a streaming data set evenly among the workers, by shard or by row."""
-        dataset = data.ensure_even_split(dataset, self.plugin.processes)
+        dataset = data.make_dataset_evenly_shardable(dataset, self.plugin.processes)
         return super()._get_dataloader(dataset, *args, **kwargs)
 
     @_skip_override_under_plain_ddp
@@ -213,7 +213,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
             self._worker_metrics.record_tokens(self._token_counts)
         own_loss = self.plugin.handler.replicas_differ
         if own_loss and self.plugin.axis is not None and isinstance(items, torch.Tensor):
-            items = data.average_over_shard_group(items, self.accelerator)
+            items = data.average_token_count_over_shards(items, self.accelerator)
         return batches, items
 
     def _get_num_items_in_batch(self, batch_samples: list[Any], device: torch.device) -> Any:
@@ -221,7 +221,10 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         if self._is_plain_ddp:
             with self.plugin.handler.time_communication_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
-        gather, stock_gather = self._make_gather("the next batches of the data"), self.accelerator.gather
+        gather, stock_gather = (
+            self._make_desync_detecting_gather("the next batches of the data"),
+            self.accelerator.gather,
+        )
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
             self._token_counts = gather(count.tolist())
@@ -239,7 +242,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     def _use_averaged_weights(self, operation: str) -> Iterator[None]:
         """Give the model the workers' average weights in this context. Collective unless already equal."""
         with (
-            self._consensus.averaged(self.model, operation),
+            self._consensus.use_averaged_weights(self.model, operation),
             self.plugin.translate_errors(),
             self._defer_errors(),
         ):
@@ -257,7 +260,9 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     ) -> Any:
         """Run ``evaluation_loop`` without counting the rows that pad the last batch in the metrics."""
         if not self._is_plain_ddp:
-            data.check_same_eval_data(dataloader, self._make_gather(_ON_CONSENSUS["evaluate"]))
+            data.check_same_eval_data(
+                dataloader, self._make_desync_detecting_gather(_ON_CONSENSUS["evaluate"])
+            )
         # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
         self.gather_function = partial(
             self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
@@ -281,14 +286,16 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         is_synced = isinstance(handler, lockstep.SyncedCallbackHandler)
         return handler.allow_callback_collectives() if is_synced else nullcontext()
 
-    def _log_save_evaluate(
+    def _gather_losses_and_log_save_eval(
         self, original: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
     ) -> None:
         """Gather the workers' losses, then log, save and evaluate as due, with callbacks synchronized."""
         steps = self.state.global_step - self._globalstep_last_logged
         if self.control.should_log and steps > 0 and not self._is_plain_ddp:
             # Before stock gathers, since this error names the worker that was lost.
-            self._worker_metrics.losses = self._make_gather("a line of the log")(tr_loss.item() / steps)
+            self._worker_metrics.losses = self._make_desync_detecting_gather("a line of the log")(
+                tr_loss.item() / steps
+            )
         with self._allow_callback_collectives():
             original(tr_loss, *args, **kwargs)
 
@@ -334,7 +341,10 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         Raises:
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
-        gather, diverged = self._make_gather("a checkpoint"), self.plugin.find_diverged(self.model)
+        gather, diverged = (
+            self._make_desync_detecting_gather("a checkpoint"),
+            self.plugin.find_diverged(self.model),
+        )
         folder = self._get_checkpoint_folder(trial)
         # Delete no checkpoint before this one is complete.
         limit, self.args.save_total_limit = self.args.save_total_limit, None
@@ -347,7 +357,9 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
                 writing.run_on_all_ranks(
                     lambda: self._write_unaveraged_checkpoint(partial(save, model, trial), writing, diverged)
                 )
-                metadata = replicas.gather_checksums(writing, self.plugin.handler, self.args.process_index)
+                metadata = replicas.gather_worker_file_checksums(
+                    writing, self.plugin.handler, self.args.process_index
+                )
                 metadata["postponed"] = sorted(self._postponed)
             else:
                 writing.run_on_all_ranks(
@@ -378,7 +390,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         self, save: Callable[[], None], writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]
     ) -> None:
         """Write this worker's own weights and state to a checkpoint, without averaging between workers."""
-        with skip_model_files(self), self._defer_errors():
+        with disable_model_save_and_push(self), self._defer_errors():
             save()
         saving.write_unaveraged_replica(self.plugin, writer, self.model, self.lr_scheduler, local_tensors)
         config = getattr(self.model, "config", None)
@@ -402,7 +414,11 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = self.plugin.handler.gather if self._is_plain_ddp else self._make_gather("train()")
+        gather = (
+            self.plugin.handler.gather
+            if self._is_plain_ddp
+            else self._make_desync_detecting_gather("train()")
+        )
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
         self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
@@ -410,20 +426,24 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         checkpoint = saving.resolve_checkpoint(
             self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_plain_ddp
         )
-        revertible = checkpoint and self.optimizer is None and arguments.replaced_default_optimizer(self.args)
+        revertible = (
+            checkpoint and self.optimizer is None and arguments.was_default_optimizer_replaced(self.args)
+        )
         if revertible and any(gather(saving.has_adam_state(Path(str(checkpoint))))):
             arguments.revert_to_default_optimizer(self.args)
         if not self._is_plain_ddp:
             self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
-            self._stream_end = data.StreamEndGuard(self._make_gather("the next batches of the data"))
+            self._stream_end = data.StreamEndGuard(
+                self._make_desync_detecting_gather("the next batches of the data")
+            )
             self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
         try:
             with self.plugin.translate_errors(), self._watch_stop_signals(*args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:
-            self.plugin.report.discard()
+            self.plugin.report.discard_statistics()
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
 
@@ -449,19 +469,21 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
         folder, whole = Path(resume_from_checkpoint), None
         scattered = self.is_fsdp_enabled and self._has_several_disks  # no disk has all of FSDP's own files
-        if scattered or saving.is_sharded(folder) != self.is_fsdp_enabled:
+        if scattered or saving.is_fsdp_sharded_checkpoint(folder) != self.is_fsdp_enabled:
             whole = saving.read_full_weights(folder)
-        if scattered and not whole and saving.has_all_shards(self.plugin, folder):
+        if scattered and not whole and saving.has_state_files_for_world_size(self.plugin, folder):
             return  # the weights come with the optimizer's state
         if whole:
             plain = self.accelerator.unwrap_model(model or self.model, keep_torch_compile=False)
-            snapshot.load_full_weights(plain, whole)
+            snapshot.load_weights_strict(plain, whole)
         else:
             super()._load_from_checkpoint(resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            with saving.check_loaded_optimizer(self.optimizer, self.plugin.settings.algorithm, checkpoint):
+            with saving.check_loaded_optimizer_type(
+                self.optimizer, self.plugin.settings.algorithm, checkpoint
+            ):
                 self._load_optimizer_state(checkpoint)
 
     def _load_optimizer_state(self, checkpoint: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hf_decentral._later import make_lazy_getattr
-from hf_decentral.transport.exchange import Pending
+from hf_decentral.transport.exchange import PendingExchange
 from hf_decentral.transport.processes import ProcessTransport, find_hosts
 from hf_decentral.transport.wire import Send, Transport
 
@@ -16,6 +16,7 @@ __all__ = [
     "InMemoryTransport",
     "Memory",
     "Pending",
+    "PendingExchange",
     "ProcessTransport",
     "Processes",
     "Send",

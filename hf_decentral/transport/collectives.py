@@ -147,7 +147,7 @@ class CollectivePipeline:
         """Seconds that training has waited for gradient reductions to finish."""
         return self._waiter.seconds
 
-    def connect(self, like: Tensor) -> None:
+    def init_nccl_communicators(self, like: Tensor) -> None:
         """Make NCCL create its communicators now. It would otherwise do so on first use, during backward,
         while other collectives are running. Collective.
         """

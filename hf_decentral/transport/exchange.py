@@ -21,7 +21,7 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.rounds import Round
-from hf_decentral.transport.lost import WorkerStatusStore, describe_cause, is_connection_error
+from hf_decentral.transport.lost import WorkerStatusStore, is_connection_error, summarize_distributed_error
 
 T = TypeVar("T")
 Waits = Sequence[tuple[tuple[int, ...], Any]]
@@ -31,7 +31,7 @@ _POLL_SECONDS = 0.25
 _LONG_WAIT_SECONDS = 10.0  # longer waits are reported to the other workers
 
 
-class Pending:
+class PendingExchange:
     """A handle to a gossip exchange that has started, used like a future.
 
     Args:
@@ -43,7 +43,7 @@ class Pending:
     def __init__(self, round: Round, arrive: Callable[[], None], answer: Callable[[], Tensor]) -> None:
         self.round, self._arrive, self._answer = round, arrive, answer
 
-    def settle(self) -> None:
+    def wait_for_transfer(self) -> None:
         """Wait until everything is sent and received; the payload may be written afterwards.
 
         Raises:
@@ -123,7 +123,7 @@ class DeadlineWaiter:
                 else:
                     work.wait()
 
-    def wait_for_job(self, result: Callable[..., T], others: tuple[int, ...]) -> T:
+    def wait_for_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
         """Wait for a background job and return its result.
 
         The job's own communication times out by itself, so this wait has no timeout unless
@@ -134,10 +134,10 @@ class DeadlineWaiter:
         try:
             while self._get_seconds_left() > _POLL_SECONDS:  # another thread may shorten the deadline
                 with suppress(FutureTimeout):
-                    return result(_POLL_SECONDS)
-            return result(self._get_seconds_left())
+                    return get_result(_POLL_SECONDS)
+            return get_result(self._get_seconds_left())
         except FutureTimeout as error:
-            _, round, peers = min(list(self._active_waits.values()), default=(began, -1, others))
+            _, round, peers = min(list(self._active_waits.values()), default=(began, -1, other_workers))
             raise self._notes.make_peer_lost_error(peers, round, "this process ends") from error
         finally:
             self._add_wait_time(began)
@@ -188,7 +188,9 @@ class DeadlineWaiter:
             if not is_connection_error(error):
                 raise
             waited = time.perf_counter() - began
-            cause = f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {describe_cause(error)}"
+            cause = (
+                f"waited {waited:.1f} s of {self._deadline_seconds:g} s; {summarize_distributed_error(error)}"
+            )
             self._notes.post_waiting_status(round, peers)
             raise self._notes.make_peer_lost_error(peers, round, cause) from error
         finally:

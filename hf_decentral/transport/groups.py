@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from hf_decentral import network
 from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
-from hf_decentral.transport.lost import describe_cause
+from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.transport.messages import gather
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class TransportGroups:
             mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
             rounds: whether to create the group for gossip messages too.
         """
-        backend, all_workers = add_gloo_backend(), range(len(layout.workers))
+        backend, all_workers = get_backend_string_with_gloo(), range(len(layout.workers))
         config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
@@ -83,7 +83,7 @@ class TransportGroups:
         )
 
 
-def add_gloo_backend() -> str | None:
+def get_backend_string_with_gloo() -> str | None:
     """Return a backend string such as ``"cpu:gloo,cuda:nccl"``, which adds gloo to the default backend.
     Collective.
 
@@ -120,13 +120,13 @@ def _find_gloo_connection_error() -> str:
     try:
         trial = dist.new_group(backend="gloo", timeout=_CONNECT_TIMEOUT)
     except RuntimeError as error:  # NCCL finds an interface by itself, gloo often does not
-        problem = describe_cause(error)
+        problem = summarize_distributed_error(error)
     problems = gather(problem)
     destroy_group(trial)
     return next(filter(None, problems), "")
 
 
-def track_groups(create_groups: Callable[[], T], owner: object = None) -> T:
+def create_and_track_process_groups(create_groups: Callable[[], T], owner: object = None) -> T:
     """Call ``create_groups`` and return its result, recording the process groups that it creates so that they
     can be destroyed once ``owner`` (by default the result) is garbage collected. Collective.
     """

@@ -26,14 +26,14 @@ class LinkBandwidth(NamedTuple):
     is_lower_bound: bool
 
 
-def measure_link(
-    average_: Callable[[Tensor], object], members: int, model_bytes: int, device: torch.device
+def measure_link_bandwidth(
+    all_reduce_mean_: Callable[[Tensor], object], group_size: int, model_bytes: int, device: torch.device
 ) -> LinkBandwidth:
     """Measure the bandwidth between hosts with All-Reduces of growing size, which take about a second in all.
     Collective.
 
     Args:
-        average_: replaces a tensor by its mean over the members, bitwise equal on all.
+        all_reduce_mean_: replaces a tensor by its mean over the members, bitwise equal on all.
         model_bytes: the same on all members; larger messages than a model's gradients are not tried.
     """
 
@@ -41,19 +41,19 @@ def measure_link(
         values, times = torch.zeros(size // 4, dtype=torch.float32, device=device), []
         for _ in range(2):
             began = time.perf_counter()
-            average_(values)
+            all_reduce_mean_(values)
             values[0].item()  # waits for an accelerator
             times.append(time.perf_counter() - began)
         fastest = values.new_tensor([min(times)])
-        average_(fastest)  # all members must choose the same next size
+        all_reduce_mean_(fastest)  # all members must choose the same next size
         return float(fastest)
 
-    latency = time_all_reduce(64 * members)
+    latency = time_all_reduce(64 * group_size)
     size, largest = _MIN_BYTES, min(max(model_bytes, _SMALL_MODEL_BYTES), _MAX_BYTES)
     while (total := time_all_reduce(size)) - latency < _TARGET_SECONDS * 0.6 and size < largest:
         size = min(largest, int(size * min(16, _TARGET_SECONDS / max(total - latency, 1e-6))))
     reliable = total - latency >= max(_RELIABLE_SECONDS, latency)
     return LinkBandwidth(
-        8 * compute_ring_traffic_factor(members) * size / (total - latency if reliable else total),
+        8 * compute_ring_traffic_factor(group_size) * size / (total - latency if reliable else total),
         not reliable,
     )

@@ -49,7 +49,7 @@ def is_connection_error(error: Exception) -> bool:
     )
 
 
-def describe_cause(error: Exception) -> str:
+def summarize_distributed_error(error: Exception) -> str:
     """Return the first line of a torch.distributed error, without the source location and the generic advice
     that gloo adds.
     """
@@ -196,13 +196,13 @@ def _make_worker_ended_error(ended_worker: int, steps: int, waiting_worker: int,
     )
 
 
-def _make_deadlock_error(rounds: dict[int, int], round: int) -> PeerLost:
+def _make_deadlock_error(round_by_worker: dict[int, int], own_round: int) -> PeerLost:
     """Return the error for a deadlock: all workers are alive, but they wait in different gossip rounds or
     collectives.
     """
     parts = []
-    for number in sorted(set(rounds.values()), reverse=True):
-        workers = [worker for worker, other in sorted(rounds.items()) if other == number]
+    for number in sorted(set(round_by_worker.values()), reverse=True):
+        workers = [worker for worker, other in sorted(round_by_worker.items()) if other == number]
         verb = "wait" if len(workers) > 1 else "waits"
         parts.append(f"{_format_workers(workers)} still {verb} for {_describe_awaited_operation(number)}")
     return PeerLost(
@@ -210,6 +210,6 @@ def _make_deadlock_error(rounds: dict[int, int], round: int) -> PeerLost:
         "all workers take the same steps and make the same calls, in the same order",
         "look for what only some workers do: skip a batch, end an epoch, evaluate, save, freeze or add "
         "parameters; a longer deadline does not help",
-        tuple(worker for worker, number in sorted(rounds.items()) if number != round),
-        round,
+        tuple(worker for worker, number in sorted(round_by_worker.items()) if number != own_round),
+        own_round,
     )

@@ -15,7 +15,7 @@ from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
 from hf_decentral.topology.traffic import count_model_copies_sent
 from hf_decentral.transport.combine import HALF_DTYPES, WeightedSumCalculator, sum_decoded_messages
-from hf_decentral.transport.exchange import Pending
+from hf_decentral.transport.exchange import PendingExchange
 from hf_decentral.transport.wire import Send, T
 
 
@@ -40,22 +40,24 @@ class InMemoryTransport:
         """
         self._shards.update(find_sharded_rounds(topology))
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
         """Begin a simulated exchange, whose weighted sums are computed when its result is requested; ``lane``
         is the former name of ``bucket``.
         """
         payload, bucket = request.payload, bucket if lane is None else lane
-        shards = self._shards.get(request.round.key) if self._shards else None
+        shards = self._shards.get(request.round.fingerprint) if self._shards else None
         copies = mean(count_model_copies_sent(request.round, request.codec is not None, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
         buffer = None
-        if request.codec is None and not request.round.idle:
+        if request.codec is None and not request.round.is_idle:
             kind = bucket, payload.shape[1:], payload.dtype
             buffer = self._buffers.get(kind)
             if buffer is None or buffer.device != payload.device:
                 # One row more than there are workers: the scratch row of weighted sums.
                 buffer = self._buffers[kind] = payload.new_empty((self.workers + 1, *payload.shape[1:]))
-        return Pending(request.round, lambda: None, partial(self._compute_weighted_sums, request, buffer))
+        return PendingExchange(
+            request.round, lambda: None, partial(self._compute_weighted_sums, request, buffer)
+        )
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
         """Defer ``work``: return a function that runs it when its result is first needed. The in-process

@@ -29,7 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.errors import MismatchError, format_by_worker
+from hf_decentral.errors import MismatchError, join_worker_messages
 
 MAX_BYTES = 2**31
 _LENGTH = struct.Struct("<Q")
@@ -212,7 +212,7 @@ def gather(
             problems[rank] = messages[-1].decode(errors="replace") if failed else f"{size} bytes"
     if problems:
         raise MismatchError(
-            f"a value cannot be gathered ({format_by_worker(problems)})",
+            f"a value cannot be gathered ({join_worker_messages(problems)})",
             f"expected at most {max_bytes} bytes of {_SUPPORTED}; nothing is pickled",
             "convert other objects to a dict, and gather large tensors with torch.distributed.all_gather",
         )

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.errors import LaunchError, MismatchError, PeerLost, format_by_worker
+from hf_decentral.errors import LaunchError, MismatchError, PeerLost, join_worker_messages
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
@@ -27,16 +27,20 @@ from hf_decentral.transport.background import BackgroundThread, is_on_gossip_str
 from hf_decentral.transport.combine import (
     HALF_DTYPES,
     WeightedSumCalculator,
-    copy_own_payload,
     divide_sum_by_workers,
+    get_result_without_neighbours,
     sum_received_payloads,
 )
-from hf_decentral.transport.exchange import DeadlineWaiter, Pending, Waits
-from hf_decentral.transport.groups import TransportGroups, destroy_unused_groups, track_groups
+from hf_decentral.transport.exchange import DeadlineWaiter, PendingExchange, Waits
+from hf_decentral.transport.groups import (
+    TransportGroups,
+    create_and_track_process_groups,
+    destroy_unused_groups,
+)
 from hf_decentral.transport.layout import ShardLayout, destroy_group
-from hf_decentral.transport.lost import WorkerStatusStore, describe_cause
+from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed_error
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.sharded import Messages, average_shards, compute_shard_length
+from hf_decentral.transport.sharded import Messages, compute_shard_length, run_sharded_two_host_average
 from hf_decentral.transport.wire import Send, T, Transport
 
 if TYPE_CHECKING:
@@ -83,9 +87,9 @@ def get_comm_device(device: torch.device) -> torch.device:
     return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
 
 
-def compute_ring_traffic_factor(members: int) -> float:
+def compute_ring_traffic_factor(group_size: int) -> float:
     """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
-    return 2 * (members - 1) / members
+    return 2 * (group_size - 1) / group_size
 
 
 def get_hostname_and_node_rank() -> Place:
@@ -94,13 +98,13 @@ def get_hostname_and_node_rank() -> Place:
     return socket.gethostname(), node
 
 
-def assign_host_numbers(places: Sequence[Place]) -> tuple[int, ...]:
+def assign_host_numbers(hostnames_and_node_ranks: Sequence[Place]) -> tuple[int, ...]:
     """Return each worker's host number, counted from 0, given each worker's ``(host name, node rank)``.
 
     Workers share a host if both the host name and the launcher's node rank agree.
     """
     numbers: dict[Place, int] = {}
-    return tuple(numbers.setdefault(place, len(numbers)) for place in places)
+    return tuple(numbers.setdefault(place, len(numbers)) for place in hostnames_and_node_ranks)
 
 
 def find_hosts(transport: Transport) -> tuple[int, ...] | None:
@@ -199,9 +203,13 @@ class ProcessTransport:
         shards = find_sharded_rounds(topology)
         self._shards.update({key: who[self.local[0]] for key, who in shards.items() if self.local[0] in who})
         for round in topology.rounds():
-            self._peers[round.key] = self._find_round_peers(round)
+            self._peers[round.fingerprint] = self._find_round_peers(round)
             for group in round.groups or ():
-                if len(group) > 2 and group not in self._groups and group[0] not in shards.get(round.key, ()):
+                if (
+                    len(group) > 2
+                    and group not in self._groups
+                    and group[0] not in shards.get(round.fingerprint, ())
+                ):
                     self._groups[group] = self._process_groups.new_group(group)
 
     def _find_round_peers(self, round: Round) -> _RoundPeers:
@@ -210,21 +218,23 @@ class ProcessTransport:
             round.senders(me), round.receivers(me), next((g for g in round.groups or () if me in g), ())
         )
 
-    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> Pending:
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
         """Start sending a payload to this worker's neighbours, and return a handle to wait for; ``lane`` is
         the former name of ``bucket``.
         """
         round, bucket = request.round, bucket if lane is None else lane
-        peers = (self._peers and self._peers.get(round.key)) or self._find_round_peers(round)
+        peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
         if not peers.senders and not peers.receivers:
-            return Pending(round, lambda: None, partial(copy_own_payload, request))
-        if self._shards and round.key in self._shards and request.codec is None:
-            return self._start_hierarchical_average(request, self._shards[round.key], step, bucket)
+            return PendingExchange(round, lambda: None, partial(get_result_without_neighbours, request))
+        if self._shards and round.fingerprint in self._shards and request.codec is None:
+            return self._start_hierarchical_average(request, self._shards[round.fingerprint], step, bucket)
         if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
             return self._start_all_reduce(request, peers.group, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
 
-    def _start_all_reduce(self, request: Send, group: tuple[int, ...], step: int, bucket: int) -> Pending:
+    def _start_all_reduce(
+        self, request: Send, group: tuple[int, ...], step: int, bucket: int
+    ) -> PendingExchange:
         """Start averaging a payload over a group of workers with one All-Reduce; half precision is summed in
         float32.
         """
@@ -237,28 +247,32 @@ class ProcessTransport:
         self._add_sent_bytes(compute_ring_traffic_factor(len(group)) * buffer.nbytes)
         self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
         answer = partial(divide_sum_by_workers, request, buffer, len(group))
-        return Pending(
+        return PendingExchange(
             request.round, cache(partial(self._wait_for_work, [(others, work)], step, payload)), answer
         )
 
-    def _start_point_to_point(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> Pending:
+    def _start_point_to_point(
+        self, request: Send, peers: _RoundPeers, step: int, bucket: int
+    ) -> PendingExchange:
         """Start point-to-point messages to and from the neighbours."""
         me, round, payload = self.local[0], request.round, request.payload
         senders, receivers, _ = peers
         inbox = [self._get_receive_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
         self._add_sent_bytes(len(receivers) * payload.numel() * payload.element_size())
         outbox = [(j, payload) for j in receivers]
-        waits = self._post_messages(step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox)
+        waits = self._start_sends_and_receives(
+            step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox
+        )
         received = iter(inbox)
         terms = [  # in the order of their senders
             ((payload if j == me else next(received))[0], weight) for j, weight in round.rows[me]
         ]
         answer = partial(sum_received_payloads, request, terms, self._combine)
-        return Pending(round, cache(partial(self._wait_for_work, waits, step, payload)), answer)
+        return PendingExchange(round, cache(partial(self._wait_for_work, waits, step, payload)), answer)
 
     def _start_hierarchical_average(
         self, request: Send, shards: ShardAssignment, step: int, bucket: int
-    ) -> Pending:
+    ) -> PendingExchange:
         """Start a hierarchical average over two hosts, in which each worker sends only its own slice of the
         payload to the other host.
         """
@@ -270,13 +284,17 @@ class ProcessTransport:
         space = self._get_receive_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
 
         def swap(phase: int, inbox: Messages, outbox: Messages) -> None:
-            self._wait_for_work(self._post_messages(step, bucket, phase, inbox, outbox), step, payload)
+            self._wait_for_work(
+                self._start_sends_and_receives(step, bucket, phase, inbox, outbox), step, payload
+            )
 
-        work = partial(average_shards, payload[0], shards, place, space, swap, self._combine)
+        work = partial(run_sharded_two_host_average, payload[0], shards, place, space, swap, self._combine)
         arrive = self.run_in_background(work, payload)
         average = space[: payload.numel()].unsqueeze(0)
         into = request.into
-        return Pending(request.round, arrive, lambda: average if into is None else into.copy_(average))
+        return PendingExchange(
+            request.round, arrive, lambda: average if into is None else into.copy_(average)
+        )
 
     def _add_sent_bytes(self, sent: float) -> None:
         with self._counter_lock:  # two threads begin exchanges
@@ -289,7 +307,9 @@ class ProcessTransport:
         with self._counter_lock:
             byte_counts[following] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
 
-    def _post_messages(self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages) -> Waits:
+    def _start_sends_and_receives(
+        self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages
+    ) -> Waits:
         """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
         tensor)`` pairs, and return their work handles. Empty tensors are skipped.
         """
@@ -333,14 +353,14 @@ class ProcessTransport:
         return wait() if is_on_gossip_stream() else self._waiter.time_stream_wait(wait)
 
     def _get_receive_buffer(
-        self, bucket: int, k: int, like: Tensor, dtype: torch.dtype, length: int | None = None
+        self, bucket: int, buffer_index: int, like: Tensor, dtype: torch.dtype, length: int | None = None
     ) -> Tensor:
-        """Return a bucket's reusable receive buffer number ``k``, allocating it on first use."""
+        """Return a bucket's reusable receive buffer number ``buffer_index``, allocating it on first use."""
         shape = like.shape if length is None else torch.Size((1, length))
-        buffer = self._buffers.get((bucket, k, dtype))
+        buffer = self._buffers.get((bucket, buffer_index, dtype))
         if buffer is None or buffer.shape != shape or buffer.device != like.device:
             buffer = like.new_empty(shape, dtype=dtype)
-            self._buffers[bucket, k, dtype] = buffer
+            self._buffers[bucket, buffer_index, dtype] = buffer
         return buffer
 
     def run_in_background(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
@@ -386,7 +406,7 @@ class ProcessTransport:
         """
         own = f"{tensor.numel()} elements of {tensor.dtype}"
         if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
-            shown = format_by_worker({worker: f"{sent!s:.80}" for worker, sent in others.items()})
+            shown = join_worker_messages({worker: f"{sent!s:.80}" for worker, sent in others.items()})
             raise MismatchError(
                 f"this worker averages or broadcasts {own}, and others do not ({shown})",
                 "all workers make the same collective calls in the same order",
@@ -414,7 +434,9 @@ class ProcessTransport:
     def translate_error(self, error: Exception) -> PeerLost:
         """Return an error that names the lost worker, for a failed collective of torch or the script."""
         self._notes.post_waiting_status(-1, self._list_other_workers())
-        return self._notes.make_peer_lost_error(self._list_other_workers(), -1, describe_cause(error))
+        return self._notes.make_peer_lost_error(
+            self._list_other_workers(), -1, summarize_distributed_error(error)
+        )
 
     def shorten_deadline(self, seconds: float) -> None:
         """Make waits for other workers time out ``seconds`` from now. NCCL waits are unaffected, since they
@@ -422,7 +444,7 @@ class ProcessTransport:
         """
         self._waiter.shorten_deadline(seconds)
 
-    def interrupt(self) -> None:
+    def abort_gossip_exchanges(self) -> None:
         """Abort all gossip exchanges over gloo, on this worker and its neighbours; blocking collectives such
         as :meth:`gather` keep working.
 
@@ -462,11 +484,11 @@ def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> ProcessTrans
 
     The process group for gossip messages is created later, by the transport's ``prepare(topology)``.
     """
-    transport = track_groups(partial(ProcessTransport, comm_timeout, mesh, rounds=False))
-    destroy_unused_groups(partial(gather_processes, transport))
+    transport = create_and_track_process_groups(partial(ProcessTransport, comm_timeout, mesh, rounds=False))
+    destroy_unused_groups(partial(gather_from_all_processes, transport))
     return transport
 
 
-def gather_processes(transport: Transport, value: Any) -> list[Any]:
+def gather_from_all_processes(transport: Transport, value: Any) -> list[Any]:
     """Gather a Python value from every process, including each shard of a sharded worker. Collective."""
     return [item for worker in transport.gather(transport.gather_shards(value)) for item in worker]

@@ -24,7 +24,7 @@ def compute_shard_length(elements: int, workers: int) -> int:
     return -(-elements // workers)
 
 
-def average_shards(
+def run_sharded_two_host_average(
     payload: Tensor,
     shards: ShardAssignment,
     local_rank: int,

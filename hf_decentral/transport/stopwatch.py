@@ -58,7 +58,7 @@ class Stopwatch:
         self.add_time_since(began)
 
 
-def read_clock(device: torch.device) -> float:
+def read_clock_after_device_sync(device: torch.device) -> float:
     """Return the host's clock in seconds, once the device's current stream has finished its work.
 
     Other streams are not synchronized, so background communication keeps running as it does in training.

@@ -15,7 +15,7 @@ from torch import Tensor
 from hf_decentral.codecs.base import Codec
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
-from hf_decentral.transport.exchange import Pending
+from hf_decentral.transport.exchange import PendingExchange
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ class Transport(Protocol):
     def prepare(self, topology: Topology) -> None:
         """Create the process groups that a topology's rounds need. Collective."""
 
-    def start(self, request: Send, step: int, bucket: int) -> Pending:
+    def start(self, request: Send, step: int, bucket: int) -> PendingExchange:
         """Start sending a payload to the neighbours, and return a handle to wait for.
 
         Args:

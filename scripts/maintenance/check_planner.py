@@ -28,7 +28,7 @@ from hf_decentral import pictures, plan
 from hf_decentral.bench.variants import TABLE
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.files import read_config_value
+from hf_decentral.files import read_yaml_or_json
 from hf_decentral.timing import measured
 from hf_decentral.timing.planning import TIE_RATIO, pick_best_prediction
 from hf_decentral.timing.predict import Prediction
@@ -259,7 +259,7 @@ def plot_results(clusters: dict[str, ClusterResult], path: Path) -> None:
 def main() -> None:
     """Measure the clusters that have no result yet, and report all results."""
     arguments: Arguments = HfArgumentParser(Arguments, description=__doc__).parse_args_into_dataclasses()[0]
-    cases = read_config_value(Path(arguments.plan))
+    cases = read_yaml_or_json(Path(arguments.plan))
     numbers = range(len(cases)) if arguments.only is None else arguments.only
     if wrong := [number for number in numbers if not 0 <= number < len(cases)]:
         sys.exit(f"--only {wrong}: {arguments.plan} has clusters 0 to {len(cases) - 1}")

@@ -396,12 +396,12 @@ def test_powergossip_is_the_rule_of_the_paper(topology: str, rank: int) -> None:
     for step in range(6):
         x = x + packed([0.1 * drawn(step + k, WORKERS, *shape) for k, (_, shape) in enumerate(MATRICES)])
         round = run.rounds(step)
-        if round.key not in known:
-            start = run.state[f"directions {round.key}"][0, 0].numpy()
+        if round.fingerprint not in known:
+            start = run.state[f"directions {round.fingerprint}"][0, 0].numpy()
             both = {0: start[: 5 * rank].reshape(5, rank), 2: start[5 * rank :].reshape(6, rank)}
             edges = np.argwhere(np.triu(run.weights, 1))
-            known[round.key] = {(i, j, k): part for i, j in edges for k, part in both.items()}
-        expected = power_round(x, known[round.key], run.weights, rank)
+            known[round.fingerprint] = {(i, j, k): part for i, j in edges for k, part in both.items()}
+        expected = power_round(x, known[round.fingerprint], run.weights, rank)
         total = x.sum(0)
         x = run(x)
         near(x, expected, 1e-10)
@@ -437,10 +437,10 @@ def test_powergossip_takes_what_differs_away() -> None:
 def test_both_of_a_pair_remember_the_same_bits() -> None:
     x = packed([drawn(k, WORKERS, *shape) for k, (_, shape) in enumerate(MATRICES)])
     run = Run(powergossip(1), "ring", MATRICES).begin(x)
-    start = run.state[f"directions {run.rounds(0).key}"].clone()
+    start = run.state[f"directions {run.rounds(0).fingerprint}"].clone()
     for _ in range(3):
         x = run(x)
-    known = run.state[f"directions {run.rounds(0).key}"]
+    known = run.state[f"directions {run.rounds(0).fingerprint}"]
     for k, pairs in enumerate(run.rounds(0).matchings):
         for i, j in pairs:
             assert torch.equal(known[i, k], known[j, k])
@@ -479,7 +479,7 @@ def test_powergossip_in_half_precision_is_computed_in_single() -> None:
     method, state, ring = powergossip(1), State(), build_topology("ring", 2)
     state.local.workers = (0, 1)
     method.prepare(x, ring.rounds(), [(0, (8, 8))], state)  # type: ignore[misc]
-    assert state[f"directions {ring(0).key}"].dtype == torch.float32
+    assert state[f"directions {ring(0).fingerprint}"].dtype == torch.float32
     before = (x[1] - x[0]).float().norm()
     for step in range(40):
         BucketTransfer(method(x, ring(0), state), x, InMemoryTransport(2), step, 0, True).result()

@@ -13,7 +13,7 @@ from torch import Tensor
 from hf_decentral import decentralize, gossip
 from hf_decentral.averaging import State
 from hf_decentral.averaging import build as build_method
-from hf_decentral.averaging.d2 import compute_d2_growth_factor
+from hf_decentral.averaging.d2 import compute_d2_spectral_radius
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology
@@ -224,7 +224,9 @@ def test_growth_is_the_radius_of_two_steps(topology: str, workers: int) -> None:
     rest = (weights - 1 / workers).numpy()
     step = np.block([[2 * rest, -rest], [np.eye(workers), np.zeros((workers, workers))]])
     # Double roots are found to the root of the precision.
-    assert compute_d2_growth_factor(weights) == pytest.approx(np.abs(np.linalg.eigvals(step)).max(), abs=1e-6)
+    assert compute_d2_spectral_radius(weights) == pytest.approx(
+        np.abs(np.linalg.eigvals(step)).max(), abs=1e-6
+    )
 
 
 def test_growth_begins_at_minus_a_third() -> None:
@@ -238,9 +240,9 @@ def test_growth_begins_at_minus_a_third() -> None:
             torch.zeros(6, 6, dtype=torch.float64),
         )
 
-    assert compute_d2_growth_factor(weights(0.34)) < 1
-    assert compute_d2_growth_factor(weights(1 / 3)) == pytest.approx(1, abs=1e-9)
-    assert compute_d2_growth_factor(weights(0.32)) > 1
+    assert compute_d2_spectral_radius(weights(0.34)) < 1
+    assert compute_d2_spectral_radius(weights(1 / 3)) == pytest.approx(1, abs=1e-9)
+    assert compute_d2_spectral_radius(weights(0.32)) > 1
 
 
 # -- quasi-global momentum

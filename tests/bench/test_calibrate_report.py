@@ -6,8 +6,12 @@ import re
 
 import pytest
 
-from hf_decentral.bench.calibrate_report import find_noisy_measurements, find_slow_hosts, get_load_per_core
-from hf_decentral.timing.describe import describe_cluster
+from hf_decentral.bench.calibrate_report import (
+    find_noisy_measurements,
+    find_slow_hosts,
+    get_cpu_load_per_core,
+)
+from hf_decentral.timing.describe import build_cluster_profile
 from hf_decentral.timing.measured import LinkEstimate, LinkProbeResult
 from hf_decentral.timing.timers import StepTimeSummary
 
@@ -23,7 +27,7 @@ def link(spread: float, rates: tuple[float, ...] = (2e8, 2e8)) -> LinkEstimate:
 
 
 def told(steps: list[StepTimeSummary], probed: LinkProbeResult, loads: list[float] = QUIET) -> list[str]:
-    return find_noisy_measurements(steps, probed, describe_cluster(steps, probed), loads)
+    return find_noisy_measurements(steps, probed, build_cluster_profile(steps, probed), loads)
 
 
 STEADY = worker(*(0.1, 0.101, 0.102, 0.103) * 5)
@@ -70,4 +74,4 @@ def test_slow_hosts_are_found(rates: tuple[float, ...], odd: dict[int, float]):
 
 
 def test_the_load_of_this_machine_is_a_number():
-    assert get_load_per_core() >= 0
+    assert get_cpu_load_per_core() >= 0

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import torch.distributed as dist
 
-from hf_decentral.bench.measure import BenchmarkRunner, StepBlockTiming
+from hf_decentral.bench.measure import BenchmarkRunner, MeanStepMeasurement
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.settings import BenchmarkSettings
 from tests.processes import run
@@ -21,7 +21,9 @@ SETTINGS = BenchmarkSettings(
 BLOCKS = 2
 
 
-def benched(rank: int, workers: int, keep: bool) -> tuple[dict[str, list[StepBlockTiming]], dict, dict, int]:
+def benched(
+    rank: int, workers: int, keep: bool
+) -> tuple[dict[str, list[MeanStepMeasurement]], dict, dict, int]:
     bench = BenchmarkRunner(SETTINGS, WorkerContext(rank, workers, machine=workers))
     if not keep:
         bench._all_models_fit_in_memory = lambda: False  # type: ignore[method-assign]

@@ -381,5 +381,5 @@ def test_the_manifest_says_what_the_folder_holds(tmp_path: Path) -> None:
     assert manifest["workers"] == 1 and manifest["topology"] == "aer"
     assert manifest["files"].keys() == {"decentral_worker_0.pt", "model.safetensors"}
     assert manifest["fingerprint"]["the optimizers"] == "AdamW"
-    CheckpointWriter(saved, 0, lambda value: [value]).recover()
+    CheckpointWriter(saved, 0, lambda value: [value]).recover_interrupted_save()
     assert saved.is_dir()

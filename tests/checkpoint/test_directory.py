@@ -95,7 +95,7 @@ def test_rotation_keeps_the_best_and_the_latest_usable_ones(tmp_path, limit, lef
     directory = CheckpointDir(tmp_path, ACCELERATE_PREFIX)
     for number, content in enumerate(({}, {}, {}, {"replicas": {}}, {"finite": False}, {"finite": False}), 1):
         write(directory, number, **content)
-    directory.rotate(limit, best=directory.get_path(1))
+    directory.rotate_checkpoints(limit, best=directory.get_path(1))
     assert list(directory.list_all()) == left
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from accelerate.utils import ProjectConfiguration
 
-from hf_decentral.checkpoint.folder import CheckpointWriter, verify_files
+from hf_decentral.checkpoint.folder import CheckpointWriter, verify_file_checksums
 from hf_decentral.errors import CheckpointError
 from tests.plugin.loops import Run, same
 from tests.processes import run
@@ -83,7 +83,7 @@ def _second_host_fails(rank: int, folder: str, in_place: bool) -> tuple[str, str
     for number in range(2):
         saving = CheckpointWriter(target, rank, gather, in_place)
         if rank == number == 1:
-            saving._delete_previous_checkpoint = saving._commit = _fails  # type: ignore[assignment,method-assign]
+            saving._delete_previous_checkpoint = saving._write_manifest_and_rename = _fails  # type: ignore[assignment,method-assign]
         saving.open()
         saving.run_on_all_ranks(partial((saving.path / "part").write_text, str(number)))
         try:
@@ -91,7 +91,7 @@ def _second_host_fails(rank: int, folder: str, in_place: bool) -> tuple[str, str
         except CheckpointError as error:
             text = str(error)
     gather(None)
-    verify_files(target, ("part",), is_local_main=True)
+    verify_file_checksums(target, ("part",), is_local_main=True)
     return text, (target / "part").read_text(), os.listdir(target.parent)
 
 
@@ -149,7 +149,7 @@ def test_a_recovery_that_another_host_finishes(
 
     monkeypatch.setattr(Path, "rename", renamed)
     monkeypatch.setattr(shutil, "rmtree", removed)
-    CheckpointWriter(target, 0, lambda value: [value]).recover()
+    CheckpointWriter(target, 0, lambda value: [value]).recover_interrupted_save()
     assert os.listdir(tmp_path) == ["checkpoint"]
 
 
@@ -166,5 +166,5 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", "checkpoint"]
     with pytest.raises(CheckpointError, match="not allowed"):
         begun().run_on_all_ranks(_fails)
-    verify_files(first.path, ("part",), is_local_main=True)
+    verify_file_checksums(first.path, ("part",), is_local_main=True)
     assert (first.path / "part").read_text() == "first" and os.listdir(tmp_path) == ["checkpoint"]

@@ -25,8 +25,8 @@ from hf_decentral.checkpoint.folder import CheckpointWriter, is_complete, lacks_
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.engine.handler import gather_from_all_ranks
 from hf_decentral.errors import CheckpointError, LaunchError
-from hf_decentral.transport import Pending
-from hf_decentral.transport.combine import copy_own_payload
+from hf_decentral.transport import PendingExchange
+from hf_decentral.transport.combine import get_result_without_neighbours
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators
@@ -339,7 +339,7 @@ def test_loops_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path)
 
 def send_nothing(request, *_):
     """Stand for a link that never delivers to the neighbour."""
-    return Pending(request.round, lambda: None, lambda: copy_own_payload(request))
+    return PendingExchange(request.round, lambda: None, lambda: get_result_without_neighbours(request))
 
 
 def _stalled(rank, root):

@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from hf_decentral.averaging.rules import parse_rules, tag_tensors_with_rules
-from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_keys
+from hf_decentral.averaging.rules import assign_averaging_rules_to_tensors, parse_rules
+from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_parameter_keys
 
 
 class Quantized(nn.Linear):
@@ -23,7 +23,7 @@ def test_a_copy_keeps_what_is_tied_and_knows_what_is_frozen() -> None:
     model = nn.Sequential(nn.Linear(2, 3), Quantized(3, 2), nn.BatchNorm1d(2))
     model[1].requires_grad_(False)
     model[2].weight = model[2].bias
-    assert list_frozen_keys(model) == {"1.weight", "1.bias", "1.weight.scale"}
+    assert list_frozen_parameter_keys(model) == {"1.weight", "1.bias", "1.weight.scale"}
     state = model.state_dict()
     copied = clone_state_dict(state)
     assert copied.keys() == state.keys()
@@ -36,5 +36,5 @@ def test_a_copy_keeps_what_is_tied_and_knows_what_is_frozen() -> None:
 def test_what_a_worker_froze_of_its_own_is_in_its_snapshot() -> None:
     """Nobody else has it, unlike other frozen weights."""
     model = nn.Linear(2, 3).requires_grad_(False)
-    tag_tensors_with_rules(model, (), parse_rules("plain; bias: own")[1])
-    assert list_frozen_keys(model) == {"weight"}
+    assign_averaging_rules_to_tensors(model, (), parse_rules("plain; bias: own")[1])
+    assert list_frozen_parameter_keys(model) == {"weight"}

@@ -8,7 +8,7 @@ import torch
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import CheckpointError
-from hf_decentral.run.patches import _refuse_plugin_checkpoint
+from hf_decentral.run.patches import _refuse_decentralized_checkpoint
 from tests.plugin import loops
 from tests.processes import run
 
@@ -40,9 +40,9 @@ def _both_ways(rank, folder):
 
 def test_the_plugin_loads_stock_checkpoints_and_the_other_way_is_refused(tmp_path):
     run(2, _both_ways, str(tmp_path))
-    _refuse_plugin_checkpoint([], str(tmp_path / "stock"))
+    _refuse_decentralized_checkpoint([], str(tmp_path / "stock"))
     with pytest.raises(CheckpointError, match="--topology allreduce --averaging int4"):
-        _refuse_plugin_checkpoint([], str(tmp_path / "ours"))
+        _refuse_decentralized_checkpoint([], str(tmp_path / "ours"))
 
 
 def _numbered(rank, folder):

@@ -63,7 +63,7 @@ def test_a_killed_rewrite_is_kept_only_if_every_disk_committed_it(tmp_path, comm
             if text == "first":
                 saving.commit({})
             elif rank in committed:
-                saving._commit({})
+                saving._write_manifest_and_rename({})
         gather(None)
         found = directory.find_latest()
         directory.restore_backups(rank, gather)

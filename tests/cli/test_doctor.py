@@ -144,7 +144,7 @@ def test_an_unknown_interface():
 @pytest.mark.processes
 def test_an_exchange_that_cannot_work(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(doctor.sys, "executable", PYTHON)
-    check = only(doctor.check_worker_communication({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
+    check = only(doctor.check_collectives_are_accurate({**clean(), "GLOO_SOCKET_IFNAME": "nowhere0"}))
     assert check.status == "fail"
     assert check.found
 

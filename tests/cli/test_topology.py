@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.config.flag_values import resolve_hosts
+from hf_decentral.config.flag_values import parse_hosts_flag
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, build, names
@@ -173,20 +173,20 @@ def test_a_picture_without_matplotlib_names_the_extra(typed, tmp_path: Path, mon
     ],
 )
 def test_hosts_as_they_are_typed(given: str | None, workers: int, hosts: list[int] | None) -> None:
-    assert resolve_hosts(given, workers) == hosts
+    assert parse_hosts_flag(given, workers) == hosts
 
 
 @pytest.mark.parametrize("given", ["", "0", "-1", "3,", "2,-1,2", "1.5"])
 def test_invalid_hosts_are_rejected(given: str) -> None:
     with pytest.raises(SettingsError, match="(?i)hosts="):
-        resolve_hosts(given, 3)
+        parse_hosts_flag(given, 3)
 
 
 @pytest.mark.parametrize(
     ("round", "text"),
     [
         (Round.identity(3), "no exchange"),
-        (Round.average([(0, 2)], 4), "{0,2}  (2 idle)"),
+        (Round.from_averaging_groups([(0, 2)], 4), "{0,2}  (2 idle)"),
         (build("ring", 5)(0), "each i <- i-1 (0.333), i+1 (0.333)"),
         (build("one_peer_exponential", 5)(1), "each i <- i-2 (0.5)"),
         (build("base_graph", 5)(2), "0 <-> 4 (0.8)  (3 idle)"),

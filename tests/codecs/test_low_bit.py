@@ -70,7 +70,7 @@ def test_decoding_rounds_once_so_every_device_gets_the_same_bits(bits, size):
     _, exponents, factors, words = np.split(send.message[0].numpy(), np.cumsum([2, 1, RANK]) * lines)
     factors = factors.view(np.int8).reshape(RANK, -1) * 2.0 ** (exponents - 127.0)
     digits = np.unpackbits(words, bitorder="little").reshape(HEIGHT, WIDTH, bits)
-    scales = send.codec.scales(send.message)[0].double().numpy()
+    scales = send.codec.view_scales(send.message)[0].double().numpy()
     rest = (digits @ 2 ** np.arange(bits) - (bits - 0.5)) * np.outer(scales[:HEIGHT], scales[HEIGHT:])
     low_rank = factors[:, :HEIGHT].T @ factors[:, HEIGHT:]
     assert np.array_equal(torch.tensor(factors).bfloat16().double(), factors)  # as matrix units read them
@@ -106,7 +106,7 @@ def test_an_unused_tile_sends_zeros_and_remembers_a_spike(bits):
 def test_a_number_that_is_not_finite_arrives_and_shows_in_the_scales(bits, value):
     send, x = Sender(bits), noise(1)
     x[3, 4] = value
-    assert not send(x)[3, 4].isfinite() and not send.codec.scales(send.message).sum().isfinite()
+    assert not send(x)[3, 4].isfinite() and not send.codec.view_scales(send.message).sum().isfinite()
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_mistakes_are_errors(path, text, message):
 )
 def test_lines_without_effect_are_reported(path, caplog, text, message):
     path.write_text(HEAD + text)
-    assert not resolve_settings({}).is_given("topology") and message in caplog.text
+    assert not resolve_settings({}).is_explicitly_set("topology") and message in caplog.text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -20,7 +20,7 @@ from hf_decentral.elastic.configs import describe_model_configs
 from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.plugin.dealing import shard_dataset
-from hf_decentral.plugin.elastic import make_handler
+from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.loop import iterate_step_batches
 
 OLD, NEW = [4, 4, "group"], [5, 5, "group"]
@@ -75,7 +75,7 @@ def test_members_and_joiners_of_the_next_group(case):
 
 def test_one_hosts_results_keep_all_from_starting_before_them():
     def refusal(step):
-        return quorum.find_overwrite_error(
+        return quorum.find_checkpoint_overwrite_error(
             quorum.plan_next_group([fresh(0), fresh(1, step=step), fresh(2, saved=30)])
         )
 
@@ -86,7 +86,7 @@ def test_one_hosts_results_keep_all_from_starting_before_them():
 @pytest.mark.parametrize(("loaded", "saved", "refused"), [(0, 30, True), (30, 30, False), (0, 6, False)])
 def test_a_newcomer_does_not_drop_a_checkpoint_that_is_ahead_of_the_run(loaded, saved, refused):
     hosts = [host(0, NEW, step=5), host(1, NEW, step=5), fresh(2, step=loaded, saved=saved)]
-    assert list(quorum.admit_hosts(hosts)[1]) == ["host 2"] * refused
+    assert list(quorum.split_admitted_and_refused_hosts(hosts)[1]) == ["host 2"] * refused
 
 
 def test_foreign_statuses_are_ignored():
@@ -99,7 +99,7 @@ def cut(hosts, *pairs):
     """Return the slots that are refused if these connections fail, each from a slot to a slot."""
     for source, target in pairs:
         hosts[source].reached[hosts[target].store] = "timed out"
-    return [int(name[-1]) for name in quorum.admit_hosts(hosts)[1]]
+    return [int(name[-1]) for name in quorum.split_admitted_and_refused_hosts(hosts)[1]]
 
 
 @pytest.mark.parametrize("pairs", [[(0, 2)], [(2, 1)], [(0, 2), (1, 2)]])
@@ -164,7 +164,7 @@ def test_shares_are_equally_long_and_cover_the_data():
 )
 def test_what_cannot_survive_is_refused(settings, message):
     with pytest.raises(SettingsError, match=message):
-        make_handler(
+        make_elastic_handler(
             resolve_settings({"lighthouse": "localhost", "slot": 0, "slots": 3, **settings}, {}),
             SyncConfig(1),
         )

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 from transformers.optimization import Adafactor
 
 from hf_decentral.elastic import chunks, transfer
-from hf_decentral.elastic.group import GroupBrokenError, HostGroup, open_store
+from hf_decentral.elastic.group import GroupBrokenError, HostGroup, start_tcp_store_server
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import CheckpointError, MismatchError
 from hf_decentral.transport import messages
@@ -30,7 +30,7 @@ def small_chunks(monkeypatch):
 
 def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: work()):
     """Return the bytes that the donor sent; raise a joiner's error before the donor's."""
-    _store, address = open_store("127.0.0.1")
+    _store, address = start_tcp_store_server("127.0.0.1")
     ranks, size = range(1, 1 + len(joiners)), 1 + len(joiners) + num_idle
     groups = [HostGroup(rank, size, 60) for rank in range(size)]
 
@@ -38,7 +38,7 @@ def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: wor
         (group := groups[rank]).connect(address, "test", "127.0.0.1")
         group.barrier()
         group._timeout = timeout
-        channel = transfer.GroupChannel(
+        channel = transfer.InterHostChannel(
             group, lambda job: job(), timeout, range(ranks.stop, size) if not rank else ()
         )
         try:
@@ -46,7 +46,7 @@ def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: wor
                 around(rank, partial(transfer.send_state, channel, ranks, donor))
                 channel.notify_idle_hosts(is_done=True)
             elif rank in ranks:
-                with joiners[rank - 1].guard_partial_load():
+                with joiners[rank - 1].forbid_saving_if_load_fails():
                     around(rank, partial(transfer.receive_state, channel, 0, joiners[rank - 1]))
             else:
                 channel.wait_for_transfer_end(0)
@@ -125,7 +125,7 @@ def test_a_state_that_does_not_fit_changes_nothing():
     ]
     for outline in (*outlines, messages.encode([weights, states | {"scaler": huge}])):
         with pytest.raises(MismatchError, match="another host"):
-            joiner.state.load(outline, None)
+            joiner.state.load_from_donor(outline, None)
     assert (
         torch.equal(joiner.state.compute_weight_hashes(), before)
         and joiner.optimizer.state
@@ -206,8 +206,8 @@ def test_the_deadline_counts_progress_also_for_bystanders(monkeypatch):
     donor, joiner = (
         TrainingState(nn.Sequential(*(nn.Linear(1, 1) for _ in range(24))), [], {}) for _ in "ab"
     )
-    hashes = joiner.hash_weights
-    monkeypatch.setattr(joiner, "hash_weights", lambda: (time.sleep(0.1) or own for own in hashes()))
+    hashes = joiner.iter_weight_hashes
+    monkeypatch.setattr(joiner, "iter_weight_hashes", lambda: (time.sleep(0.1) or own for own in hashes()))
     carry(donor, joiner, num_idle=1, timeout=2)
     assert torch.equal(donor.compute_weight_hashes(), torch.tensor(list(hashes())))
 

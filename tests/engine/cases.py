@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral import AccumAdamW
-from hf_decentral.engine.plan import make_plan
+from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
@@ -23,7 +23,7 @@ def pairs(workers: int) -> Topology:
     """Neighbours in turn: (0,1)(2,3), then (1,2)(3,0)."""
     even = [(i, i + 1) for i in range(0, workers - 1, 2)]
     odd = [(i, (i + 1) % workers) for i in range(1, workers, 2)]
-    return Topology.from_rounds("pairs", [Round.average(g, workers) for g in (even, odd)])
+    return Topology.from_rounds("pairs", [Round.from_averaging_groups(g, workers) for g in (even, odd)])
 
 
 def ring(workers: int) -> Topology:
@@ -41,7 +41,7 @@ def works(
 ) -> bool:
     """Whether a method may be used like this."""
     try:
-        plan = make_plan(topology, order, averaging, workers, None, 4.0)
+        plan = make_gossip_plan(topology, order, averaging, workers, None, 4.0)
         plan.check_optimizer(kind([torch.ones(1)]))
     except SettingsError:
         return False

@@ -233,7 +233,7 @@ def test_workers_with_different_codecs_raise() -> None:
 
 
 def test_a_memory_of_rounds_needs_rounds_that_repeat() -> None:
-    endless = Topology("endless", 2, None, lambda step: Round.average([(0, 1)], 2))
+    endless = Topology("endless", 2, None, lambda step: Round.from_averaging_groups([(0, 1)], 2))
     p = torch.nn.Parameter(torch.ones(2, 3))
     with pytest.raises(SettingsError, match="do not repeat"):
         decentralize(torch.optim.SGD([p], lr=0.1), endless, averaging="int4", transport=InMemoryTransport(2))

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.tiles import compute_bits_per_element, split_into_chunks
+from hf_decentral.codecs.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.engine.reduction import QuantizedReducer, SimulatedAllReduce
 from hf_decentral.errors import SettingsError
@@ -58,11 +58,11 @@ def test_tiles_hold_every_number_once(seed, bits):
     shapes, workers = shapes_of(seed), 1 + seed
     flat = {name: noise(seed, math.prod(shape)).abs() + 1 for name, shape in shapes.items()}
     back, held = {name: torch.zeros_like(x) for name, x in flat.items()}, 0
-    for piece in split_into_chunks(shapes, 20_000, workers, bits):
-        tiles = piece.gather(flat, torch.float32)
+    for piece in split_gradients_into_chunks(shapes, 20_000, workers, bits):
+        tiles = piece.pack_into_tiles(flat, torch.float32)
         assert len(tiles) % workers == 0
         held += tiles.count_nonzero()
-        piece.scatter(tiles, back)
+        piece.unpack_from_tiles(tiles, back)
     assert held == sum(map(len, flat.values()))
     torch.testing.assert_close(back, flat, rtol=0, atol=0)
 

@@ -3,11 +3,13 @@
 import pytest
 import torch
 
-from hf_decentral.engine.replicas import compute_fingerprints, find_drift, is_replica_check_due
+from hf_decentral.engine.replicas import compute_param_fingerprints, find_replica_drift, is_replica_check_due
 
 
 def drift(first, *others):
-    return find_drift(first, [compute_fingerprints(params.values()) for params in (first, *others)])
+    return find_replica_drift(
+        first, [compute_param_fingerprints(params.values()) for params in (first, *others)]
+    )
 
 
 def parameters(dtype=torch.float32):

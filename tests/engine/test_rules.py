@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.averaging.rules import AveragingRule, is_worker_local, parse_rules
+from hf_decentral.averaging.rules import ParameterAveragingRule, is_worker_local, parse_rules
 from hf_decentral.engine import averaged
 from hf_decentral.engine.attach import switch_topology
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
@@ -142,7 +142,7 @@ def test_another_topology_later_keeps_the_rules() -> None:
     model, optimizer = stacked("plain; head: own; scale: every(2)")
     switch_topology(optimizer, "ring")
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    assert gossip(optimizer).plan.for_rule(3 - 1).topology.name == "every(2, ring)"
+    assert gossip(optimizer).plan.get_plan_for_parameter_rule(3 - 1).topology.name == "every(2, ring)"
     switch_topology(optimizer, "ring", "int8; head: own; scale: every(2)")
     with pytest.raises(SettingsError, match="same patterns"):
         switch_topology(optimizer, "ring", "int8")
@@ -174,8 +174,11 @@ def test_averaged_leaves_a_workers_own_alone() -> None:
 
 def test_seldom_rounds_change_when_the_others_do() -> None:
     _, optimizer = stacked("plain; head: every(2)", topology="then(ring, 6, complete)")
-    topology, whole = gossip(optimizer).plan.for_rule(1).topology, gossip(optimizer).topology
-    assert [topology(step).idle for step in range(12)] == [True, False] * 6
+    topology, whole = (
+        gossip(optimizer).plan.get_plan_for_parameter_rule(1).topology,
+        gossip(optimizer).topology,
+    )
+    assert [topology(step).is_idle for step in range(12)] == [True, False] * 6
     assert all(topology(step) == whole(step) for step in range(1, 12, 2))
     with pytest.raises(SettingsError, match="known beforehand"):
         stacked("plain; head: every(2)", topology="above(0.1, ring)")
@@ -186,9 +189,9 @@ def test_rules_are_read() -> None:
     assert parse_rules("int4; a.*: own; B: every( 8 );c : every(2, top_k(0.1, 0.2));") == (
         "int4",
         (
-            AveragingRule("a.*", "int4", 0),
-            AveragingRule("B", "int4", 8),
-            AveragingRule("c", "top_k(0.1, 0.2)", 2),
+            ParameterAveragingRule("a.*", "int4", 0),
+            ParameterAveragingRule("B", "int4", 8),
+            ParameterAveragingRule("c", "top_k(0.1, 0.2)", 2),
         ),
     )
 

@@ -56,12 +56,12 @@ def test_the_sketch_is_right_on_average() -> None:
 def test_equal_workers_are_at_no_distance_and_one_without_a_number_asks_for_a_round() -> None:
     schedule = asked(1e-3, 4)
     schedule.start_distance_estimate([torch.randn(1, 10_000).mul(100).expand(4, -1).contiguous()], 0)
-    assert schedule(1).idle
+    assert schedule(1).is_idle
     assert schedule.distance < 1e-3
     flat = torch.zeros(4, 100)
     flat[2, 7] = math.nan
     schedule.start_distance_estimate([flat], 1)
-    assert not schedule(2).idle
+    assert not schedule(2).is_idle
 
 
 def test_rounds_come_in_their_order_and_none_is_left_out() -> None:
@@ -70,7 +70,7 @@ def test_rounds_come_in_their_order_and_none_is_left_out() -> None:
     begun = []
     for step in range(12):
         schedule.start_distance_estimate([torch.arange(8.0).unsqueeze(1) * (1 if step % 3 else 0)], step)
-        if not schedule(step + 1).idle:
+        if not schedule(step + 1).is_idle:
             begun.append(schedule(step + 1))
     assert begun == [inner(k) for k in range(8)]
 

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import ParameterError
-from hf_decentral.transport import InMemoryTransport, Pending, Send
+from hf_decentral.transport import InMemoryTransport, PendingExchange, Send
 from tests.processes import run
 
 SMALL = 0.004  # megabytes of a bucket: several for the models here
@@ -194,12 +194,12 @@ def test_resume_is_bitwise_after_a_write_too() -> None:
 class Interrupted(InMemoryTransport):
     """Ctrl-C comes in the middle of every average."""
 
-    def start(self, request: Send, step: int, bucket: int) -> Pending:
+    def start(self, request: Send, step: int, bucket: int) -> PendingExchange:
         pending = super().start(request, step, bucket)
 
         class Late:
             round = pending.round
-            settle = pending.settle
+            settle = pending.wait_for_transfer
 
             def result(self) -> Tensor:
                 request.payload.mul_(7)  # as a sum that is not yet divided

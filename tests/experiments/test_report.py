@@ -65,8 +65,8 @@ def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
     base = [gpt2(tmp_path / "a0", [6.0, 4.0]), gpt2(tmp_path / "a1", [6.0, 2.0])]
     ours = [gpt2(tmp_path / "b0", [5.0, 3.0]), gpt2(tmp_path / "b1", [5.0, 3.6])]
     comparison = report.compare_run_folders([("base", base), ("ours", ours)])
-    assert tables.format_cell(comparison.methods[0], "val_loss") == "3.0000 ± 1.4142"
-    assert tables.format_cell(comparison.methods[1], TIME_TO_LOSS) == "15.0 (1 of 2 seeds)"
+    assert tables.format_metric_cell(comparison.methods[0], "val_loss") == "3.0000 ± 1.4142"
+    assert tables.format_metric_cell(comparison.methods[1], TIME_TO_LOSS) == "15.0 (1 of 2 seeds)"
     assert comparison.as_dict()["methods"][1][TIME_TO_LOSS] == {
         "mean": None,
         "sd": None,
@@ -167,7 +167,7 @@ def test_worse_translations_are_significant_and_equal_ones_are_not(tmp_path):
 
 
 def test_noise_in_sentence_scores_is_not_significant():
-    assert significance.compute_mean_score_p_value([0.5] * 100, [0.3, 0.71] * 50) > 0.2
+    assert significance.paired_bootstrap_p_value([0.5] * 100, [0.3, 0.71] * 50) > 0.2
 
 
 def test_other_test_sentences_are_not_paired(tmp_path):
@@ -175,7 +175,7 @@ def test_other_test_sentences_are_not_paired(tmp_path):
         [translation(tmp_path / "a", 0), translation(tmp_path / "b", 0, REFERENCES[::-1])]
     )
     assert "test sentences" in comparison.notes[0]
-    assert comparison.methods[1].get_seed_values("bleu_p_value") == []
+    assert comparison.methods[1].get_values_per_seed("bleu_p_value") == []
 
 
 def test_published_figures_stand_only_beside_the_same_method(tmp_path):

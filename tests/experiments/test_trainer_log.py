@@ -12,7 +12,7 @@ from hf_decentral.plugin import meter
 def test_logging_counts_as_training_and_validation_does_not(monkeypatch, request):
     request.addfinalizer(lambda: AcceleratorState._reset_state(reset_partial_state=True))
     clock, seconds = 0, []
-    monkeypatch.setattr(meter, "read_clock", lambda device: clock)
+    monkeypatch.setattr(meter, "read_clock_after_device_sync", lambda device: clock)
     log = MetricsLogCallback(DecentralizedPlugin("ring").attach(Accelerator(cpu=True)))
     for step, event in enumerate(["should_log", "should_evaluate", "should_save", "should_training_stop"]):
         log.on_step_begin(None, TrainerState(global_step=step), TrainerControl())

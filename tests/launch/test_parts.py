@@ -30,7 +30,7 @@ from hf_decentral.launch.messages import (
 )
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.probe import STALLS
-from hf_decentral.launch.script import describe_program
+from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.supervisor import find_root_failure
 from hf_decentral.launch.workers import ProcessExitInfo
 
@@ -41,7 +41,7 @@ OFFER = RunAnnouncement("a", 2, False, {}, [], 40000, 60.0)
 
 
 def problems(other, offer=OFFER, first=FIRST, links=None):
-    found = checks.find_launch_errors(
+    found = checks.find_mismatch_and_link_errors(
         offer, ConnectionTestRequest("a", "1", [first, other], ["a", "b"]), links or {}
     )
     return "\n".join(map(str, found))
@@ -147,7 +147,7 @@ def test_flags_come_before_the_environment_and_the_file(monkeypatch, tmp_path):
     (tmp_path / "run.yaml").write_text("topology: ring\naccum: 2\nhosts: [2, 1]\norder: atc\n")
     monkeypatch.setenv("DECENTRAL_CONFIG", str(tmp_path / "run.yaml"))
     monkeypatch.setenv("DECENTRAL_ACCUM", "8")
-    named = settings.collect_settings({"topology": "aer"})
+    named = settings.merge_settings_sources({"topology": "aer"})
     assert named == {"topology": "aer", "accum": "8", "hosts": "2,1", "order": "atc"}
 
 
@@ -189,7 +189,9 @@ def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch
     programs = []
     for content in (b"lr: 1\n", b"lr: 1\r\n", b"lr: 2\n"):
         (tmp_path / "sft.yaml").write_bytes(content)
-        programs.append(describe_program(LaunchOptions(["train.py", "--config=sft.yaml"], machines=2)))
+        programs.append(
+            build_script_description(LaunchOptions(["train.py", "--config=sft.yaml"], machines=2))
+        )
     first = replace(FIRST, program=programs[0])
     offer = replace(OFFER, allowed=["versions"])
     assert not problems(replace(OTHER, program=programs[1]), offer, first)

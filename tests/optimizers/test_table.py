@@ -6,19 +6,19 @@ import pytest
 import torch
 
 from hf_decentral import averaging, topology
-from hf_decentral.engine.plan import make_plan
+from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, build
-from hf_decentral.simulator.event_rules import parse_async_rule
+from hf_decentral.simulator.event_rules import parse_async_algorithm
 
 
 @pytest.mark.parametrize("name", TABLE)
 def test_its_parts_exist(name: str) -> None:
     algorithm = build(name)
-    assert table.list_settings(algorithm.optimizer) >= set(algorithm.settings)
+    assert table.get_optimizer_argument_names(algorithm.optimizer) >= set(algorithm.settings)
     by_events = algorithm.alone and algorithm.averaging != "plain"
-    (parse_async_rule if by_events else averaging.build)(algorithm.averaging)
+    (parse_async_algorithm if by_events else averaging.build)(algorithm.averaging)
     topology.build(algorithm.format_topology("ring"), 8)
     assert algorithm.summary
     assert "arXiv" in algorithm.source
@@ -29,7 +29,7 @@ def test_its_parts_exist(name: str) -> None:
 def test_its_parts_fit_together(name: str, asked: str) -> None:
     algorithm = build(name)
     how = algorithm.to_arguments(asked)
-    plan = make_plan(how["topology"], how["order"], how["averaging"], 8, None, 4.0, how["delay"])
+    plan = make_gossip_plan(how["topology"], how["order"], how["averaging"], 8, None, 4.0, how["delay"])
     optimizer = table.build(
         algorithm.optimizer, [torch.nn.Parameter(torch.ones(3, 3))], lr=algorithm.lr, **algorithm.settings
     )

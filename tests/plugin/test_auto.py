@@ -18,7 +18,12 @@ from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.plugin.trial import MIN_RESUMED_STEPS, TRIAL_STEPS, StepTimingTrial, build_idle_topology
+from hf_decentral.plugin.trial import (
+    MIN_RESUMED_STEPS,
+    TRIAL_STEPS,
+    StepTimingTrial,
+    build_no_communication_topology,
+)
 from hf_decentral.timing import Recommendation, plan
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
@@ -417,7 +422,7 @@ def _choose_among(settings: dict[str, Any], measured: ClusterProfile) -> auto.Au
     model = nn.Module()
     decentralize(
         optimizer,
-        build_idle_topology("auto", 4),
+        build_no_communication_topology("auto", 4),
         model=model,
         order=result.order,
         delay=result.delay,

@@ -11,7 +11,13 @@ from torch import nn
 
 from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError
 from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
-from hf_decentral.optimizers.table import OPTIMIZERS, build, list_settings, make_weight_decay_groups, names
+from hf_decentral.optimizers.table import (
+    OPTIMIZERS,
+    build,
+    get_optimizer_argument_names,
+    make_weight_decay_groups,
+    names,
+)
 
 
 class Small(nn.Module):
@@ -116,9 +122,9 @@ def test_settings_reach_the_optimizer_and_none_is_left_out():
     assert built.defaults["accum"] == 3
     assert built.defaults["horizon"] == "steps"
     assert built.defaults["eps"] == 1e-8
-    assert {"lr", "betas", "accum"} <= list_settings("accumadam")
-    assert "betas" not in list_settings("sgd")
-    assert "params" not in list_settings("muon")
+    assert {"lr", "betas", "accum"} <= get_optimizer_argument_names("accumadam")
+    assert "betas" not in get_optimizer_argument_names("sgd")
+    assert "params" not in get_optimizer_argument_names("muon")
 
 
 @pytest.mark.parametrize("name", ["adam", "adamw", "sgd", "muon", "dadam"])

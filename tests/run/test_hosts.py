@@ -54,6 +54,6 @@ def test_an_interface_that_the_user_named_stays(monkeypatch, tmp_path, given, ex
     (tmp_path / "nccl.conf").write_text("NCCL_DEBUG=WARN\nNCCL_SOCKET_IFNAME=wg0\n")
     monkeypatch.setattr(os, "environ", SEVERAL | given)
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"eth1": [], "wg0": []})
-    monkeypatch.setattr(network, "_find_interface_to", {"first": "eth1"}.get)
-    network.choose_interface()
+    monkeypatch.setattr(network, "_find_interface_to_host", {"first": "eth1"}.get)
+    network.configure_socket_ifname()
     assert tuple(map(os.environ.get, network.INTERFACE_VARIABLES)) == expected

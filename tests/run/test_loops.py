@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 
 from hf_decentral.run import loop as gossip_loop
 from hf_decentral.run import plain_loop
-from hf_decentral.run.flags import ScriptFlags
+from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.patches import ScriptPatches
 from tests.plugin.loops import accelerator
 from tests.processes import run
@@ -59,7 +59,7 @@ def _patched(rank, options, scenarios, folder):
     # A save that waits for the grace period makes the launch time out.
     gossip_loop.GRACE_SECONDS = plain_loop.GRACE_SECONDS = 1000
     patches, log, results = (
-        ScriptPatches(ScriptFlags(options | {"comm_timeout": "4000"}, [])),
+        ScriptPatches(DecentralFlagExtractor(options | {"comm_timeout": "4000"}, [])),
         BufferingHandler(99),
         {},
     )

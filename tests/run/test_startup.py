@@ -10,7 +10,7 @@ import pytest
 from accelerate.commands.launch import launch_command_parser
 
 from hf_decentral import startup
-from hf_decentral.config.sources import read_launch_settings
+from hf_decentral.config.sources import read_raw_settings_with_sources
 from hf_decentral.errors import SettingsError
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment
 
@@ -43,7 +43,7 @@ def worker(monkeypatch, tmp_path):
     ],
 )
 def test_command_lines(worker, words, expected):
-    assert startup.build_redirect_arguments(words.split()) == (
+    assert startup.build_reexec_arguments(words.split()) == (
         expected and expected.replace("RUN", " ".join(RUN)).split()
     )
 
@@ -61,31 +61,31 @@ def test_it_leaves_other_processes_alone(worker, change):
     worker.update(change)
     if worker["LOCAL_RANK"] is None:
         del worker["LOCAL_RANK"]
-    assert startup.build_redirect_arguments(["train.py"]) is None
+    assert startup.build_reexec_arguments(["train.py"]) is None
 
 
 @pytest.mark.parametrize("name", ["TOPLOGY", "AVERAGE", "ALGO", "OPTIM"])
 def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
     worker.update({"DECENTRAL_AVERAGING": "", f"DECENTRAL_{name}": "x"})
-    assert startup.build_redirect_arguments(["train.py"]) == [*RUN, "train.py"]
+    assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
     with pytest.raises(SettingsError, match=name.lower()):
-        read_launch_settings()
+        read_raw_settings_with_sources()
 
 
 def test_a_workers_children_are_left_alone_unless_they_are_workers(worker):
-    startup.mark_worker_redirected()
-    assert startup.build_redirect_arguments(["helper.py"]) is None
+    startup.mark_running_under_run_module()
+    assert startup.build_reexec_arguments(["helper.py"]) is None
     worker["LOCAL_RANK"] = "2"
-    assert startup.build_redirect_arguments(["train.py"]) == [*RUN, "train.py"]
+    assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
 
 
 def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monkeypatch, capsys):
     del worker["TORCHELASTIC_RUN_ID"]
     monkeypatch.setattr(startup, "_list_parent_commands", lambda: [(["python", "train.py"], Path())])
-    assert startup.build_redirect_arguments(["/home/me/train.py"]) is None
+    assert startup.build_reexec_arguments(["/home/me/train.py"]) is None
     assert "python -m hf_decentral.run" in capsys.readouterr().err
     monkeypatch.setattr(startup, "_list_parent_commands", lambda: [(["python", *RUN, "train.py"], Path())])
-    assert startup.build_redirect_arguments(["/home/me/train.py"]) is not None
+    assert startup.build_reexec_arguments(["/home/me/train.py"]) is not None
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monk
 )
 def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected):
     Path("train.py").write_text(source)
-    assert (startup.build_redirect_arguments(["train.py"]) is not None) == redirected
+    assert (startup.build_reexec_arguments(["train.py"]) is not None) == redirected
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -119,7 +119,7 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
 def test_files_that_name_a_way_to_synchronize(worker, text, named, encoding):
     Path("launch.yaml").write_text(text, encoding=encoding)
     worker.update(DECENTRAL_AVERAGING="", DECENTRAL_CONFIG="launch.yaml")
-    assert (startup.build_redirect_arguments(["train.py"]) is not None) == named
+    assert (startup.build_reexec_arguments(["train.py"]) is not None) == named
 
 
 def test_it_knows_the_switches_of_accelerate(tmp_path):

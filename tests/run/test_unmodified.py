@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.run.flags import ScriptFlags
+from hf_decentral.run.flags import DecentralFlagExtractor
 from tests.scripts.launches import accelerate, environment, torchrun
 from tests.warm import PYTHON
 
@@ -151,10 +151,10 @@ def test_flags_that_the_script_declares_stay_its_own(monkeypatch):
     monkeypatch.setattr(os, "environ", {})
     parser = argparse.ArgumentParser()
     parser.add_argument("--accum")
-    flags = ScriptFlags({}, ["--accum", "8", "--topology", "ring"])
-    flags.release_flags_declared_by(parser)
+    flags = DecentralFlagExtractor({}, ["--accum", "8", "--topology", "ring"])
+    flags.ignore_flags_declared_by(parser)
     assert flags.export_flags() == {"topology": "ring"}
-    assert ScriptFlags({}, ["--order", "3"]).export_flags() == {}
+    assert DecentralFlagExtractor({}, ["--order", "3"]).export_flags() == {}
     assert os.environ == {"DECENTRAL_TOPOLOGY": "ring"}
     with pytest.raises(SettingsError, match="Did you mean '--topology'"):
-        ScriptFlags({"topolgy": "ring"}, [])
+        DecentralFlagExtractor({"topolgy": "ring"}, [])

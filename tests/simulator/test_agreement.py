@@ -18,7 +18,7 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import LockstepSimulation, build_gossip_plan, make_decentralize_arguments
 from hf_decentral.simulator.results import SimulationSettings, make_optimizer_factory
-from hf_decentral.simulator.shards import split_samples
+from hf_decentral.simulator.shards import split_samples_among_workers
 from tests.processes import run
 
 WORKERS, STEPS, PERIOD = 4, 7, 3
@@ -65,7 +65,7 @@ def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
     for name in fitting(topology):
         chosen = setup(name, topology, whole)
         given, model = chosen.problem, copy.deepcopy(chosen.problem.model)
-        shards = split_samples(given, WORKERS, chosen.skew, chosen.seed)
+        shards = split_samples_among_workers(given, WORKERS, chosen.skew, chosen.seed)
         optimizer = decentralize(
             make_optimizer_factory(chosen.algorithm)(model),
             model=model,

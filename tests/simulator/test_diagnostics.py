@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers.algorithms import build
 from hf_decentral.simulator import Problem, problems, simulate
 from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.diagnostics import measure_diagnostics
+from hf_decentral.simulator.diagnostics import measure_disagreement_effects
 from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing import Cluster
@@ -30,7 +30,9 @@ def test_diagnostics_on_polynomials(scale):
     x = 2 + scale * torch.tensor([-1, -1, 2]).double().view(3, 1, 1)
     variance, third = 2 * scale**2, 2 * scale**3
     gradients = (LockstepSimulation(power(n, torch.ones(9))).gradients for n in (3, 4))
-    cubic, quartic = (measure_diagnostics(g, {"weight": x}, g.draw_sample_indices(0), 0.1) for g in gradients)
+    cubic, quartic = (
+        measure_disagreement_effects(g, {"weight": x}, g.draw_sample_indices(0), 0.1) for g in gradients
+    )
     expected = {"sharpness": 2 * variance + third / 3, "sam_error": 0}
     expected |= {"effective_lr": 0.1 * (1 + variance / 4), "gossip_noise": (0.1 * variance) ** 2}
     assert cubic == pytest.approx(expected, abs=1e-12)

@@ -23,7 +23,7 @@ TARGETS = torch.tensor([[1.0, 2], [-3, 0], [4, 1], [0, -7]], dtype=torch.float64
 
 
 def rule(text, x, lr, cluster=EQUAL, period=1, gradient=lambda x, workers, steps: x.clone()):
-    row, arguments = event_rules.parse_async_rule(text)
+    row, arguments = event_rules.parse_async_algorithm(text)
     ring = topology.build("ring", len(x))
     replicas = Replicas(x, gradient, lambda worker, g: x[worker].sub_(lr * g))
     queue = row.make(cluster, find_neighbours(ring))
@@ -169,8 +169,11 @@ def test_an_idle_round_of_a_graph_is_no_schedule():
 
 
 def test_ad_psgd_still_takes_a_schedule_with_a_warning():
-    [warning] = SweepSettings(algorithms="ad_psgd", topology="every(8, ring)").list_ignored_flags()
-    assert "no effect on ad_psgd" in warning and not SweepSettings(algorithms="ad_psgd").list_ignored_flags()
+    [warning] = SweepSettings(algorithms="ad_psgd", topology="every(8, ring)").list_ignored_flag_warnings()
+    assert (
+        "no effect on ad_psgd" in warning
+        and not SweepSettings(algorithms="ad_psgd").list_ignored_flag_warnings()
+    )
 
 
 def test_a_long_period_does_not_cost_swarm_its_neighbours():

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from hf_decentral.errors import ParameterError
 from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.gradients import CHUNK_BYTES, WorkerGradientComputer, stack_parameters
-from hf_decentral.simulator.shards import DataShards, split_samples
+from hf_decentral.simulator.shards import DataShards, split_samples_among_workers
 
 WORKERS = 5
 
@@ -20,7 +20,7 @@ def prepared(
     problem: Problem, chunk: int | None = None
 ) -> tuple[WorkerGradientComputer, dict[str, nn.Parameter], DataShards]:
     """Workers that have gone apart."""
-    shards = split_samples(problem, WORKERS)
+    shards = split_samples_among_workers(problem, WORKERS)
     params = stack_parameters(problem.model, WORKERS)
     draw = torch.Generator().manual_seed(0)
     for p in params.values():
@@ -114,8 +114,8 @@ def test_a_chunk_is_as_many_workers_as_one_run_says():
     small, _, _ = prepared(linear(nn.Linear(4, 2)))
     assert small.chunk == WORKERS
     large, _, _ = prepared(linear(nn.Linear(1_000_000, 2), 1_000_000))
-    assert large.worker_bytes > 2 * 4 * 1_000_000
-    assert large.chunk == max(1, CHUNK_BYTES // large.worker_bytes)
+    assert large.forward_backward_bytes > 2 * 4 * 1_000_000
+    assert large.chunk == max(1, CHUNK_BYTES // large.forward_backward_bytes)
 
 
 def test_layers_draw_for_each_worker_and_the_same_again_in_the_same_step():
@@ -123,7 +123,9 @@ def test_layers_draw_for_each_worker_and_the_same_again_in_the_same_step():
     draw = torch.Generator().manual_seed(1)
     problem = own(model, torch.ones(40, 64), torch.randn(40, 2, generator=draw))
     params = stack_parameters(model, WORKERS)
-    gradients = WorkerGradientComputer(problem, params, split_samples(problem, WORKERS), 1, None)
+    gradients = WorkerGradientComputer(
+        problem, params, split_samples_among_workers(problem, WORKERS), 1, None
+    )
     state = torch.get_rng_state()
     gradients(0)
     first = params["1.weight"].grad.clone()
@@ -189,7 +191,9 @@ def test_large_numbers_are_finite():
     params = stack_parameters(problem.model, WORKERS)
     for p in params.values():
         p.data.fill_(3000.0)
-    gradients = WorkerGradientComputer(problem, params, split_samples(problem, WORKERS), 1, None)
+    gradients = WorkerGradientComputer(
+        problem, params, split_samples_among_workers(problem, WORKERS), 1, None
+    )
     gradients(0)  # a gradient of some 1e34, whose square is none
     assert gradients.bad == []
     assert float(params["weight"].grad.min()) > 1e30

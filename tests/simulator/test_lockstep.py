@@ -14,7 +14,7 @@ from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import SimulationSettings
-from hf_decentral.simulator.shards import split_samples
+from hf_decentral.simulator.shards import split_samples_among_workers
 
 WORKERS, STEPS, RATE = 6, 12, 0.3
 
@@ -45,7 +45,7 @@ def rule(order: str, name: str, skew: float | None) -> Tensor:
     """D-PSGD by matrices."""
     given = problem()
     rounds = topology.build(name, WORKERS)
-    shards = split_samples(given, WORKERS, skew, 1)
+    shards = split_samples_among_workers(given, WORKERS, skew, 1)
     x = given.model.x.detach().expand(WORKERS, -1).clone()
     for step in range(STEPS):
         matrix, samples = rounds(step).matrix(), shards.draw_batch(step, given.batch)
@@ -74,7 +74,7 @@ def test_complete_rounds_after_the_step_are_centralized_training():
     simulation = simulated(
         SimulationSettings(given, plain("atc", optimizer="sgd"), "complete", WORKERS, 2, seed=4)
     )
-    shards = split_samples(given, WORKERS, None, 4)
+    shards = split_samples_among_workers(given, WORKERS, None, 4)
     x = given.model.x.detach().clone()
     for step in range(STEPS):
         x -= RATE * gradients(given, x.expand(WORKERS, -1), shards.draw_batch(step, 2)).mean(0)
@@ -100,7 +100,7 @@ def problem_loss(given: Problem) -> Tensor:
 def test_one_worker_is_plain_training():
     given = problem()
     simulation = simulated(SimulationSettings(given, algorithms.build("dadam"), "ring", 1, 2))
-    shards, model = split_samples(given, 1), problem().model
+    shards, model = split_samples_among_workers(given, 1), problem().model
     optimizer = torch.optim.Adam(model.parameters(), lr=0.003)
     for step in range(STEPS):
         optimizer.zero_grad()
@@ -156,7 +156,7 @@ def poisoned(sample: int) -> Problem:
 
 def test_a_worker_with_a_nan_gradient_is_named():
     given = poisoned(7)
-    owner = next(w for w in range(WORKERS) if 7 in split_samples(given, WORKERS).get_indices(w))
+    owner = next(w for w in range(WORKERS) if 7 in split_samples_among_workers(given, WORKERS).get_indices(w))
     with pytest.raises(
         DecentralizedError, match=rf"Worker {owner} of 6 had a loss or gradient .* in step \d+"
     ):
@@ -165,9 +165,9 @@ def test_a_worker_with_a_nan_gradient_is_named():
 
 def test_a_non_finite_gradient_can_be_skipped():
     given = poisoned(7)
-    owner = next(w for w in range(WORKERS) if 7 in split_samples(given, WORKERS).get_indices(w))
+    owner = next(w for w in range(WORKERS) if 7 in split_samples_among_workers(given, WORKERS).get_indices(w))
     simulation = simulated(SimulationSettings(given, plain(), "ring", WORKERS, 2, skip=True), 60)
-    shards = split_samples(given, WORKERS)
+    shards = split_samples_among_workers(given, WORKERS)
     expected = sum(7 in shards.draw_batch(step, 2)[owner] for step in range(60))
     assert simulation.skipped == expected > 0
     assert bool(simulation.params["x"].isfinite().all())

@@ -40,7 +40,7 @@ def test_the_rounds_of_those_who_are_there_keep_their_mean(name: str):
         assert torch.allclose(matrix.sum(1), torch.ones(6, dtype=torch.float64))
         for worker in absent:
             assert matrix[worker, worker] == 1
-        assert present(step) == whole(step).without(absent)
+        assert present(step) == whole(step).without_workers(absent)
     assert present.period is None
     known = present.list_repeating_rounds()
     assert (known is None) == (whole.list_repeating_rounds() is None)

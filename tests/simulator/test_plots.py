@@ -16,11 +16,11 @@ from hf_decentral import pictures
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator import plots
 from hf_decentral.simulator.tables import (
-    SeedRunGroup,
+    RunsAcrossSeeds,
     build_failures_table,
     build_results_table,
     format_mean_std,
-    group_runs,
+    group_runs_across_seeds,
 )
 
 
@@ -131,12 +131,17 @@ def test_of_27_algorithms_six_are_reported_apart(figures: list[Figure], tmp_path
 @pytest.mark.parametrize(("algorithms", "topologies"), [(10, 1), (1, 10), (2, 5), (3, 3), (5, 2)])
 def test_as_many_as_have_labels_are_reported_apart(algorithms: int, topologies: int):
     runs = [run(f"method{n}", f"graph{k}") for n in range(algorithms) for k in range(topologies)]
-    styles = [repr(sorted(style.items())) for style in plots._assign_line_styles(group_runs(runs)).values()]
+    styles = [
+        repr(sorted(style.items()))
+        for style in plots._assign_line_styles(group_runs_across_seeds(runs)).values()
+    ]
     assert len(set(styles)) == len(styles) == algorithms * topologies
 
 
 def test_a_colour_is_an_algorithm_and_a_dash_a_topology():
-    groups = group_runs([run(name, topology) for name in ("dpsgd", "dadam") for topology in ("ring", "aer")])
+    groups = group_runs_across_seeds(
+        [run(name, topology) for name in ("dpsgd", "dadam") for topology in ("ring", "aer")]
+    )
     styles = plots._assign_line_styles(groups)
     assert styles["dpsgd, ring"]["color"] == styles["dpsgd, aer"]["color"] != styles["dadam, aer"]["color"]
     assert styles["dpsgd, aer"]["linestyle"] == styles["dadam, aer"]["linestyle"] != "-"
@@ -144,7 +149,7 @@ def test_a_colour_is_an_algorithm_and_a_dash_a_topology():
 
 def test_the_topology_that_all_share_is_not_repeated():
     def common(*runs: tuple[str, str]) -> str | None:
-        return plots.find_common_topology(group_runs([run(*item) for item in runs]))
+        return plots.find_common_topology(group_runs_across_seeds([run(*item) for item in runs]))
 
     own = "every(4, complete)"
     assert common(("dpsgd", "ring")) == "ring"
@@ -190,8 +195,12 @@ def test_a_picture_that_cannot_be_written(tmp_path: Path):
 
 def test_runs_are_put_together_by_all_but_the_seed():
     runs = [run(seed=0), run(seed=1), run(seed=0, lr=0.2), run("dadam"), run(seed=2)]
-    assert [[item["seed"] for item in group.runs] for group in group_runs(runs)] == [[0, 1, 2], [0], [0]]
-    assert isinstance(group_runs(runs)[0], SeedRunGroup)
+    assert [[item["seed"] for item in group.runs] for group in group_runs_across_seeds(runs)] == [
+        [0, 1, 2],
+        [0],
+        [0],
+    ]
+    assert isinstance(group_runs_across_seeds(runs)[0], RunsAcrossSeeds)
 
 
 def test_mean_and_spread_are_those_of_the_sample():

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.shards import get_sample_group_labels, split_samples
+from hf_decentral.simulator.shards import get_sample_group_labels, split_samples_among_workers
 
 
 def with_targets(targets: Tensor, groups: Tensor | None = None) -> Problem:
@@ -19,7 +19,10 @@ def with_targets(targets: Tensor, groups: Tensor | None = None) -> Problem:
 
 def kinds(problem: Problem, workers: int, skew: float | None) -> float:
     """Share of a worker's commonest group, mean over the workers."""
-    shards, groups = split_samples(problem, workers, skew, seed=3), get_sample_group_labels(problem).numpy()
+    shards, groups = (
+        split_samples_among_workers(problem, workers, skew, seed=3),
+        get_sample_group_labels(problem).numpy(),
+    )
     return float(
         np.mean(
             [
@@ -33,7 +36,7 @@ def kinds(problem: Problem, workers: int, skew: float | None) -> float:
 @pytest.mark.parametrize("skew", [None, 0.05, 1.0])
 @pytest.mark.parametrize("workers", [1, 3, 8, 101, 1000])
 def test_every_sample_has_one_owner_and_no_worker_has_more_than_one_more(workers: int, skew: float | None):
-    shards = split_samples(problems.build("logistic", samples=1003), workers, skew)
+    shards = split_samples_among_workers(problems.build("logistic", samples=1003), workers, skew)
     assert sorted(shards.order.tolist()) == list(range(1003))
     sizes = {len(shards.get_indices(w)) for w in range(workers)}
     assert max(sizes) - min(sizes) <= 1
@@ -52,7 +55,7 @@ def test_a_large_alpha_has_the_variance_of_its_law():
     samples here, so that no group runs out."""
     groups = torch.arange(40_000) % 10
     problem = with_targets(torch.zeros(40_000), groups)
-    shards = split_samples(problem, 400, 2.0, seed=1)
+    shards = split_samples_among_workers(problem, 400, 2.0, seed=1)
     first = np.array(
         [np.bincount(groups.numpy()[shards.get_indices(w)], minlength=10) / 100 for w in range(400)]
     )
@@ -78,7 +81,7 @@ def test_groups_are_classes_or_tenths_of_the_data():
 
 
 def test_a_batch_is_the_workers_own():
-    shards = split_samples(problems.build("logistic"), 7, 0.1)
+    shards = split_samples_among_workers(problems.build("logistic"), 7, 0.1)
     for step in (0, 5):
         batch = shards.draw_batch(step, 4)
         for w in range(7):
@@ -89,7 +92,10 @@ def test_a_batch_is_the_workers_own():
 def test_a_worker_draws_the_same_whatever_the_number_of_workers_is():
     """The numbers drawn are the same; the samples are where the shards are."""
     problem = with_targets(torch.zeros(960))
-    few, many = split_samples(problem, 4, seed=5), split_samples(problem, 8, seed=5)
+    few, many = (
+        split_samples_among_workers(problem, 4, seed=5),
+        split_samples_among_workers(problem, 8, seed=5),
+    )
     for w in range(4):
         there = [many.get_indices(w).tolist().index(k) for k in many.draw_batch(3, 6)[w].tolist()]
         here = [few.get_indices(w).tolist().index(k) for k in few.draw_batch(3, 6)[w].tolist()]
@@ -99,9 +105,9 @@ def test_a_worker_draws_the_same_whatever_the_number_of_workers_is():
 @pytest.mark.parametrize("skew", [0.0, -1.0, float("inf"), float("nan")])
 def test_an_invalid_skew_is_rejected(skew: float):
     with pytest.raises(SettingsError, match="skew="):
-        split_samples(problems.build("logistic"), 4, skew)
+        split_samples_among_workers(problems.build("logistic"), 4, skew)
 
 
 def test_more_workers_than_samples():
     with pytest.raises(SettingsError, match="20 .* 21 workers"):
-        split_samples(problems.build("logistic", samples=20), 21)
+        split_samples_among_workers(problems.build("logistic", samples=20), 21)

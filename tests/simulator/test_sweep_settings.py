@@ -7,8 +7,8 @@ import pytest
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import event_rules
-from hf_decentral.simulator.sweep import describe_run, list_combinations, make_file_name
-from hf_decentral.simulator.sweep_settings import SweepSettings, list_async_rule_names
+from hf_decentral.simulator.sweep import collect_run_identity, list_combinations, make_run_file_name
+from hf_decentral.simulator.sweep_settings import SweepSettings, list_async_algorithm_names
 
 
 def test_lists_are_read_each_value_once():
@@ -18,7 +18,7 @@ def test_lists_are_read_each_value_once():
     assert settings.algorithm_names == ["dadam", "dpsgd"]
     assert settings.topology_names == ["ring", "every(8, ring)"]
     assert settings.worker_counts == [8, 64]
-    assert settings.skews == [None, 0.1]
+    assert settings.dirichlet_alphas == [None, 0.1]
     assert SweepSettings(algorithms="all").algorithm_names == algorithms.names()
 
 
@@ -140,13 +140,13 @@ def test_a_period_is_shown_where_there_is_one():
 
 
 def test_ignored_flags_are_reported():
-    assert SweepSettings(algorithms="dpsgd,slowmo").list_ignored_flags() == []
-    (output,) = SweepSettings(algorithms="dpsgd,slowmo,diloco", topology="aer").list_ignored_flags()
+    assert SweepSettings(algorithms="dpsgd,slowmo").list_ignored_flag_warnings() == []
+    (output,) = SweepSettings(algorithms="dpsgd,slowmo,diloco", topology="aer").list_ignored_flag_warnings()
     assert output.startswith("--topology has no effect on slowmo, diloco:")
-    (output,) = SweepSettings(topology="ring,aer", hosts="4", workers="3,8").list_ignored_flags()
+    (output,) = SweepSettings(topology="ring,aer", hosts="4", workers="3,8").list_ignored_flag_warnings()
     assert output.startswith("--hosts has no effect on ring:")
-    assert SweepSettings(topology="aer", hosts="4", workers="8").list_ignored_flags() == []
-    assert SweepSettings(hosts="4", latency=0.1).list_ignored_flags() == []
+    assert SweepSettings(topology="aer", hosts="4", workers="8").list_ignored_flag_warnings() == []
+    assert SweepSettings(hosts="4", latency=0.1).list_ignored_flag_warnings() == []
 
 
 def test_the_title_names_parts_that_were_given_by_hand():
@@ -158,7 +158,7 @@ def test_what_a_run_depends_on_gives_it_another_name():
     def named(**changes: object) -> str:
         settings = SweepSettings(algorithms="dadam", topology="every(8, ring)", workers="4", **changes)  # type: ignore[arg-type]
         (combination,) = list_combinations(settings)
-        return make_file_name(describe_run(settings, combination))
+        return make_run_file_name(collect_run_identity(settings, combination))
 
     others = (
         {"steps": 7},
@@ -175,7 +175,7 @@ def test_what_a_run_depends_on_gives_it_another_name():
 
 
 def test_every_event_rule_is_accepted_as_averaging():
-    assert list_async_rule_names() == set(event_rules.TABLE)
+    assert list_async_algorithm_names() == set(event_rules.TABLE)
     SweepSettings(averaging="server(4)").check()
     with pytest.raises(SettingsError, match=r"server\(0\)"):
         SweepSettings(averaging="server(0)").check()

@@ -18,9 +18,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.text import TokenBatches, encode, get_token_counts, load_pairs, load_vocabulary
+from hf_decentral.text import (
+    TokenBudgetBatchSampler,
+    get_token_counts,
+    load_pairs,
+    load_vocabulary,
+    tokenize_pairs,
+)
 from hf_decentral.text.batches import (
-    ContextBatches,
+    PackedSequenceBatches,
     StreamBatches,
     make_validation_batches,
     read_validation_tokens,
@@ -47,7 +53,8 @@ def test_an_epoch_reads_no_context_twice_and_workers_share_none(
 ) -> None:
     contexts = workers * size + extra
     readers = [
-        ContextBatches(row(contexts), 4, size, worker=w, workers=workers, seed=seed) for w in range(workers)
+        PackedSequenceBatches(row(contexts), 4, size, worker=w, workers=workers, seed=seed)
+        for w in range(workers)
     ]
     epochs = []
     for _ in range(2):
@@ -64,7 +71,8 @@ def test_an_epoch_reads_no_context_twice_and_workers_share_none(
 def test_what_all_workers_read_in_a_step_does_not_depend_on_their_number() -> None:
     def step(workers: int, size: int) -> set[int]:
         readers = (
-            ContextBatches(row(100), 4, size, worker=w, workers=workers, seed=3) for w in range(workers)
+            PackedSequenceBatches(row(100), 4, size, worker=w, workers=workers, seed=3)
+            for w in range(workers)
         )
         return {number for reader in readers for number in numbers(next(reader))}
 
@@ -73,7 +81,7 @@ def test_what_all_workers_read_in_a_step_does_not_depend_on_their_number() -> No
 
 def test_the_seed_sets_the_order() -> None:
     def first(seed: int) -> list[int]:
-        return numbers(next(ContextBatches(row(100), 4, 8, seed=seed)))
+        return numbers(next(PackedSequenceBatches(row(100), 4, 8, seed=seed)))
 
     assert first(1) == first(1) != first(2)
 
@@ -81,20 +89,20 @@ def test_the_seed_sets_the_order() -> None:
 @settings(max_examples=40, deadline=None)
 @given(before=st.integers(0, 30), contexts=st.integers(8, 40))
 def test_resuming_continues_exactly(before: int, contexts: int) -> None:
-    whole = ContextBatches(row(contexts), 4, 2, worker=1, workers=3, seed=5)
+    whole = PackedSequenceBatches(row(contexts), 4, 2, worker=1, workers=3, seed=5)
     for _ in range(before):
         next(whole)
     state = json.loads(json.dumps(whole.state_dict()))
-    resumed = ContextBatches(row(contexts), 4, 2, worker=1, workers=3, seed=5)
+    resumed = PackedSequenceBatches(row(contexts), 4, 2, worker=1, workers=3, seed=5)
     resumed.load_state_dict(state)
     for _ in range(20):
         assert torch.equal(next(whole), next(resumed))
 
 
 def test_resuming_with_fewer_workers_repeats_no_context() -> None:
-    readers = [ContextBatches(row(64), 4, 2, worker=w, workers=4) for w in range(4)]
+    readers = [PackedSequenceBatches(row(64), 4, 2, worker=w, workers=4) for w in range(4)]
     seen = {number for _ in range(3) for reader in readers for number in numbers(next(reader))}
-    two = [ContextBatches(row(64), 4, 2, worker=w, workers=2) for w in range(2)]
+    two = [PackedSequenceBatches(row(64), 4, 2, worker=w, workers=2) for w in range(2)]
     for reader in two:
         reader.load_state_dict(readers[0].state_dict())
     rest = {number for _ in range(10) for reader in two for number in numbers(next(reader))}
@@ -103,7 +111,7 @@ def test_resuming_with_fewer_workers_repeats_no_context() -> None:
 
 def test_too_little_text_for_one_step() -> None:
     with pytest.raises(DataError, match=r"7 contexts of 4 tokens(.|\n)*4 workers takes 8"):
-        ContextBatches(row(7), 4, 2, worker=0, workers=4)
+        PackedSequenceBatches(row(7), 4, 2, worker=0, workers=4)
 
 
 def stream(worker: int, workers: int, texts: int = 23) -> StreamBatches:
@@ -168,7 +176,9 @@ def dealt(of: Any, max_tokens: int, workers: int, epoch: int = 0, **settings: An
     """The batches of every worker: worker, then step, then row."""
     results = []
     for worker in range(workers):
-        batches = TokenBatches(of, max_tokens, worker=worker, workers=workers, **({"seed": 0} | settings))
+        batches = TokenBudgetBatchSampler(
+            of, max_tokens, worker=worker, workers=workers, **({"seed": 0} | settings)
+        )
         batches.set_epoch(epoch)
         results.append(list(batches))
         assert len(batches) == len(results[-1])
@@ -214,7 +224,8 @@ def test_skipping_batches_gives_the_rest(
     if len(rows) < workers:
         return
     first, second = (
-        TokenBatches(rows, max_tokens, worker=workers - 1, workers=workers, seed=5) for _ in range(2)
+        TokenBudgetBatchSampler(rows, max_tokens, worker=workers - 1, workers=workers, seed=5)
+        for _ in range(2)
     )
     first.set_epoch(3)
     second.set_epoch(3)
@@ -248,11 +259,11 @@ def test_a_row_longer_than_the_bound_is_alone(caplog: pytest.LogCaptureFixture) 
 
 def test_longer_rows_can_be_left_out() -> None:
     rows = np.array([[5, 5], [20, 3], [3, 20], [7, 7]])
-    batches = TokenBatches(rows, 40, worker=0, workers=1, seed=0, drop_longer_than=10)
+    batches = TokenBudgetBatchSampler(rows, 40, worker=0, workers=1, seed=0, drop_longer_than=10)
     assert batches.left_out == 2
     assert sorted(itertools.chain.from_iterable(batches)) == [0, 3]
     with pytest.raises(DataError, match=r" 1 \(3 (.|\n)* 2 workers"):
-        TokenBatches(rows, 40, worker=0, workers=2, seed=0, drop_longer_than=5)
+        TokenBudgetBatchSampler(rows, 40, worker=0, workers=2, seed=0, drop_longer_than=5)
 
 
 def test_blank_rows_are_rows() -> None:
@@ -262,18 +273,18 @@ def test_blank_rows_are_rows() -> None:
 @pytest.mark.parametrize(("max_tokens", "worker"), [(0, 0), (8, 2), (8, -1)])
 def test_numbers_out_of_range(max_tokens: int, worker: int) -> None:
     with pytest.raises(SettingsError):
-        TokenBatches([1, 2, 3], max_tokens, worker=worker, workers=2, seed=0)
+        TokenBudgetBatchSampler([1, 2, 3], max_tokens, worker=worker, workers=2, seed=0)
 
 
 def test_real_pairs_in_a_loader(real: dict[str, Path]) -> None:
     pairs = load_pairs("en", "de", **real, limit=2_000)
     vocabulary = load_vocabulary(pairs["train"], 1_000)
-    train = encode(pairs["train"], vocabulary, max_source_length=128, max_target_length=128)
+    train = tokenize_pairs(pairs["train"], vocabulary, max_source_length=128, max_target_length=128)
     sizes = get_token_counts(train)
     collate = transformers.DataCollatorForSeq2Seq(vocabulary)
     targets, filled, steps = 0, 0, []
     for worker in range(4):
-        batches = TokenBatches(sizes, 1_500, worker=worker, workers=4, seed=0)
+        batches = TokenBudgetBatchSampler(sizes, 1_500, worker=worker, workers=4, seed=0)
         tokens = []
         for batch in torch.utils.data.DataLoader(train, batch_sampler=batches, collate_fn=collate):
             assert max(batch["input_ids"].numel(), batch["labels"].numel()) <= 1_500
@@ -297,7 +308,7 @@ def test_fractional_batches_keep_the_global_batch(tmp_path, streaming, total, wo
     def reader(worker):
         if streaming:
             return StreamBatches(open_corpus(str(tmp_path), "text"), Bytes(), 0.1, (size, 4), worker, workers)
-        return ContextBatches(row(25), 4, size, worker=worker, workers=workers)
+        return PackedSequenceBatches(row(25), 4, size, worker=worker, workers=workers)
 
     readers = [reader(worker) for worker in range(workers)]
     for _ in range(8):  # several epochs

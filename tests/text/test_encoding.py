@@ -13,12 +13,12 @@ import transformers
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.text import (
-    encode,
     get_language_id,
     get_token_counts,
     load_pairs,
     load_vocabulary,
     set_languages,
+    tokenize_pairs,
 )
 
 PIECES = [("<s>", 0.0), ("<pad>", 0.0), ("</s>", 0.0), ("<unk>", 0.0), ("\u2581", -2.0)]
@@ -44,7 +44,7 @@ def pairs(*rows: tuple[str, str]) -> Any:
 
 
 def test_it_is_what_the_tokenizer_gives(vocabulary: Any, tiny: Any) -> None:
-    result = encode(tiny["test"], vocabulary)
+    result = tokenize_pairs(tiny["test"], vocabulary)
     assert sorted(result.column_names) == ["attention_mask", "input_ids", "labels"]
     for row, text in zip(result, tiny["test"], strict=True):
         wanted = vocabulary(text["source"], text_target=text["target"])
@@ -57,8 +57,12 @@ def test_it_is_what_the_tokenizer_gives(vocabulary: Any, tiny: Any) -> None:
 
 
 def test_blank_and_empty(vocabulary: Any) -> None:
-    assert encode(pairs(("", "")), vocabulary)[0] == {"input_ids": [1], "attention_mask": [1], "labels": [1]}
-    assert get_token_counts(encode(pairs(("a", "b")), vocabulary).select([])).shape == (0, 2)
+    assert tokenize_pairs(pairs(("", "")), vocabulary)[0] == {
+        "input_ids": [1],
+        "attention_mask": [1],
+        "labels": [1],
+    }
+    assert get_token_counts(tokenize_pairs(pairs(("a", "b")), vocabulary).select([])).shape == (0, 2)
 
 
 def test_long_sentences_are_cut_before_their_eos_and_counted(
@@ -66,7 +70,7 @@ def test_long_sentences_are_cut_before_their_eos_and_counted(
 ) -> None:
     rows = pairs(("a b c d e f", "x"), ("a", "u v w x y z"), ("a b c d e f", "u v w x y z"), ("a", "x"))
     with caplog.at_level(logging.WARNING, logger="hf_decentral"):
-        result = encode(rows, vocabulary, max_source_length=4, max_target_length=3)
+        result = tokenize_pairs(rows, vocabulary, max_source_length=4, max_target_length=3)
     assert get_token_counts(result).tolist() == [[4, 3], [2, 3], [4, 3], [2, 3]]  # "x" just fits
     whole = vocabulary("a b c d e f")["input_ids"]
     assert (
@@ -80,11 +84,11 @@ def test_long_sentences_are_cut_before_their_eos_and_counted(
 
 def test_a_length_without_room(vocabulary: Any) -> None:
     with pytest.raises(SettingsError, match="max_target_length=1"):
-        encode(pairs(("a", "b")), vocabulary, max_target_length=1)
+        tokenize_pairs(pairs(("a", "b")), vocabulary, max_target_length=1)
 
 
 def test_a_prefix_stands_before_each_source(vocabulary: Any) -> None:
-    result = encode(pairs(("house", "Haus")), vocabulary, prefix="translate: ")
+    result = tokenize_pairs(pairs(("house", "Haus")), vocabulary, prefix="translate: ")
     assert vocabulary.decode(result[0]["input_ids"], skip_special_tokens=True) == "translate: house"
     assert vocabulary.decode(result[0]["labels"], skip_special_tokens=True) == "Haus"
 
@@ -92,13 +96,13 @@ def test_a_prefix_stands_before_each_source(vocabulary: Any) -> None:
 def test_a_second_run_finds_the_first_ones_result(real: dict[str, Path], tmp_path: Path) -> None:
     loaded = load_pairs("en", "de", **real, limit=50)["train"]
     vocabulary = load_vocabulary(loaded)
-    first = encode(loaded, vocabulary, max_source_length=20)
+    first = tokenize_pairs(loaded, vocabulary, max_source_length=20)
     # A tokenizer that was used, padded and truncated in between, and one that was loaded afresh.
     vocabulary(["a", "b c d"], padding=True, truncation=True, max_length=2)
     for tokenizer in (vocabulary, load_vocabulary(loaded)):
-        again = encode(loaded, tokenizer, max_source_length=20)
+        again = tokenize_pairs(loaded, tokenizer, max_source_length=20)
         assert again.cache_files == first.cache_files and again.to_dict() == first.to_dict()
-    other = encode(loaded, vocabulary, max_source_length=10)
+    other = tokenize_pairs(loaded, vocabulary, max_source_length=10)
     assert other.cache_files != first.cache_files and get_token_counts(other)[:, 0].max() == 10
 
 
@@ -106,16 +110,16 @@ def test_a_second_run_finds_the_first_ones_result(real: dict[str, Path], tmp_pat
 def test_multilingual_tokenizers_are_told_their_languages(make: Any, german: str) -> None:
     tokenizer = make()
     english = "eng_Latn" if make is nllb else "en_XX"
-    result = encode(pairs(("ab", "cd")), tokenizer, source_lang=german, target_lang=english)
+    result = tokenize_pairs(pairs(("ab", "cd")), tokenizer, source_lang=german, target_lang=english)
     codes = tokenizer.convert_tokens_to_ids([german, english])
     assert codes[0] in result[0]["input_ids"] and codes[1] not in result[0]["input_ids"]
     assert codes[1] in result[0]["labels"] and codes[0] not in result[0]["labels"]
     assert get_language_id(tokenizer, english) == codes[1]
     # The other way round is another result, with the same tokenizer.
-    turned = encode(pairs(("ab", "cd")), tokenizer, source_lang=english, target_lang=german)
+    turned = tokenize_pairs(pairs(("ab", "cd")), tokenizer, source_lang=english, target_lang=german)
     assert codes[1] in turned[0]["input_ids"] and codes[0] in turned[0]["labels"]
     # Truncated, the language is still there.
-    short = encode(
+    short = tokenize_pairs(
         pairs(("abcdefgh", "cdefghij")),
         tokenizer,
         max_source_length=5,
@@ -145,10 +149,10 @@ def test_a_language_without_its_region() -> None:
 )
 def test_an_unknown_language_lists_near_ones(make: Any, language: str, near: str) -> None:
     with pytest.raises(SettingsError, match=rf"{language}(.|\n)*language codes(.|\n)*{near}"):
-        encode(pairs(("a", "b")), make(), source_lang=language, target_lang="en")
+        tokenize_pairs(pairs(("a", "b")), make(), source_lang=language, target_lang="en")
 
 
 def test_other_tokenizers_need_no_language(vocabulary: Any) -> None:
-    result = encode(pairs(("a", "b")), vocabulary, source_lang="en", target_lang="de")
+    result = tokenize_pairs(pairs(("a", "b")), vocabulary, source_lang="en", target_lang="de")
     assert result[0]["input_ids"] == vocabulary("a")["input_ids"]
     assert get_language_id(vocabulary, "de") is None

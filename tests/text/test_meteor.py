@@ -10,7 +10,7 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.text import metrics
-from hf_decentral.text.metrics import find_wordnet, get_wordnet_warning, meteor
+from hf_decentral.text.metrics import find_wordnet, get_meteor_unavailable_warning, meteor
 from tests.text import small_wordnet
 
 GUIDE = "It is a guide to action which ensures that the military always obeys the commands of the party"
@@ -187,8 +187,8 @@ def test_without_nltk(monkeypatch):
 def test_the_warning_before_training(tmp_path, monkeypatch):
     monkeypatch.setenv("NLTK_DATA", str(tmp_path))
     monkeypatch.setattr("nltk.data.path", [])
-    assert "nltk.downloader wordnet" in get_wordnet_warning()
+    assert "nltk.downloader wordnet" in get_meteor_unavailable_warning()
     with pytest.raises(SettingsError, match="METEOR needs WordNet"):
-        get_wordnet_warning(tmp_path)
+        get_meteor_unavailable_warning(tmp_path)
     small_wordnet.unpacked(tmp_path)
-    assert get_wordnet_warning() is None
+    assert get_meteor_unavailable_warning() is None

@@ -13,8 +13,8 @@ from safetensors.torch import save_file
 from torch.nn.functional import cross_entropy
 
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.text import SIZES, average_checkpoints, encode, load_vocabulary, transformer
-from hf_decentral.text.models import read_inner_dropout
+from hf_decentral.text import SIZES, average_checkpoints, build_transformer, load_vocabulary, tokenize_pairs
+from hf_decentral.text.models import read_attention_ffn_dropout
 
 
 @pytest.fixture(scope="module")
@@ -26,11 +26,13 @@ def vocabulary(tiny: Any) -> Any:
 @pytest.fixture
 def model(vocabulary: Any) -> Any:
     torch.manual_seed(0)
-    return transformer("tiny", vocabulary, max_positions=64).eval()
+    return build_transformer("tiny", vocabulary, max_positions=64).eval()
 
 
 def batch(tiny: Any, vocabulary: Any, rows: int = 4) -> Any:
-    result = encode(tiny["train"].select(range(rows)), vocabulary, max_source_length=64, max_target_length=64)
+    result = tokenize_pairs(
+        tiny["train"].select(range(rows)), vocabulary, max_source_length=64, max_target_length=64
+    )
     return transformers.DataCollatorForSeq2Seq(vocabulary)(list(result))
 
 
@@ -45,7 +47,7 @@ def matrices(layers: int, width: int, feed_forward: int) -> int:
 def test_the_sizes_of_the_paper(vocabulary: Any, size: str, millions: int) -> None:
     row = SIZES[size]
     with torch.device("meta"):
-        model = transformer(size, vocabulary)
+        model = build_transformer(size, vocabulary)
     numbers = sum(p.numel() for p in model.parameters() if p.requires_grad)
     layers = matrices(row.layers, row.width, row.feed_forward)
     assert numbers == layers + len(vocabulary) * row.width
@@ -56,32 +58,32 @@ def test_the_sizes_of_the_paper(vocabulary: Any, size: str, millions: int) -> No
 
 def test_dropout_and_positions(vocabulary: Any) -> None:
     assert SIZES["base"].dropout == 0.1 and SIZES["big"].dropout == 0.3
-    model = transformer("tiny", vocabulary, dropout=0.25, max_positions=48)
+    model = build_transformer("tiny", vocabulary, dropout=0.25, max_positions=48)
     assert model.config.dropout == 0.25 and model.config.max_position_embeddings == 48
     assert model.generation_config.max_length == 48
 
 
 def test_inner_dropout_acts_in_training_and_is_read_back(vocabulary: Any, tmp_path: Path) -> None:
-    build = partial(transformer, "tiny", vocabulary, max_positions=16)
+    build = partial(build_transformer, "tiny", vocabulary, max_positions=16)
     assert build().config.attention_dropout == 0  # as released
     config = build(dropout=0.25, inner_dropout=None).config
     assert config.attention_dropout == config.activation_dropout == 0.25
     model, ids = build(dropout=0.0, inner_dropout=0.5), torch.tensor([[9, 8, 7, 1]])
     assert model(input_ids=ids, labels=ids).loss != model(input_ids=ids, labels=ids).loss
-    assert read_inner_dropout(tmp_path) is None
+    assert read_attention_ffn_dropout(tmp_path) is None
     model.config.save_pretrained(tmp_path)
-    assert read_inner_dropout(tmp_path) == 0.5
+    assert read_attention_ffn_dropout(tmp_path) == 0.5
     with pytest.raises(SettingsError, match="inner_dropout=1"):
-        transformer("tiny", vocabulary, inner_dropout=1.0)
+        build_transformer("tiny", vocabulary, inner_dropout=1.0)
 
 
 def test_bad_settings(vocabulary: Any) -> None:
     with pytest.raises(SettingsError, match=r"'bsae'(.|\n)*'base'"):
-        transformer("bsae", vocabulary)
+        build_transformer("bsae", vocabulary)
     with pytest.raises(SettingsError, match="dropout=1"):
-        transformer("tiny", vocabulary, dropout=1.0)
+        build_transformer("tiny", vocabulary, dropout=1.0)
     with pytest.raises(SettingsError, match="max_positions=1"):
-        transformer("tiny", vocabulary, max_positions=1)
+        build_transformer("tiny", vocabulary, max_positions=1)
 
 
 def test_one_matrix_serves_both_languages_and_the_output(model: Any) -> None:
@@ -139,7 +141,7 @@ def test_generation_begins_with_bos_and_ends_with_eos(
 
 
 def test_generation_ends_where_positions_do(vocabulary: Any) -> None:
-    short = transformer("tiny", vocabulary, max_positions=8).eval()
+    short = build_transformer("tiny", vocabulary, max_positions=8).eval()
     ids = short.generate(torch.tensor([[9, 8, 7, 6, 5, 4, 9, 1]]), num_beams=2)
     assert ids.shape[1] <= 8
 
@@ -163,7 +165,7 @@ def test_what_is_saved_loads_with_its_tokenizer(
 def test_it_learns_to_copy(vocabulary: Any) -> None:
     """A model that learns nothing, or that sees its own labels, fails here: it copies by generating."""
     torch.manual_seed(0)
-    model = transformer("tiny", vocabulary, dropout=0.0, max_positions=8)
+    model = build_transformer("tiny", vocabulary, dropout=0.0, max_positions=8)
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-3, fused=True)
     ends = torch.ones(32, 1, dtype=torch.int64)
     for step in range(150):
@@ -184,7 +186,7 @@ def test_the_mean_of_models_loads_into_one(vocabulary: Any, tmp_path: Path, part
     models = []
     for seed in range(3):
         torch.manual_seed(seed)
-        models.append(transformer("tiny", vocabulary, max_positions=16))
+        models.append(build_transformer("tiny", vocabulary, max_positions=16))
         models[-1].save_pretrained(tmp_path / str(seed), max_shard_size=part)
     assert (tmp_path / "0" / "model.safetensors").exists() == (part == "5GB")
     mean = average_checkpoints([tmp_path / str(seed) for seed in range(3)])

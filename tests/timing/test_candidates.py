@@ -9,7 +9,7 @@ from hf_decentral import averaging
 from hf_decentral.timing.candidates import (
     estimate_averaging_cost,
     get_parameter_dtype,
-    measure_payload,
+    run_trial_exchange,
 )
 from hf_decentral.timing.measured import CompressionCost
 from tests.timing.clusters import CODINGS, cluster
@@ -20,12 +20,12 @@ SHARES = {"plain": 1.0, "bf16": 0.5, "fp16": 0.5, "int8": 33 / 128, "int4": 17 /
 @pytest.mark.parametrize(("name", "share"), SHARES.items())
 def test_bytes_are_those_of_the_codec(name, share):
     """Blocks of 128 numbers have a scale of 4 bytes."""
-    assert measure_payload(name).share == pytest.approx(share, rel=1e-3)
-    assert measure_payload(name).encoded == (name != "plain")
+    assert run_trial_exchange(name).share == pytest.approx(share, rel=1e-3)
+    assert run_trial_exchange(name).encoded == (name != "plain")
 
 
 def test_a_plain_average_leaves_nothing_and_codecs_leave_the_more_the_less_they_send():
-    left = [measure_payload(name).remaining for name in ("plain", "bf16", "int8", "int4", "top_k(0.05)")]
+    left = [run_trial_exchange(name).remaining for name in ("plain", "bf16", "int8", "int4", "top_k(0.05)")]
     assert left[0] < 1e-7
     assert left == sorted(left)
     assert left[-1] < 1
@@ -33,13 +33,15 @@ def test_a_plain_average_leaves_nothing_and_codecs_leave_the_more_the_less_they_
 
 @pytest.mark.parametrize("name", averaging.names())
 def test_every_method_can_be_counted(name):
-    result = measure_payload(name)
+    result = run_trial_exchange(name)
     assert 0 < result.share <= 2.001
     assert 0 <= result.remaining < 1
 
 
 def test_half_precision_raises_the_payload_share():
-    assert measure_payload("int8", torch.bfloat16).share == pytest.approx(2 * measure_payload("int8").share)
+    assert run_trial_exchange("int8", torch.bfloat16).share == pytest.approx(
+        2 * run_trial_exchange("int8").share
+    )
     assert get_parameter_dtype(cluster(about={"dtype": "torch.bfloat16"})) is torch.bfloat16
     assert get_parameter_dtype(cluster()) is torch.float32
 

@@ -13,7 +13,7 @@ from hf_decentral.timing.cluster import (
     Distribution,
     RandomStreamId,
     draw_uniform,
-    draw_uniforms,
+    draw_uniform_per_worker,
     parse_distribution,
 )
 
@@ -99,11 +99,11 @@ def test_a_draw_depends_on_seed_step_and_worker_alone(text: str):
 
 
 def test_other_seeds_steps_and_purposes_are_other_numbers():
-    one = draw_uniforms(0, 0, 50, RandomStreamId.COMPUTE)
+    one = draw_uniform_per_worker(0, 0, 50, RandomStreamId.COMPUTE)
     for other in (
-        draw_uniforms(1, 0, 50, RandomStreamId.COMPUTE),
-        draw_uniforms(0, 1, 50, RandomStreamId.COMPUTE),
-        draw_uniforms(0, 0, 50, RandomStreamId.PARTNER),
+        draw_uniform_per_worker(1, 0, 50, RandomStreamId.COMPUTE),
+        draw_uniform_per_worker(0, 1, 50, RandomStreamId.COMPUTE),
+        draw_uniform_per_worker(0, 0, 50, RandomStreamId.PARTNER),
     ):
         assert not np.intersect1d(one, other).size
     assert 0 < draw_uniform(-1, 0, 0, RandomStreamId.COMPUTE) < 1  # any whole number may be a seed

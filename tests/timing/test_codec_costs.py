@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hf_decentral.timing.candidates import measure_payload
+from hf_decentral.timing.candidates import run_trial_exchange
 from hf_decentral.timing.codec_costs import METHODS, measure_codec_costs
 
 
@@ -34,4 +34,4 @@ def test_half_precision_raises_the_payload_share():
     """As the planner counts them where they were not measured."""
     result = measure_codec_costs(2_000_000, torch.device("cpu"), seconds=0.2, dtype=torch.bfloat16)
     for name, coding in result.codings.items():
-        assert coding.payload == pytest.approx(measure_payload(name, torch.bfloat16).share, rel=0.01), name
+        assert coding.payload == pytest.approx(run_trial_exchange(name, torch.bfloat16).share, rel=0.01), name

@@ -19,7 +19,7 @@ from hf_decentral.timing.cluster import Cluster, Distribution, parse_distributio
 from hf_decentral.timing.codec_costs import CodecCosts
 from hf_decentral.timing.describe import (
     MAX_GRADIENT_GROUPS,
-    describe_cluster,
+    build_cluster_profile,
     estimate_compute_time_correlation,
     estimate_compute_time_uncertainty,
     estimate_forward_time_fraction,
@@ -66,7 +66,7 @@ def test_everything_lands_in_its_place(tmp_path: Path):
     )
     codings = [CodecCosts(0.1 * k, {"bf16": CompressionCost(0.5, 0.01 * k, 0.02 * k)}) for k in (1, 2, 3, 6)]
     workers = [steps(0.1), steps(0.1), steps(0.13), steps(0.1)]
-    result = describe_cluster(workers, probed, codings, model="tiny", about={"device": "cpu"})
+    result = build_cluster_profile(workers, probed, codings, model="tiny", about={"device": "cpu"})
     assert result.workers == 4 and result.hosts == (0, 0, 1, 1) and result.model == "tiny"
     cluster, work = result.cluster, result.work
     assert cluster.distribution.mean == pytest.approx(0.1, rel=0.01)
@@ -93,7 +93,7 @@ def test_everything_lands_in_its_place(tmp_path: Path):
 
 
 def test_one_worker_and_no_codec_costs():
-    result = describe_cluster([steps(0.1)], LinkProbeResult((0,)))
+    result = build_cluster_profile([steps(0.1)], LinkProbeResult((0,)))
     assert result.cluster.link == result.cluster.inside == "none" and result.cluster.slow == {}
     assert result.work.combine_seconds == 0 and not result.work.codings
     assert result.uncertainty.keys() == {"compute"}
@@ -118,7 +118,7 @@ def test_who_is_as_fast_as_the_others(seconds: tuple[float, ...], jitter: float)
 
 def test_a_consistently_faster_worker_is_found():
     seconds = (0.1, 0.05, 0.05, 0.1, 0.1, 0.05, 0.1, 0.1)
-    result = describe_cluster(
+    result = build_cluster_profile(
         [steps(second, jitter=0.002) for second in seconds], LinkProbeResult(tuple(range(8)))
     )
     assert result.cluster.slow == {k: pytest.approx(0.5, rel=0.01) for k in (1, 2, 5)}
@@ -172,10 +172,10 @@ def test_the_default_forward_share():
 def test_the_planner_reads_the_dtype_of_the_parameters(tmp_path: Path):
     half = replace(steps(0.1), dtype=torch.bfloat16)
     write_cluster_file(
-        tmp_path / "cluster.json", describe_cluster([half, half], LinkProbeResult((0, 1), links()))
+        tmp_path / "cluster.json", build_cluster_profile([half, half], LinkProbeResult((0, 1), links()))
     )
     assert get_parameter_dtype(read_cluster_file(tmp_path / "cluster.json")) == torch.bfloat16
-    assert get_parameter_dtype(describe_cluster([steps(0.1)], LinkProbeResult((0,)))) == torch.float32
+    assert get_parameter_dtype(build_cluster_profile([steps(0.1)], LinkProbeResult((0,)))) == torch.float32
 
 
 def drawn(text: str, count: int, step: int = 3) -> np.ndarray:

@@ -10,12 +10,12 @@ import torch
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.candidates import Candidate, estimate_quantizer_cost
+from hf_decentral.timing.candidates import CandidateStrategy, estimate_quantizer_cost
 from hf_decentral.timing.codec_costs import measure_quantizer_costs
 from hf_decentral.timing.measured import CompressionCost, read_cluster_file, write_cluster_file
 from hf_decentral.timing.planning import choose, plan
-from hf_decentral.timing.predict import predict_candidates
-from hf_decentral.timing.prices import validate_step_ratios
+from hf_decentral.timing.predict import predict_candidate_performance
+from hf_decentral.timing.prices import validate_steps_to_loss_ratios
 from hf_decentral.transport.collectives import WorkerPosition
 from tests.timing.clusters import cluster
 
@@ -33,9 +33,11 @@ def test_predicted_bytes_are_those_of_the_messages(code):
     shapes = {str(k): shape for k, shape in enumerate(SHAPES[::-1])}
     flat = {name: torch.randn(shape).flatten() for name, shape in shapes.items()}
     reduction = QuantizedReducer(shapes, QUANTIZED[code], WorkerPosition(0, 4), CPU)
-    messages = sum(next(reduction.iter_collectives(piece, flat)).tensor.nbytes for piece in reduction.chunks)
+    messages = sum(
+        next(reduction.iter_all_reduce_collectives(piece, flat)).tensor.nbytes for piece in reduction.chunks
+    )
     measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
-    [row] = predict_candidates(measured, [Candidate("allreduce", code)], interval=False)
+    [row] = predict_candidate_performance(measured, [CandidateStrategy("allreduce", code)], interval=False)
     assert row.sent_bytes == pytest.approx(2 * 3 / 4 * messages)
 
 
@@ -80,4 +82,4 @@ def test_what_cannot_send_one_bit_is_reported():
     planned = plan(cluster(hosts=1, each=4), topologies=["ring"], averagings=["int1"])
     assert set(planned.left_out) == {"ring + int1", "allreduce + int1"}
     with pytest.raises(SettingsError, match="gossip sends weights"):
-        validate_step_ratios({"gossip+int1": 1.1})
+        validate_steps_to_loss_ratios({"gossip+int1": 1.1})

@@ -60,7 +60,11 @@ def clock_steps(
     for step in range(steps):
         begun = step - method.late_by
         sent = (
-            [RoundTraffic(rounds(begun), clock.links.get_round_costs(rounds(begun)).mean_copies_sent * P)]
+            [
+                RoundTraffic(
+                    rounds(begun), clock.links.get_round_costs(rounds(begun)).mean_payload_copies_sent * P
+                )
+            ]
             if begun >= 0
             else []
         )
@@ -284,7 +288,7 @@ def test_gradients_are_quantized_only_between_hosts():
     """Sums inside are exact: all bytes go around twice."""
     cluster = Cluster("0.1", link="8mbit", hosts=(0, 0, 1, 1), inside="80mbit")
     costs = estimate_quantized_all_reduce_costs(cluster, 4, 0.125)
-    assert costs.mean_copies_sent * 0.125 * P == pytest.approx(2 * P + 0.125 * P / 2)
+    assert costs.mean_payload_copies_sent * 0.125 * P == pytest.approx(2 * P + 0.125 * P / 2)
     assert costs.arrival_times(np.zeros(4), 0.125 * P) == pytest.approx([0.2 + 0.125] * 4)
     # Hosts of unequal size add up nothing inside: two of its workers share the link of a host.
     uneven = estimate_quantized_all_reduce_costs(replace(cluster, hosts=(0, 0, 1)), 3, 0.125)

@@ -36,7 +36,7 @@ def arrivals(
 
 
 def test_a_pair_takes_one_message_and_is_ready_with_the_later_one():
-    round = Round.average([(0, 1)], 3)
+    round = Round.from_averaging_groups([(0, 1)], 3)
     assert arrivals(NETWORK, round) == [1 + L, 1 + L, -np.inf]
     assert arrivals(NETWORK, round, [3.0, 5.0, 9.0]) == [6 + L, 6 + L, -np.inf]
 
@@ -72,9 +72,9 @@ def test_senders_of_a_directed_round_do_not_wait():
 
 
 def test_workers_of_one_host_share_its_link():
-    across = Round.average([(0, 2), (1, 3)], 4)
+    across = Round.from_averaging_groups([(0, 2), (1, 3)], 4)
     assert arrivals(HOSTS, across) == [2 + L] * 4
-    inside = Round.average([(0, 1), (2, 3)], 4)
+    inside = Round.from_averaging_groups([(0, 1), (2, 3)], 4)
     assert arrivals(HOSTS, inside) == pytest.approx([0.101] * 4)
     # Each worker has one neighbour on its own host and one on the other.
     assert arrivals(HOSTS, topology.build("ring", 4, (0, 0, 1, 1))(0)) == [2 + L] * 4
@@ -83,9 +83,9 @@ def test_workers_of_one_host_share_its_link():
 def test_a_ring_over_hosts_passes_each_link_once_and_is_as_fast_as_its_slowest_part():
     assert arrivals(HOSTS, topology.build("complete", 4)(0)) == pytest.approx([6 * (L + 0.25)] * 4)
     cluster = Cluster(link="8mbit", latency=L, hosts=(0, 0, 0, 1, 1, 1), inside="80mbit")
-    two = Round.average([(0, 1, 3), (2, 4, 5)], 6)
+    two = Round.from_averaging_groups([(0, 1, 3), (2, 4, 5)], 6)
     assert arrivals(cluster, two) == pytest.approx([4 * (L + 2 / 3)] * 6)
-    alone = Round.average([(0, 1, 2)], 6)
+    alone = Round.from_averaging_groups([(0, 1, 2)], 6)
     assert arrivals(cluster, alone)[:3] == pytest.approx([4 * 0.1 / 3] * 3)
 
 
@@ -94,7 +94,7 @@ def test_shards_leave_a_host_once():
     rounds = topology.build("hierarchical", 4, hosts)
     expected = 2 * (0.001 + 0.05) + L + 1
     assert arrivals(HOSTS, rounds(0), rounds=rounds) == pytest.approx([expected] * 4)
-    assert NetworkCostModel(HOSTS, 4, rounds).get_round_costs(rounds(0)).mean_copies_sent == 1.5
+    assert NetworkCostModel(HOSTS, 4, rounds).get_round_costs(rounds(0)).mean_payload_copies_sent == 1.5
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_hosts_with_a_card_for_each_worker():
     assert NetworkCostModel(cluster, 8).estimate_pair_exchange_seconds(0, 4, P) == pytest.approx(1 + L)
     pairs = [(k, k + 4) for k in range(4)]
     for several in (pairs[:1], pairs[:3], pairs):
-        result = arrivals(cluster, Round.average(several, 8))
+        result = arrivals(cluster, Round.from_averaging_groups(several, 8))
         assert max(result) == pytest.approx(1 + L)
     rounds = topology.build("hierarchical", 8, hosts)  # every card carries a quarter
     assert arrivals(cluster, rounds(0), rounds=rounds) == pytest.approx([0.25 + L] * 8)
@@ -130,8 +130,8 @@ def test_hosts_with_a_card_for_each_worker():
 
 def test_a_link_on_which_two_workers_reach_less_than_one():
     cluster = Cluster(link="8mbit", latency=L, hosts=(0, 0, 1, 1), alone=1.25)
-    assert max(arrivals(cluster, Round.average([(0, 2)], 4))) == pytest.approx(0.8 + L)
-    assert max(arrivals(cluster, Round.average([(0, 2), (1, 3)], 4))) == pytest.approx(2 + L)
+    assert max(arrivals(cluster, Round.from_averaging_groups([(0, 2)], 4))) == pytest.approx(0.8 + L)
+    assert max(arrivals(cluster, Round.from_averaging_groups([(0, 2), (1, 3)], 4))) == pytest.approx(2 + L)
 
 
 def test_a_pair_outside_of_rounds():

@@ -22,13 +22,13 @@ from hf_decentral.timing.measured import (
     CompressionCost,
     MessageTiming,
     ModelWorkload,
-    fit_latency_and_rate,
+    fit_latency_and_seconds_per_byte,
     fit_link_estimate,
     read_cluster_file,
     summarize_message_timings,
     write_cluster_file,
 )
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 seconds = st.floats(0, 1e4)
 above = st.floats(1e-6, 1e6)
@@ -210,7 +210,7 @@ def test_a_cluster_twice_as_slow_takes_twice_as_long(text: str):
     )
     slow = measured.stretched(2, 2, 2)
     assert slow.cluster.distribution.mean == pytest.approx(2 * parse_distribution(text).mean)
-    assert bits_per_second(slow.cluster.link) == pytest.approx(0.5e9)
+    assert parse_bit_rate(slow.cluster.link) == pytest.approx(0.5e9)
     for method in (
         SyncMethodSpec(),
         SyncMethodSpec(topology.build("aer", 4, measured.hosts), bucket_bytes=4e6, order="awc"),
@@ -229,7 +229,7 @@ SIZES = [1024 * 4**k for k in range(8)]
 
 
 def test_a_straight_line_is_found_exactly():
-    latency, per_byte = fit_latency_and_rate(SIZES, [2e-3 + size * 4e-8 for size in SIZES])
+    latency, per_byte = fit_latency_and_seconds_per_byte(SIZES, [2e-3 + size * 4e-8 for size in SIZES])
     assert latency == pytest.approx(2e-3) and per_byte == pytest.approx(4e-8)
 
 
@@ -237,19 +237,19 @@ def test_a_straight_line_is_found_exactly():
 def test_one_size_that_is_off_changes_little(which: int, factor: float):
     seconds = [2e-3 + size * 4e-8 for size in SIZES]
     seconds[which] *= factor
-    latency, per_byte = fit_latency_and_rate(SIZES, seconds)
+    latency, per_byte = fit_latency_and_seconds_per_byte(SIZES, seconds)
     assert latency == pytest.approx(2e-3, rel=0.1) and per_byte == pytest.approx(4e-8, rel=0.12)
 
 
 def test_a_burst_that_passes_unshaped_gives_no_negative_latency():
     burst = 64 * 1024
     seconds = [1e-4 + max(0, size - burst) * 4e-8 for size in SIZES]
-    latency, per_byte = fit_latency_and_rate(SIZES, seconds)
+    latency, per_byte = fit_latency_and_seconds_per_byte(SIZES, seconds)
     assert 0 <= latency <= 1e-3 and per_byte == pytest.approx(4e-8, rel=0.05)
 
 
 def test_links_too_fast_to_be_seen_have_a_rate_all_the_same():
-    latency, per_byte = fit_latency_and_rate([1024, 4096, 16384], [1e-3, 0.9e-3, 0.8e-3])
+    latency, per_byte = fit_latency_and_seconds_per_byte([1024, 4096, 16384], [1e-3, 0.9e-3, 0.8e-3])
     assert latency >= 0 and per_byte > 0
 
 

@@ -243,7 +243,7 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         row = result[choice.topology, choice.codec]
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
         others = [r for r in result.values() if r.topology != "allreduce" and not r.mark]
-        assert row.same_loss_seconds <= TIE_RATIO * min(r.same_loss_seconds for r in others)
+        assert row.loss_adjusted_step_seconds <= TIE_RATIO * min(r.loss_adjusted_step_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds
         assert f"{1000 * saved:,.4g} ms" in choice.why

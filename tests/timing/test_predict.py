@@ -12,7 +12,7 @@ from hf_decentral import topology as topologies
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.simulator import simulate
-from hf_decentral.timing.candidates import Candidate
+from hf_decentral.timing.candidates import CandidateStrategy
 from hf_decentral.timing.predict import (
     MAX_DRIFT,
     build_sync_method,
@@ -35,7 +35,7 @@ def built(name: str, workers: int):
 @pytest.mark.parametrize("rows", [1_000, 1_000_000])
 def test_quantized_gradients_use_the_chunk_size_of_the_engine(rows):
     model = nn.Linear(rows, 124, bias=False, device="meta")
-    coded = build_sync_method(cluster(parameter_bytes=4 * 124 * rows), Candidate(ALLREDUCE, "int4"))
+    coded = build_sync_method(cluster(parameter_bytes=4 * 124 * rows), CandidateStrategy(ALLREDUCE, "int4"))
     assert coded.bucket_bytes == pytest.approx(
         4 * choose_chunk_size(sum(p.numel() for p in model.parameters()))
     )

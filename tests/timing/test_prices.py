@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.prices import get_step_ratio, read_step_ratios, validate_step_ratios
+from hf_decentral.timing.prices import (
+    get_steps_to_loss_ratio,
+    read_steps_to_loss_ratios,
+    validate_steps_to_loss_ratios,
+)
 
 
 def test_the_most_specific_name_counts():
@@ -29,12 +33,14 @@ def test_the_most_specific_name_counts():
         ("allreduce", "int4"): 1.01,
         ("allreduce", "plain"): 1.0,
     }
-    assert {row: get_step_ratio(*row, validate_step_ratios(own)) for row in expected} == expected
+    assert {
+        row: get_steps_to_loss_ratio(*row, validate_steps_to_loss_ratios(own)) for row in expected
+    } == expected
 
 
 def test_without_own_numbers_those_that_were_measured_count():
     usual = {
-        row: get_step_ratio(*row)
+        row: get_steps_to_loss_ratio(*row)
         for row in (("allreduce", "int4"), ("aer", "int4"), ("every(4, aer)", "bf16"))
     }
     assert list(usual.values()) == [1.0, 1.3, 1.4]
@@ -56,10 +62,10 @@ def test_invalid_step_ratios_are_refused(text: str, message: str, tmp_path: Path
     path = tmp_path / "prices.yaml"
     path.write_text(text)
     with pytest.raises(SettingsError, match=message) as error:
-        read_step_ratios(path)
+        read_steps_to_loss_ratios(path)
     assert len(str(error.value).splitlines()) == 3
 
 
 def test_a_file_that_is_not_there(tmp_path: Path):
     with pytest.raises(SettingsError, match="none.json"):
-        read_step_ratios(tmp_path / "none.json")
+        read_steps_to_loss_ratios(tmp_path / "none.json")

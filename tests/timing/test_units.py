@@ -6,7 +6,7 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing import units
-from hf_decentral.timing.units import bits_per_second
+from hf_decentral.timing.units import parse_bit_rate
 
 
 @pytest.mark.parametrize(
@@ -47,30 +47,30 @@ def test_no_counts(text):
     ],
 )
 def test_links(text, bits):
-    assert bits_per_second(units.normalize_rate("--link", text)) == pytest.approx(bits)
+    assert parse_bit_rate(units.normalize_bit_rate_flag("--link", text)) == pytest.approx(bits)
 
 
 def test_links_that_nothing_slows_down():
-    assert units.normalize_rate("--intra-link", "none") == "none"
+    assert units.normalize_bit_rate_flag("--intra-link", "none") == "none"
 
 
 @pytest.mark.parametrize("text", ["25GB/s", "25gb", "25Gb", "25 GBps", "25gb/s", "25gbyte", "25GiB/s"])
 def test_rates_in_bytes_are_refused(text):
     with pytest.raises(SettingsError, match="200gbit") as error:
-        units.normalize_rate("--link", text)
+        units.normalize_bit_rate_flag("--link", text)
     assert "Did you mean 25gbit, or 200gbit?" in str(error.value)
 
 
 @pytest.mark.parametrize("text", ["25", "fast", "", "gbit", "-1gbit", "25gbit/h", "25 apples"])
 def test_no_links(text):
     with pytest.raises(SettingsError, match="25gbit"):
-        units.normalize_rate("--link", text)
+        units.normalize_bit_rate_flag("--link", text)
 
 
 @pytest.mark.parametrize(("text", "meant"), [("5000gbit", "5gbit"), ("0.5kbit", "gbit"), ("4tbit", "4gbit")])
 def test_implausible_rates_are_refused(text, meant):
     with pytest.raises(SettingsError, match=rf"mean {meant}\?"):
-        units.normalize_rate("--link", text)
+        units.normalize_bit_rate_flag("--link", text)
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_shown(bits, text):
     [("200mbit", 2e8), ("1gbit", 1e9), ("1.5gbit", 1.5e9), ("512kbit", 5.12e5), ("none", None)],
 )
 def test_a_rate_is_a_number_and_a_unit(typed, bits):
-    assert bits_per_second(typed) == bits
+    assert parse_bit_rate(typed) == bits
 
 
 @pytest.mark.parametrize(
@@ -94,4 +94,4 @@ def test_a_rate_is_a_number_and_a_unit(typed, bits):
 )
 def test_a_malformed_rate_gets_an_example(typed):
     with pytest.raises(SettingsError, match="200mbit"):
-        bits_per_second(typed)
+        parse_bit_rate(typed)

@@ -20,7 +20,7 @@ def test_every_puts_idle_rounds_between(name: str) -> None:
     topology = every(3, inner)
     assert topology.period == (3 * inner.period if inner.period else None)
     for step in range(12):
-        assert topology(step) == inner(step // 3) if step % 3 == 2 else topology(step).idle
+        assert topology(step) == inner(step // 3) if step % 3 == 2 else topology(step).is_idle
     if inner.period:
         assert spectrum(topology).second_eigenvalue == pytest.approx(spectrum(inner).second_eigenvalue)
 
@@ -101,7 +101,7 @@ def test_without_keeps_the_mean_of_the_living(case: tuple[str, int], data: st.Da
             assert heard == {worker} if worker in dead else not heard & dead
             assert [j for j, _ in after.rows[worker]] == sorted(heard)
         if torch.equal(before.matrix(), before.matrix().T):
-            assert torch.allclose(matrix, before.without(dead).matrix(), atol=1e-12, rtol=0)
+            assert torch.allclose(matrix, before.without_workers(dead).matrix(), atol=1e-12, rtol=0)
 
 
 def test_a_directed_ring_closes_over_a_dead_worker() -> None:
@@ -121,7 +121,7 @@ def test_lazy_keeps_half_of_the_own_parameters(name: str, workers: int) -> None:
         expected = (torch.eye(workers, dtype=torch.float64) + inner(step).matrix()) / 2
         torch.testing.assert_close(topology(step).matrix(), expected, rtol=0, atol=1e-15)
         assert all(list(row) == sorted(row) for row in topology(step).rows)
-        assert topology(step).idle == inner(step).idle
+        assert topology(step).is_idle == inner(step).is_idle
 
 
 def test_a_lazy_ring_bears_twice_the_step() -> None:
@@ -131,7 +131,7 @@ def test_a_lazy_ring_bears_twice_the_step() -> None:
     assert [phase.name for phase in warm.phases] == ["lazy(complete)", "lazy(ring)"]
     assert warm(0) == lazy(build("complete", 4))(0)
     assert warm(5) == lazy(build("ring", 4))(0)
-    assert lazy(every(2, build("ring", 4)))(0).idle
+    assert lazy(every(2, build("ring", 4)))(0).is_idle
 
 
 def test_what_cannot_be_meant() -> None:

@@ -85,7 +85,7 @@ def test_whoever_hears_another_host_does_so_by_shards(hosts: int, each: int) -> 
     topology = build("hierarchical", hosts * each, where)
     table = find_sharded_rounds(topology)
     for round in topology.rounds():
-        shards = table[round.key]
+        shards = table[round.fingerprint]
         for worker, row in enumerate(round.rows):
             heard = [sender for sender, _ in row if where[sender] != where[worker]]
             if heard:
@@ -103,15 +103,15 @@ def test_whoever_hears_another_host_does_so_by_shards(hosts: int, each: int) -> 
 
 def test_what_has_no_equal_part_in_two_whole_hosts_travels_as_it_is() -> None:
     hosts = (0, 0, 1, 1)
-    union = Round.average([(0, 1, 2, 3)], 4)
+    union = Round.from_averaging_groups([(0, 1, 2, 3)], 4)
     assert set(assign_shards(union, hosts)) == {0, 1, 2, 3}
-    assert not assign_shards(Round.average([(0, 1), (2, 3)], 4), hosts), (
+    assert not assign_shards(Round.from_averaging_groups([(0, 1), (2, 3)], 4), hosts), (
         "groups inside a host have a collective"
     )
-    assert not assign_shards(Round.average([(0, 1, 2)], 4), hosts)
-    assert not assign_shards(Round.average([(0, 2), (1, 3)], 4), hosts)
+    assert not assign_shards(Round.from_averaging_groups([(0, 1, 2)], 4), hosts)
+    assert not assign_shards(Round.from_averaging_groups([(0, 2), (1, 3)], 4), hosts)
     assert not assign_shards(union, (0, 0, 0, 1))
-    assert not assign_shards(Round.average([range(6)], 6), (0, 0, 1, 1, 2, 2)), "three hosts"
+    assert not assign_shards(Round.from_averaging_groups([range(6)], 6), (0, 0, 1, 1, 2, 2)), "three hosts"
     one_way = Round((*[((0, 0.25), (1, 0.25), (2, 0.25), (3, 0.25))] * 2, ((2, 1.0),), ((3, 1.0),)))
     assert not assign_shards(one_way, hosts)
 

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.topology import build, spectrum
 from hf_decentral.topology.spectrum import (
-    largest_stable_step,
-    measure_contraction,
+    compute_max_stable_step_size,
+    measure_consensus_contraction,
     spectral_radius,
 )
 from hf_decentral.topology.traffic import count_model_copies_sent
@@ -67,7 +67,7 @@ def test_the_limit_of_a_static_graph_is_one_plus_its_smallest_eigenvalue() -> No
     star[0, 0] = 0.0
     assert torch.allclose(star.sum(1), torch.ones(5, dtype=torch.float64))
     smallest = float(torch.linalg.eigvalsh(star)[0])
-    assert largest_stable_step([star]) == pytest.approx(1 + smallest, abs=1e-6)
+    assert compute_max_stable_step_size([star]) == pytest.approx(1 + smallest, abs=1e-6)
 
 
 def test_the_second_eigenvalue_of_a_ring() -> None:
@@ -225,7 +225,7 @@ def test_the_largest_stable_step_of_graphs_with_many_neighbours(
     ],
 )
 def test_what_a_redrawn_round_leaves_of_squared_differences(name: str, workers: int, left: float) -> None:
-    assert measure_contraction(build(name, workers)) == pytest.approx(left, abs=1e-6)
+    assert measure_consensus_contraction(build(name, workers)) == pytest.approx(left, abs=1e-6)
 
 
 @pytest.mark.parametrize("sides", [(3, 3), (3, 4), (4, 4), (4, 6), (5, 5), (4, 7), (25, 40)])

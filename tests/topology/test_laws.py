@@ -104,7 +104,7 @@ def test_what_is_not_served_is_refused_with_the_nearest_that_is(name: str) -> No
 @pytest.mark.parametrize("name", TABLE)
 def test_one_worker_talks_to_nobody(name: str) -> None:
     for round in build(name, 1).rounds():
-        assert round.idle
+        assert round.is_idle
         assert round.rows == (((0, 1.0),),)
 
 

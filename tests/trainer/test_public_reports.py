@@ -150,7 +150,9 @@ def test_a_missing_checkpoint_is_reported_in_the_words_of_transformers(tmp_path)
 @pytest.mark.parametrize("kind", ["xpu", "npu"])
 def test_other_accelerators_are_refused(kind):
     with pytest.raises(LaunchError, match=kind):
-        launch.check_device(SimpleNamespace(device=SimpleNamespace(type=kind), num_processes=2))
+        launch.check_device_type_supported(
+            SimpleNamespace(device=SimpleNamespace(type=kind), num_processes=2)
+        )
 
 
 def test_a_method_that_transformers_has_renamed_is_noticed(monkeypatch):

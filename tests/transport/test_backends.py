@@ -14,7 +14,7 @@ import torch.distributed as dist
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.groups import TransportGroups, add_gloo_backend
+from hf_decentral.transport.groups import TransportGroups, get_backend_string_with_gloo
 from hf_decentral.transport.layout import ShardLayout, destroy_group
 from hf_decentral.transport.processes import ProcessTransport, get_backend, get_comm_device
 from tests.processes import run
@@ -46,12 +46,12 @@ def test_a_real_group():
 
 
 def _without_a_cpu_backend(rank):
-    assert add_gloo_backend() is None
+    assert get_backend_string_with_gloo() is None
     transport = ProcessTransport(20)
     dist.get_backend_config = lambda group=None: "cuda:nccl"
-    assert add_gloo_backend() == "cpu:gloo,cuda:nccl"
+    assert get_backend_string_with_gloo() == "cpu:gloo,cuda:nccl"
     os.environ["GLOO_SOCKET_IFNAME"] = "nowhere0"
-    assert add_gloo_backend() is None
+    assert get_backend_string_with_gloo() is None
     with pytest.raises(LaunchError, match="GLOO_SOCKET_IFNAME"):
         transport.broadcast_(torch.ones(1))
 

@@ -24,8 +24,8 @@ def in_a_hurry(worker: int) -> list[tuple[float, str]]:
     round, result = next(iter(topology.build("ring", 2).rounds())), []
     request = Send(round, torch.ones(1, 10))
     waits = [
-        transport.start(request, 1, 0).settle,
-        transport.run_in_background(transport.start(request, 1, 1).settle),
+        transport.start(request, 1, 0).wait_for_transfer,
+        transport.run_in_background(transport.start(request, 1, 1).wait_for_transfer),
     ]
     for wait in waits[::-1]:  # the first to time out breaks the connections
         transport.shorten_deadline(0.5)
@@ -53,7 +53,11 @@ def forks(worker: int) -> tuple[list[str], float]:
     behind()
     here, there = os.pipe()
     if not (child := os.fork()):
-        for wait in (pending.settle, transport.run_in_background(lambda: None), lambda: transport.gather(0)):
+        for wait in (
+            pending.wait_for_transfer,
+            transport.run_in_background(lambda: None),
+            lambda: transport.gather(0),
+        ):
             try:
                 wait()
             except LaunchError as error:

@@ -50,7 +50,7 @@ def all_rounds(transport: Any, hosts: tuple[int, ...], payload_of: Callable[[Ten
                 before = payload.clone()
                 into = torch.empty_like(payload) if length % 2 else payload
                 pending = transport.start(Send(topology(step), payload, into), step, lane)
-                pending.settle()
+                pending.wait_for_transfer()
                 assert torch.equal(payload, before), "nothing is applied before the result is asked for"
                 results.append((dtype, length, step, pending.result().clone(), transport.sent_bytes))
     return results
@@ -176,7 +176,7 @@ class Fault:
     """Ends, or makes late, a worker just before it posts the messages of one phase of a step."""
 
     def __init__(self, transport: ProcessTransport, phase: int, step: int, act: Callable[[], None]) -> None:
-        self._post_messages = transport._post_messages
+        self._post_messages = transport._start_sends_and_receives
         self._address = (step, phase)
         self._act = act
 
@@ -201,7 +201,7 @@ def train(worker: int, phase: int, what: str) -> tuple[tuple[int, ...], str]:
             "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
             "slow": lambda: store.wait(["told 0", "told 1", "told 2"]),  # until all others have given up
         }[what]
-        transport._post_messages = Fault(transport, phase, 3, act)  # type: ignore[assignment]
+        transport._start_sends_and_receives = Fault(transport, phase, 3, act)  # type: ignore[assignment]
     try:
         for _ in range(8):
             x.grad = torch.ones(1000)

@@ -22,7 +22,7 @@ from hf_decentral.bench.drill.plan import LIGHTHOUSE, FaultDrillSettings
 from hf_decentral.bench.namespaces import DEVICE, NamespaceHosts
 from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import LaunchError, no_traceback
-from hf_decentral.network import split_address
+from hf_decentral.network import split_host_port
 
 _PRELOAD = [
     *("torch._dynamo", "torch.distributed.run", "transformers.models.gpt2.modeling_gpt2"),
@@ -89,7 +89,7 @@ class EmulatedCluster:
         if isinstance(target, int):
             self._fork_process(
                 target,
-                _run_host,
+                _run_host_training_script,
                 self._drill,
                 target,
                 self._coordinator,
@@ -114,7 +114,7 @@ class EmulatedCluster:
     def _fork_process(self, target: int | str, *call: Any) -> None:
         namespace = self._network.get_namespace_path(self._get_host_index(target)) if self._network else ""
         process = self._context.Process(
-            target=_run_in_own_session, args=(namespace, self.get_log_path(target), *call)
+            target=_run_in_network_namespace, args=(namespace, self.get_log_path(target), *call)
         )
         process.start()
         self.processes[target] = process
@@ -135,7 +135,7 @@ class EmulatedCluster:
             self._network.set_connected(self._get_host_index(target), connected)
 
 
-def _run_in_own_session(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
+def _run_in_network_namespace(namespace: str, log: Path, main: Callable[..., None], *args: Any) -> None:
     os.setsid()
     gc.freeze()  # a full collection of all that was imported would stall the heartbeats
     with log.open("ab") as file:
@@ -158,18 +158,20 @@ def _kill_self_when_parent_exits() -> None:
 
 
 def _run_coordinator(drill: FaultDrillSettings, bind_address: str, address_pipe: Connection) -> None:
-    from hf_decentral.elastic.group import open_store  # the drill itself does without torch
+    from hf_decentral.elastic.group import start_tcp_store_server  # the drill itself does without torch
 
     with ExitStack() as stack:
         if drill.mode == LIGHTHOUSE:
             address = stack.enter_context(serve_lighthouse(bind_address, drill.heartbeat_timeout))
         else:
-            _store, address = open_store(split_address(bind_address)[0])
+            _store, address = start_tcp_store_server(split_host_port(bind_address)[0])
         address_pipe.send_bytes(address.encode())
         threading.Event().wait()
 
 
-def _run_host(drill: FaultDrillSettings, slot: int, coordinator: str, address: str, folder: Path) -> None:
+def _run_host_training_script(
+    drill: FaultDrillSettings, slot: int, coordinator: str, address: str, folder: Path
+) -> None:
     """Run one host's training script with ``hf_decentral.run``.
 
     It runs under torchrun, unless the host is a single process coordinated by torchft's lighthouse.
