@@ -35,7 +35,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "planner.candidates": ("timing.candidates",),
     "planner.payloads": ("timing.assumed",),
     "plugin.all_reduced": ("_former.all_reduced",),
-    "plugin.checkpoint": ("checkpoint.state",),
+    "plugin.checkpoint": ("checkpoint.state", "checkpoint.workers"),
     "plugin.distance": ("plugin.meter",),
     "plugin.flags": ("config.options",),
     "plugin.folder": ("checkpoint.folder",),

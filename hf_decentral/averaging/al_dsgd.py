@@ -47,15 +47,11 @@ def al_dsgd(best: float, degree: float) -> Averaging:
     strength = best + degree
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
-        before, sent = state["before"], x
+        before, sent, workers = state["before"], x, round.workers
         if strength and not round.is_idle:
             if "everybody" not in state.scratch:
-                state.scratch["everybody"] = Round.from_averaging_groups(
-                    [range(round.workers)], round.workers
-                )
-            losses = yield Send(
-                state.scratch["everybody"], _pack_losses_for_all_reduce(x, round.workers, state)
-            )
+                state.scratch["everybody"] = Round.from_averaging_groups([range(workers)], workers)
+            losses = yield Send(state.scratch["everybody"], _pack_losses_for_all_reduce(x, workers, state))
             ranks = [loss if isfinite(loss) else inf for loss in losses[0].tolist()]
             pull = _build_leader_mixing_round(
                 _find_lowest_score_neighbours(round, ranks),

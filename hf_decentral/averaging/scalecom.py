@@ -75,10 +75,8 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         state["sent"] = turn + 1
         return x
 
-    prepare, check = (
-        partial(_init_scalecom_state, fraction),
-        needs(require_order("atc"), check_global_average),
-    )
+    prepare = partial(_init_scalecom_state, fraction)
+    check = needs(require_order("atc"), check_global_average)
     return Averaging(
         exchange, prepare, check, background=True, joins=False, restart=request_uncompressed_resync
     )

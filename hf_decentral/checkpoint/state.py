@@ -1,4 +1,4 @@
-"""An Accelerator's ``save_state`` and ``load_state``, and the helpers that the Trainer shares with them.
+"""An Accelerator's ``save_state`` and ``load_state``.
 
 A checkpoint contains:
 
@@ -15,11 +15,10 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from accelerate import Accelerator
@@ -28,10 +27,9 @@ from safetensors.torch import load_file, save_file
 
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.disks import Gather, warn_if_disks_not_shared
+from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
-    REPLICAS,
     WORKER,
     CheckpointWriter,
     format_load_error_parts,
@@ -40,224 +38,28 @@ from hf_decentral.checkpoint.folder import (
     make_run_mismatch_error,
     read_manifest,
     run_on_all_ranks,
-    verify_file_checksums,
 )
-from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.engine.handler import SyncHandler, describe_workers
-from hf_decentral.engine.parameters import all_finite
+from hf_decentral.checkpoint.workers import (
+    CheckpointablePlugin,
+    _are_replicas_interchangeable,
+    _has_identical_replicas,
+    build_manifest,
+    check_ranks_see_same_checkpoint,
+    choose_rank_to_load_from,
+    format_partial_load_error_parts,
+    has_same_world_size,
+    list_saved_ranks,
+    read_worker_file,
+    restore_worker_states,
+    verify_worker_files,
+    write_worker_file,
+)
 from hf_decentral.errors import CheckpointError
 
 _CUSTOM = "decentral_custom_{}.pkl"
 _HOOKS = "decentral_hooks"  # without the mean, save hooks see one replica, and write it here
-RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
 logger = logging.getLogger(__name__)
-
-
-class CheckpointablePlugin(Protocol):
-    """The attributes and methods of ``DecentralizedPlugin`` that saving and loading checkpoints need."""
-
-    progress: CompletedStepCounter
-
-    @property
-    def accelerator(self) -> Accelerator:
-        """The Accelerator whose prepared objects are saved."""
-
-    @property
-    def handler(self) -> SyncHandler:
-        """The handler that synchronizes the workers."""
-
-    @property
-    def topology(self) -> str:
-        """The name of the communication topology, such as ``"ring"`` or ``"allreduce"``."""
-
-    @property
-    def averaging(self) -> str:
-        """The name of the averaging method."""
-
-    def accepts_topology(self, topology: str) -> bool:
-        """Return whether this run can resume from a checkpoint that was saved with ``topology``."""
-
-    def restore_auto_topology(self, optimizers: Sequence[State], exact: bool) -> None:
-        """Restore the topology and averaging that ``"auto"`` chose, from the saved optimizer states."""
-
-
-# ---- shared with the Trainer ----
-
-
-def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
-    """Save ``state`` and the quantization residuals to this worker's file in the checkpoint ``folder``."""
-    residuals = plugin.handler.state_dict()
-    everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
-    torch.save(everything, folder / WORKER.format(plugin.accelerator.process_index))
-
-
-def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
-    """Return the saved state that this worker resumes from, on the CPU."""
-    state: State = load_plain(
-        folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), map_location="cpu"
-    )
-    return state
-
-
-def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
-    """Return the saved rank whose checkpoint files this process should read.
-
-    That is its own rank or, if the world size changed, the lowest one with a file on this disk.
-    """
-    manifest = read_manifest(folder)
-    if has_same_world_size(plugin, manifest):
-        return int(plugin.accelerator.process_index)
-    return min(list_saved_ranks(folder), default=0)
-
-
-def has_same_world_size(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
-    """Return whether a checkpoint was saved with this run's numbers of workers and processes."""
-    return _get_saved_world_size(manifest) == (
-        plugin.handler.config.workers,
-        plugin.accelerator.num_processes,
-    )
-
-
-def can_resume_exactly(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
-    """Return whether each worker can resume its own saved state from the checkpoint with this manifest."""
-    return has_same_world_size(plugin, manifest) and (
-        REPLICAS not in manifest or plugin.handler.replicas_differ
-    )
-
-
-def _get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
-    """Return the numbers of workers and of processes that saved a checkpoint."""
-    workers = manifest.get("workers", 0)
-    return workers, manifest.get("processes", workers)
-
-
-def _are_replicas_interchangeable(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
-    """Return whether any worker can resume from any other's file, as under unsharded All-Reduce."""
-    workers, processes = _get_saved_world_size(manifest)
-    return _has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
-
-
-def _has_identical_replicas(handler: SyncHandler) -> bool:
-    """Return whether all processes hold the same, unsharded model and optimizer state."""
-    return not handler.replicas_differ and handler.config.mesh is None
-
-
-def list_saved_ranks(folder: Path) -> list[int]:
-    """Return the ranks that have a state file in this checkpoint; none if it has only averaged weights."""
-    manifest = read_manifest(folder)
-    return [
-        k for k in range(_get_saved_world_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})
-    ]
-
-
-def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
-    """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
-    worker = choose_rank_to_load_from(plugin, folder)
-    own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
-    verify_file_checksums(folder, own, is_local_main=plugin.accelerator.is_local_main_process)
-
-
-def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -> None:
-    """Warn on rank 0 if replicas that should be equal differ; ``message_prefix`` opens the message.
-    Collective.
-    """
-    if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
-        logger.warning(
-            "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
-            "Look for what only some workers do: skip a step, change weights, use another learning rate or "
-            "loss scale", message_prefix, drifted,
-        )  # fmt: skip
-
-
-def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
-    """Return a checkpoint's run metadata; warn of non-finite or unexpectedly unequal weights. Collective."""
-    models = snapshot.get_models(plugin.accelerator)
-    own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
-    broken = [worker for worker, finite in enumerate(gather(own)) if not finite]
-    if broken and plugin.accelerator.is_main_process:
-        logger.warning(
-            "%s holds weights that are not finite, of workers %s; the last finite checkpoint is kept "
-            "regardless of the limit", folder, broken,
-        )  # fmt: skip
-    warn_if_replicas_differ(plugin, str(folder))
-    return {
-        "version": 1,
-        "workers": plugin.handler.config.workers,
-        "processes": plugin.accelerator.num_processes,
-        "topology": plugin.topology,
-        "averaging": plugin.averaging,
-        "finite": not broken,
-    }
-
-
-def restore_worker_states(
-    plugin: CheckpointablePlugin,
-    folder: Path,
-    read_state: Callable[[], State],
-    apply_state: Callable[[State, bool], None],
-) -> None:
-    """Load every worker's saved state; warn if the run cannot resume exactly. Collective.
-
-    Args:
-        read_state: returns this worker's saved state, after checking that it matches the run.
-        apply_state: loads that state. Its second argument is True if each worker resumes its own replica.
-
-    Raises:
-        CheckpointError: on every worker. If one cannot read its part, nothing is changed.
-    """
-    state = run_on_all_ranks(plugin.handler.gather, read_state, format_load_error_parts(folder))
-    manifest = read_manifest(folder)
-    check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
-    exact = can_resume_exactly(plugin, manifest)
-    plugin.restore_auto_topology(state["optimizers"], exact)
-
-    def load_on_rank() -> None:
-        apply_state(state, exact)
-        plugin.handler.load_state_dict(state.get("owed", ()) if exact else ())
-
-    run_on_all_ranks(plugin.handler.gather, load_on_rank, format_partial_load_error_parts(folder))
-    if not exact and plugin.accelerator.is_main_process:
-        logger.warning(
-            "%s was written by %s and is loaded by %s: every worker starts from %s; %s are reset",
-            folder,
-            describe_workers(*_get_saved_world_size(manifest)),
-            describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
-            "the saved moments"
-            if _are_replicas_interchangeable(plugin, manifest)
-            else "the consensus with new moments",
-            "loaders and random numbers" if "loaders" in state else "random numbers",
-        )
-
-
-def format_partial_load_error_parts(folder: Path) -> tuple[str, str, str]:
-    """Return the error text for a partly loaded checkpoint: the problem, what was expected, and the fix."""
-    return (
-        f"the checkpoint {folder} was read, but not all of it fits this run",
-        "the same model, optimizers, schedulers and registered objects as in the run that saved it",
-        "end this run, whose state is partly loaded, and restart it with the code that wrote the checkpoint",
-    )
-
-
-def check_ranks_see_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, save_id: str | None) -> None:
-    """Raise unless all workers see the same checkpoint, as told by its random ID ``save_id``. Collective."""
-    workers: dict[tuple[str, str], list[str]] = {}
-    for worker, save in enumerate(plugin.handler.gather((str(folder), save_id or "unnamed"))):
-        workers.setdefault(save, []).append(str(worker))
-    if len({save for _, save in workers}) > 1:
-        saves = "; ".join(
-            f"workers {', '.join(readers)} found {path} of save {save[:8]}"
-            for (path, save), readers in workers.items()
-        )
-        raise CheckpointError(
-            f"the workers found checkpoints of different saves ({saves})",
-            "all workers resume from one save; hosts that share no disk may have stopped at different ones; "
-            "nothing was loaded, on any worker",
-            "name a checkpoint that every host has",
-        )
-
-
-# ---- save_state ----
 
 
 def save_state(

@@ -91,7 +91,7 @@ def decentralize(
         return _create_gossip_handle(optimizer, model, transport, plan)
 
     handle = build_and_compare_across_ranks(
-        transport, build, lambda handle: _list_settings_to_compare(handle, model)
+        transport, build, lambda own: _list_settings_to_compare(own, model)
     )
     _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer

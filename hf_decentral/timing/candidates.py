@@ -220,9 +220,8 @@ def list_candidates(
     chosen, left_out = [CandidateStrategy(ALLREDUCE, PLAIN)], dict[str, str]()
     if profile.workers == 1:
         return chosen, left_out
-    chosen += [
-        CandidateStrategy(ALLREDUCE, name) for name in _list_gradient_formats(profile) if name in asked
-    ]
+    chosen += [CandidateStrategy(ALLREDUCE, fmt) for fmt in _list_gradient_formats(profile) if fmt in asked]
+    layout = profile.workers, profile.hosts
     left_out |= _explain_unusable_formats(profile, topology_names or (), averagings or ())
     for name, topology in _build_topologies(profile, topology_names, left_out):
         for averaging in tried:
@@ -230,18 +229,13 @@ def list_candidates(
             if optional and not is_worth_compressing(topology, profile, averaging):
                 continue
             try:
-                plan = make_gossip_plan(
-                    topology, order, averaging, profile.workers, profile.hosts, _BUCKET_MB, delay
-                )
+                plan = make_gossip_plan(topology, order, averaging, *layout, _BUCKET_MB, delay)
             except (SettingsError, TopologyError) as error:
                 if topology_names is not None or averagings is not None:
                     left_out[f"{name} + {averaging}"] = _format_error_in_one_line(error)
                 continue
-            chosen.append(
-                CandidateStrategy(
-                    topology.name, averaging, topology, plan.order.value, plan.extra_delay_steps
-                )
-            )
+            schedule = plan.order.value, plan.extra_delay_steps
+            chosen.append(CandidateStrategy(topology.name, averaging, topology, *schedule))
     return chosen, left_out
 
 

@@ -118,10 +118,8 @@ def predict_candidate_performance(
     rows: list[Prediction] = []
     bounds = [shift_profile_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
-        method, scaled = (
-            build_sync_method(profile, candidate),
-            _replace_model_size_with_sent_bytes(profile, candidate),
-        )
+        method = build_sync_method(profile, candidate)
+        scaled = _replace_model_size_with_sent_bytes(profile, candidate)
         times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(profile))
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]

@@ -21,7 +21,7 @@ from hf_decentral.checkpoint.directory import (
 from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest, remove_stale_manifest
 from hf_decentral.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
-from hf_decentral.checkpoint.state import can_resume_exactly
+from hf_decentral.checkpoint.workers import can_resume_exactly
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.upstream import TrainerMixin

@@ -31,7 +31,7 @@ from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME, TRAINER_STATE_
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.checkpoint import replicas, snapshot
-from hf_decentral.checkpoint import state as checkpoint
+from hf_decentral.checkpoint import workers as checkpoint
 from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,

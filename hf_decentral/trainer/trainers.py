@@ -20,7 +20,7 @@ from transformers.trainer_utils import has_length
 from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import CheckpointWriter, lacks_averaged_weights
-from hf_decentral.checkpoint.state import build_manifest, warn_if_replicas_differ
+from hf_decentral.checkpoint.workers import build_manifest, warn_if_replicas_differ
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving
@@ -89,7 +89,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         self._install_stop_signal_hooks()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_plain_ddp:
-            gather = self._make_desync_detecting_gather("a decision of a callback")
+            gather = self._make_checked_gather("a decision of a callback")
             self.callback_handler = lockstep.SyncedCallbackHandler(
                 self.callback_handler, gather, lambda: self._use_averaged_weights("a checkpoint")
             )
@@ -138,7 +138,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     def _is_plain_ddp(self) -> bool:
         return self.plugin.handler.uses_stock_all_reduce or self.plugin.workers == 1
 
-    def _make_desync_detecting_gather(self, operation: str) -> Gather:
+    def _make_checked_gather(self, operation: str) -> Gather:
         # Looked up at each call: a hyperparameter search attaches a new plugin for each trial.
         return lambda value: lockstep.make_desync_detecting_gather(self.plugin, operation)(value)
 
@@ -166,7 +166,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     def set_initial_training_values(self, args: TrainingArguments, dataloader: Any) -> tuple[Any, ...]:
         """Compute the numbers of epochs and steps from the worker with the fewest batches."""
         own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
-        return data.sync_step_counts_to_shortest_loader(self._make_desync_detecting_gather("the steps"), own)
+        return data.sync_step_counts_to_shortest_loader(self._make_checked_gather("the steps"), own)
 
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
@@ -221,10 +221,8 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         if self._is_plain_ddp:
             with self.plugin.handler.time_communication_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
-        gather, stock_gather = (
-            self._make_desync_detecting_gather("the next batches of the data"),
-            self.accelerator.gather,
-        )
+        gather = self._make_checked_gather("the next batches of the data")
+        stock_gather = self.accelerator.gather
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
             self._token_counts = gather(count.tolist())
@@ -260,9 +258,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
     ) -> Any:
         """Run ``evaluation_loop`` without counting the rows that pad the last batch in the metrics."""
         if not self._is_plain_ddp:
-            data.check_same_eval_data(
-                dataloader, self._make_desync_detecting_gather(_ON_CONSENSUS["evaluate"])
-            )
+            data.check_same_eval_data(dataloader, self._make_checked_gather(_ON_CONSENSUS["evaluate"]))
         # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
         self.gather_function = partial(
             self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
@@ -293,7 +289,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         steps = self.state.global_step - self._globalstep_last_logged
         if self.control.should_log and steps > 0 and not self._is_plain_ddp:
             # Before stock gathers, since this error names the worker that was lost.
-            self._worker_metrics.losses = self._make_desync_detecting_gather("a line of the log")(
+            self._worker_metrics.losses = self._make_checked_gather("a line of the log")(
                 tr_loss.item() / steps
             )
         with self._allow_callback_collectives():
@@ -341,10 +337,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         Raises:
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
-        gather, diverged = (
-            self._make_desync_detecting_gather("a checkpoint"),
-            self.plugin.find_diverged(self.model),
-        )
+        gather, diverged = self._make_checked_gather("a checkpoint"), self.plugin.find_diverged(self.model)
         folder = self._get_checkpoint_folder(trial)
         # Delete no checkpoint before this one is complete.
         limit, self.args.save_total_limit = self.args.save_total_limit, None
@@ -414,11 +407,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = (
-            self.plugin.handler.gather
-            if self._is_plain_ddp
-            else self._make_desync_detecting_gather("train()")
-        )
+        gather = self.plugin.handler.gather if self._is_plain_ddp else self._make_checked_gather("train()")
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
         self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
@@ -434,9 +423,7 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         if not self._is_plain_ddp:
             self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
-            self._stream_end = data.StreamEndGuard(
-                self._make_desync_detecting_gather("the next batches of the data")
-            )
+            self._stream_end = data.StreamEndGuard(self._make_checked_gather("the next batches of the data"))
             self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
         try:
             with self.plugin.translate_errors(), self._watch_stop_signals(*args, **kwargs):
