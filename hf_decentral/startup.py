@@ -17,9 +17,9 @@ from typing import NamedTuple
 SWITCH = "HF_DECENTRAL_AUTORUN"
 _MARKER = "HF_DECENTRAL_RUNNING"
 # Both patterns are loose on purpose: a misspelt name must reach the settings parser, which reports it.
-_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|LIGH|OPTIM)")
+_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|OPTIM)")
 _SETTING = re.compile(
-    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|lighth)[\w-]*[\"']?\s*:",
+    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth)[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
 _OWN_IMPORT = re.compile(r"^\s*(?:from|import) hf_decentral\b", re.M)

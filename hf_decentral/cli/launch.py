@@ -72,6 +72,12 @@ class LaunchCommand:
         metavar="NAME",
         **_SETTINGS_PANEL,
     )
+    balance: str = option(
+        "speed (the default): fast machines compute more of each batch; equal; or fixed, as 3,1.",
+        "",
+        metavar="HOW",
+        **_SETTINGS_PANEL,
+    )
     optim: str = option(
         "A Trainer's optimizer, if the script has no such flag.", "", metavar="NAME", **_SETTINGS_PANEL
     )
@@ -101,7 +107,7 @@ class LaunchCommand:
         from hf_decentral.launch.launcher import launch
 
         flags = dict(vars(self))
-        named = {name: flags.pop(name) for name in ("topology", "averaging", "optim")}
+        named = {name: flags.pop(name) for name in ("topology", "averaging", "balance", "optim")}
         flags["settings"] = parse_assignments(flags.pop("set") or ()) | {n: v for n, v in named.items() if v}
         for name in ("ssh", "allow_different"):
             flags[name] = flags[name].split(",") if flags[name] else []

@@ -16,10 +16,12 @@ from hf_decentral.config.hosts import parse_hosts
 from hf_decentral.config.options import option
 from hf_decentral.config.strategy import Strategy
 from hf_decentral.config.values import (
+    EQUAL,
     make_choice_parser,
     make_integer_parser,
     make_positive_float_parser,
     parse_averaging,
+    parse_balance,
     parse_text,
     parse_topology,
 )
@@ -127,6 +129,11 @@ class Settings:
         f"Default: {JOIN_TIMEOUT:g}.",
         parse=make_positive_float_parser("seconds"),
     )
+    balance: str = option(
+        "How a step's rows are shared among workers: equal; speed, as measured; or fixed, as 3,1.",
+        EQUAL,
+        parse=parse_balance,
+    )
 
     @cached_property
     def strategy(self) -> Strategy:
@@ -178,6 +185,7 @@ class SettingsKwargs(TypedDict, total=False):
     slot: int | None
     slots: int | None
     join_timeout: float | None
+    balance: str | Sequence[float] | None
 
 
 FIELDS = {field.name: field for field in fields(Settings) if field.metadata}

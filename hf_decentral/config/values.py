@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
 from hf_decentral import averaging, topology
@@ -11,6 +12,7 @@ from hf_decentral.codecs.formats import GRADIENT_ONLY, check_gossip_supports
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_all_reduce_switch
 from hf_decentral.errors import out_of_range, unknown_name
 
+EQUAL, SPEED = "equal", "speed"
 Parser = Callable[[str, Any], Any]
 """Takes the name of a setting and a value that is not None."""
 
@@ -53,6 +55,19 @@ def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
 def parse_text(name: str, value: Any) -> str:
     """Convert the value of a free-text setting to a string."""
     return str(value)
+
+
+def parse_balance(name: str, value: Any) -> str:
+    """Return ``"equal"``, ``"speed"``, or fixed relative speeds in the form ``"3,1"``."""
+    text = (",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)).strip().lower()
+    if text in (EQUAL, SPEED):
+        return text
+    with suppress(ValueError):
+        speeds = list(map(float, text.split(",")))
+        if all(0 < speed < float("inf") for speed in speeds):
+            return ",".join(f"{speed:g}" for speed in speeds)
+    expected = f"{SPEED!r}, {EQUAL!r}, or a relative speed above 0 for each host, as in 3,1"
+    raise out_of_range(name, value, expected, "correct it, or leave it out")
 
 
 def parse_topology(name: str, value: Any) -> str:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -64,7 +65,7 @@ class ElasticAllReduce(ElasticHandler):
         self._reduced = self._rates_differ = self._in_backward = self._queued = False
         self._overlaps, self._wants_check = True, False
         self._buffers = PersistentBuffers([])
-        self._step, self._losses = 0, list[Tensor]()
+        self._step, self._losses, self._hosts_in_mean = 0, list[Tensor](), 0
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Register a DDP hook that sends each gradient bucket to the other hosts once this host has averaged
@@ -94,15 +95,19 @@ class ElasticAllReduce(ElasticHandler):
         self._wants_check |= replicas.is_replica_check_due(step)
 
     def average_token_count(self, count: float) -> float:
-        """Return the mean of ``count``, this step's number of tokens, over the live hosts. Collective.
+        """Return the mean of ``count``, this step's number of tokens, over the live hosts. Collective."""
+        return fmean(row[0] for row in self.gather_between_hosts([[count]]))
+
+    def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
+        """Return the equally long ``rows`` of all live hosts, in the order of their slots. Collective.
 
         If a host fails meanwhile, the remaining hosts retry together, so that their later collectives still
         match.
         """
 
-        def attempt() -> float:
-            own = torch.tensor(count, dtype=torch.float64, device="cpu")
-            return float(self._membership.wait([self._membership.group.gather(own)])[0].mean())
+        def attempt() -> list[list[float]]:
+            own = torch.tensor(rows, dtype=torch.float64, device="cpu")
+            return list(self._membership.wait([self._membership.group.gather(own)])[0].flatten(0, 1).tolist())
 
         return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))
 
@@ -135,18 +140,28 @@ class ElasticAllReduce(ElasticHandler):
     def _average_gradients(self) -> None:
         own, self._losses, self._queued = float(sum(self._losses)), [], False
         host_loss = sum(self.gather(own)) / self.config.workers
-        names, loss, checks = self._run_on_first_process(partial(self._average_between_hosts, host_loss))
+        names, loss, checks, self._hosts_in_mean = self._run_on_first_process(
+            partial(self._average_between_hosts, host_loss)
+        )
         self._host.broadcast_([get_or_create_grad(self._params[name]) for name in names])
         self.loss_offset += loss - own
         if checks:
             self._wants_check = False
             self._repair_replicas()
 
-    def _average_between_hosts(self, loss: float) -> tuple[list[str], float, bool]:
+    def _average_between_hosts(self, loss: float) -> tuple[list[str], float, bool, int]:
         mean, buffers = self._membership.run_collective_with_retry(partial(self._try_average_gradients, loss))
         _copy_values_into(self._buffers.list_tensors(), buffers)
         mean_loss = sum(note.loss for note in mean.notes) / len(mean.notes)
-        return mean.write_mean_gradients(), mean_loss, any(note.wants_check for note in mean.notes)
+        wants_check = any(note.wants_check for note in mean.notes)
+        return mean.write_mean_gradients(), mean_loss, wants_check, len(mean.notes)
+
+    def discard_incomplete_mean(self, workers: int) -> bool:
+        """Return whether the last gradient mean lacks one of ``workers`` workers; it must then be redone."""
+        if self._hosts_in_mean * self.config.workers == workers:
+            return False
+        self.loss_offset, self._reduced = 0.0, False
+        return True
 
     def _average_after_extra_backward(self, _: Tensor) -> None:
         """Average the gradients again if the script calls a plain ``loss.backward()`` after they were

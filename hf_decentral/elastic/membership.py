@@ -398,13 +398,14 @@ class HostMembership:
             faults.reconnections += not news
             faults.paused_seconds += seconds
         missing = set(range(self.config.slots)) - set(self.slots)
+        is_unread = missing and not self._tally.worker_hosts
         logger.warning(
             "Step %d: %s. Training with %s after a pause of %.1f s.%s",
             self.status.step,
             "; ".join(news) or f"reconnected ({cause or 'at the request of another host'})",
             _format_host_indices(self.slots),
             seconds,
-            f" The data of {_format_host_indices(missing)} goes unread." if missing else "",
+            f" The data of {_format_host_indices(missing)} goes unread." if is_unread else "",
             extra={"event": "group"},
         )
 

@@ -178,6 +178,10 @@ class SyncHandler:
         """
         return self.translate_errors()
 
+    def discard_incomplete_mean(self, workers: int) -> bool:
+        """Return whether the last gradient mean lacks one of ``workers`` workers; it must then be redone."""
+        return False
+
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's parameters should be equal on all workers."""
         return True
@@ -317,6 +321,10 @@ class SyncHandler:
             return gather_processes(transport, value)
         with self.translate_errors():
             return gather_from_all_ranks(value) if self.config.workers > 1 else [value]
+
+    def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
+        """Add to this launch's equally long ``rows`` those of a lighthouse's other hosts. Collective."""
+        return rows
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:

@@ -6,7 +6,7 @@ import statistics
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -75,9 +75,12 @@ class StepStatistics:
         link: the bandwidth between hosts, measured before training.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
+        rows: each live worker's rows in the recent steps, if batches are balanced.
+        worker_hosts: the host of each worker, while batches are balanced.
     """
 
     def __init__(self) -> None:
+        self.worker_hosts: Sequence[int] = ()
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
         self.link: LinkBandwidth | None = None
@@ -91,6 +94,7 @@ class StepStatistics:
         self._first_optimizer_id = 0
         self._last: tuple[float, TrafficCounters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
 
     def watch_optimizer(
         self, optimizer: Optimizer, read_counters: Callable[[], TrafficCounters]

@@ -69,4 +69,5 @@ def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
     The ``optim`` setting is left out, because the training script receives it as a flag.
     """
     variables = {f"{_PREFIX}{name.upper()}": value for name, value in settings.items() if name != "optim"}
+    variables = {f"{_PREFIX}BALANCE": "speed"} | variables
     return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables

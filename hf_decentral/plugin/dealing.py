@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from accelerate import Accelerator
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler, get_sampler
@@ -16,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from hf_decentral.config.settings import Settings
 from hf_decentral.errors import DataError
+from hf_decentral.seeding import use_temporary_seed
 
 
 def check_dataset_is_indexable(dataset: Any) -> None:
@@ -88,7 +87,7 @@ def build_sharded_loader(
     total = (settings.slots or 1) * own[0]
     state.num_processes, state.process_index = total, (settings.slot or 0) * own[0] + own[1]
     try:
-        with _use_temporary_seed(seed()):
+        with use_temporary_seed(seed()):
             loader = build()
     finally:
         state.num_processes, state.process_index = own
@@ -120,20 +119,5 @@ class SeededBatchSampler:
             sampler.initial_seed, sampler.epoch = seed, 0
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
             generator.manual_seed(seed)
-        with _use_temporary_seed(seed):
+        with use_temporary_seed(seed):
             return iter([list(batch) for batch in self._batches])
-
-
-@contextmanager
-def _use_temporary_seed(seed: int) -> Iterator[None]:
-    """Seed the global generators of Python, NumPy and torch on the CPU, and restore them afterwards."""
-    states = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    random.seed(seed)
-    np.random.seed(seed % 2**32)
-    torch.default_generator.manual_seed(seed)
-    try:
-        yield
-    finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])
-        torch.set_rng_state(states[2])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from statistics import fmean
 
 from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
@@ -28,6 +28,8 @@ class RunSummary:
         note: a remark on which hosts the numbers cover, if not all.
         is_ddp: whether the run itself is plain DDP.
         is_complete: whether every process has reported; otherwise sums and comparisons are left out.
+        shares: the part of the last step's rows that each host or worker computed, if they were balanced.
+        equal_reason: why they were not, although the settings ask for it.
     """
 
     unit: str
@@ -39,12 +41,15 @@ class RunSummary:
     note: str = ""
     is_ddp: bool = False
     is_complete: bool = True
+    shares: Mapping[int, float] = field(default_factory=dict)
+    equal_reason: str = ""
 
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
     """Return a run's metrics for experiment trackers, such as time and bytes per step, where known."""
     processes = [totals for unit in summary.totals for totals in unit if totals.steps > 1]
     figures: dict[str, float] = {} if summary.faults is None else asdict(summary.faults)
+    figures |= {f"share_{unit}": share for unit, share in summary.shares.items()}
     if summary.link is not None:
         figures["link_mbit_min" if summary.link.is_lower_bound else "link_mbit"] = (
             summary.link.bits_per_second / 1e6
@@ -86,8 +91,8 @@ def _estimate_ddp_step_time(
     overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
     """
     busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in process_totals)
-    # Only this host's totals then.
-    busy = max([busy, *summary.compute_seconds.values()]) if summary.faults else busy
+    if summary.faults or summary.shares:  # the totals are only this host's, or not those of equal shares
+        busy = max([busy, *summary.compute_seconds.values()])
     transfer = 8 * metrics["ddp_bytes_per_step"] / link.bits_per_second
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
@@ -109,6 +114,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
+        "shares": _describe_shares(summary),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
     }
@@ -152,8 +158,16 @@ def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) ->
         return ""
     if metrics["slowest_factor"] < _NOTICEABLE:
         return f"none: the {summary.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
-    name = summary.names[int(metrics["slowest"])]
-    return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest"
+    name, per_row = summary.names[int(metrics["slowest"])], " for a row" * bool(summary.shares)
+    return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{per_row}"
+
+
+def _describe_shares(summary: RunSummary) -> str:
+    if not summary.shares:
+        return summary.equal_reason and f"equal, because {summary.equal_reason}"
+    return (
+        " : ".join(f"{share:.0%}" for share in summary.shares.values()) + f" of the rows, by {summary.unit}"
+    )
 
 
 def _describe_host_failures(faults: HostFaultCounts | None) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sized
+from functools import partial
 from itertools import count, islice
 from typing import Any
 
@@ -22,21 +23,29 @@ _RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 def iterate_step_batches(
-    loader: Any, steps: Iterable[int], per_step: int, first_seed: Callable[[int], int]
-) -> Iterator[tuple[int, list[Any]]]:
+    loader: Any, steps: Iterable[int], accelerator: Accelerator, seeds: dict[int, int]
+) -> Iterator[tuple[int, Any]]:
     """Yield ``(step, micro-batches)`` for each of ``steps``, skipping the batches of earlier steps.
 
-    ``first_seed`` is a function that takes the loader's current shuffling seed and returns the seed with
-    which the run began, so that a resumed run keeps its data order.
+    ``seeds`` holds the shuffling seed with which the run began, by the index of each prepared loader, so that
+    a resumed run keeps its data order.
     """
+    balanced, loader = (loader, loader.loader) if hasattr(loader, "iterate_steps") else (None, loader)
     if not isinstance(loader, Sized) or not hasattr(loader, "set_epoch") or not len(loader):
         raise DataError(
             f"batches() was given a {type(loader).__name__} that is empty or not prepared",
             "expected a prepared DataLoader with at least one batch",
             "pass it through accelerator.prepare(), or read the data yourself inside plugin.steps()",
         )
-    batches, shuffle = None, _make_epoch_seeder(loader, first_seed)  # before joining changes the seed
+    number = next((k for k, held in enumerate(accelerator._dataloaders) if held is loader), -1)
+    shuffle = _make_epoch_seeder(loader, partial(seeds.setdefault, number))  # before joining changes it
+    batches, shares, per_step = None, None, accelerator.gradient_accumulation_steps
     for step in steps:
+        if balanced is not None:
+            shares = shares or balanced.iterate_steps(step * per_step, shuffle)
+            if (own := next(shares, None)) is not None:
+                yield step, own
+                continue
         batches = batches or _cycle_batches(loader, step * per_step, shuffle)
         yield step, list(islice(batches, per_step))
 

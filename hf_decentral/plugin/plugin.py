@@ -14,7 +14,7 @@ Example::
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -24,7 +24,6 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
 from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import LoopSignalHandler
@@ -39,11 +38,9 @@ from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, gather_from_all_ranks
 from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
-from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.dealing import shard_dataset, shard_loader
-from hf_decentral.plugin.loop import collect_loop_state, iterate_step_batches
+from hf_decentral.plugin.loop_mixin import LoopMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.wrapping import AcceleratorPatches
@@ -59,7 +56,7 @@ if TYPE_CHECKING:
 _PLUGIN = "_hf_decentral_plugin"
 
 
-class DecentralizedPlugin:
+class DecentralizedPlugin(LoopMixin):
     """Synchronizes the workers of an Accelerator by gossip, or by compressed All-Reduce.
 
     A setting that is not given here is taken from the environment (``DECENTRAL_TOPOLOGY``, ...), the file
@@ -97,7 +94,6 @@ class DecentralizedPlugin:
         self.axis: DeviceMesh | None = None
         self.auto: TopologyChooser | None = None
         self.progress = CompletedStepCounter()
-        self._shard_was_called = False
 
     def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
         """Attach the plugin to an Accelerator, and return the plugin. Call it right after ``Accelerator()``.
@@ -195,6 +191,7 @@ class DecentralizedPlugin:
             return
         hosts = assign_training_hosts(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
+        own["the balance"] = self.settings.balance
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
         check_same_on_all_workers("what to do next", calls)
@@ -404,54 +401,6 @@ class DecentralizedPlugin:
     def publishes(self) -> bool:
         """Whether this process saves and logs: the main one, on the first live host of an elastic run."""
         return bool(self.accelerator.is_main_process) and self.handler.writes_final_outputs
-
-    def shard(self, dataset: Any) -> Any:
-        """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
-
-        Prefer to pass a DataLoader that is not yet prepared: it then yields the same batches as under DDP.
-        """
-        run, self._shard_was_called = self.settings, True
-        if (slots := run.slots or 1) == 1:
-            return dataset
-        if isinstance(dataset, DataLoader):
-            return shard_loader(dataset, self.accelerator, run, self.progress.seeds)
-        return shard_dataset(dataset, run.slot or 0, slots)
-
-    def steps(
-        self, total: int, start: int | None = None, same: Mapping[str, object] | None = None
-    ) -> Iterator[int]:
-        """Yield the number of each optimizer step; after the last one, average all workers' weights.
-
-        In a fault-tolerant (lighthouse) run, this host first joins the others and starts at their step. It
-        copies their state of all prepared objects except loaders, and of objects registered for
-        checkpointing.
-
-        Args:
-            total: the number of steps of the whole run.
-            start: the first step; by default that of the checkpoint that ``load_state`` has read, or 0.
-            same: named values that a fault-tolerant run checks to be equal on all hosts.
-
-        Raises:
-            LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
-        """
-        start = self.progress.get_first_step(start, total, self.accelerator.is_main_process)
-        if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
-            self.accelerator.step = 0
-        objects = collect_loop_state(self.accelerator, self.progress.seeds)
-        steps = self.handler.iterate_steps(start, total, objects, same or {})
-        yield from self.progress.track_steps(steps, [held.optimizer for held in self.accelerator._optimizers])
-        self.average_parameters()
-
-    def batches(
-        self, loader: Any, total: int, start: int | None = None, same: Mapping[str, object] | None = None
-    ) -> Iterator[tuple[int, list[Any]]]:
-        """Yield ``(step, micro-batches)`` for each of :meth:`steps`, repeating the loader as needed."""
-        if (self.settings.slots or 1) > 1 and not self._shard_was_called:
-            warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
-        steps = self.steps(total, start, same)
-        number = next((k for k, held in enumerate(self.accelerator._dataloaders) if held is loader), -1)
-        first_seed = partial(self.progress.seeds.setdefault, number)
-        return iterate_step_batches(loader, steps, self.accelerator.gradient_accumulation_steps, first_seed)
 
     def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None = None) -> None:
         """Save and exit on all workers if one has received SIGTERM or Ctrl-C. Call it after every step.

@@ -27,6 +27,7 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.config.settings import Settings
+from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.engine.tally import TrainingTotals
@@ -68,6 +69,7 @@ class RunReport:
         self._unit = "host"
         self._names: dict[int, str] = {}
         self._store: Any = None
+        self._equal_reason = ""
         self._result: tuple[Figures, str] | None = None
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
@@ -132,6 +134,30 @@ class RunReport:
                     _all_reduce_mean_, len(places), max(sizes), get_comm_device(device)
                 )
 
+    def warn_of_equal_shares(self, reason: str) -> None:
+        """Say once, and again in the final report, why the workers keep equal shares despite ``balance``."""
+        if not self._equal_reason and not self._rank:
+            logger.warning("balance: all workers keep equal shares, because %s.", reason)
+        self._equal_reason = self._equal_reason or reason
+
+    def warn_if_unbalanced(self) -> None:
+        """Warn if several workers train a loop on which the ``balance`` setting has no effect."""
+        is_alone = len(self._units) <= 1 and (self._settings.slots or 1) == 1
+        if self._settings.balance != EQUAL and not self._tally.worker_hosts and not is_alone:
+            self.warn_of_equal_shares("this loop does not call plugin.balance(loader)")
+
+    def _add_shares(self, run: RunSummary) -> RunSummary:
+        """Add each host's share of the rows to a summary, and scale its time to that of an equal share."""
+        self.warn_if_unbalanced()
+        if self._equal_reason or not self._tally.rows:
+            return replace(run, equal_reason=self._equal_reason)
+        from hf_decentral.balance.shares import summarize_shares
+
+        units = self._tally.worker_hosts if run.unit == "host" else self._units
+        shares, loads = summarize_shares(self._tally.rows, units)
+        seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
+        return replace(run, shares=shares, compute_seconds=seconds)
+
     @property
     def hosts(self) -> int:
         """The number of hosts, once the report has started."""
@@ -153,7 +179,7 @@ class RunReport:
             self._result = {}, ""
             with _suppress_errors():
                 if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
-                    figures = compute_run_metrics(run)
+                    figures = compute_run_metrics(run := self._add_shares(run))
                     self._result = figures, format_report(run, figures)
         return self._result[0]
 

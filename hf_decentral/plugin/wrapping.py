@@ -123,6 +123,7 @@ class AcceleratorPatches:
 
     @_disable_dynamo
     def _backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        self._report.warn_if_unbalanced()
         self._handler.before_backward(loss, self._accelerator.scaler)
         with self._handler.backward(self._accelerator.sync_gradients):
             self._original["backward"](loss, **kwargs)

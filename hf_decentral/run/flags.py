@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 from collections.abc import Mapping, Sequence
 
 from hf_decentral.config import settings
@@ -103,6 +104,7 @@ def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
     """
     ours = {"topology", "averaging", "lighthouse"} & flags.keys()
     ours |= {"slot"} & flags.keys() if "lighthouse" in read_launch_settings() else set()
+    ours |= {"balance"} if re.fullmatch(r"speed|equal|[\d.]+(,[\d.]+)+", flags.get("balance", "")) else set()
     return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
 
 

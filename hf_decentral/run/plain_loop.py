@@ -84,6 +84,7 @@ class PlainDDPLoopPatches:
 
     @_disable_dynamo
     def _backward(self, backward: Method, loss: Tensor, **kwargs: Any) -> None:
+        self._report.warn_if_unbalanced()
         self._handler.before_backward(loss, self._accelerator.scaler)
         backward(loss, **kwargs)
 

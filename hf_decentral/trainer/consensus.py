@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import zip_longest
 from typing import Any
@@ -59,7 +59,7 @@ class WorkerMetrics:
         self._before = (plugin.sent_bytes, plugin.waited_seconds)
         self._shares, self._steps = [], 0
 
-    def record_tokens(self, token_counts: list[int]) -> None:
+    def record_tokens(self, token_counts: Sequence[float]) -> None:
         """Record each worker's token count in one step.
 
         The Trainer scales a worker's loss by its share of all tokens. The counts undo that in the log.

@@ -22,6 +22,7 @@ from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_unsupported_error
+from hf_decentral.trainer.balance import StepPlaceholder
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 logger = logging.getLogger(__name__)
@@ -175,6 +176,7 @@ class ElasticTrainerPatches:
             objects["the loss scaler"] = trainer.accelerator.scaler
         run = {f"--{name}": getattr(trainer.args, name) for name in _SAME_ARGUMENTS}
         run |= {"the batches of an epoch": len(loader), "the number of steps": state.max_steps}
+        run["--balance"] = trainer.plugin.settings.balance
         tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
         if hasattr(tokenizer, "get_vocab"):
             run["the tokenizer"] = f"vocabulary {compute_json_hash(tokenizer.get_vocab())}"
@@ -209,6 +211,8 @@ class ElasticTrainerPatches:
         if trainer.state.global_step + 1 == trainer.state.max_steps:
             handler.request_replica_check()  # hosts compare only inside a step
         batches, tokens = original(*args, **kwargs)
+        if batches and isinstance(batches[-1], StepPlaceholder):  # the balancer counts them
+            return batches, tokens
         counts = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
         if isinstance(handler, ElasticAllReduce) and counts and trainer.args.average_tokens_across_devices:
             # The mean, since the Trainer multiplies the loss only by the processes of its own host.

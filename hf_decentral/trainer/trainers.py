@@ -21,9 +21,10 @@ from hf_decentral.checkpoint import replicas, snapshot
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import CheckpointWriter, lacks_averaged_weights
 from hf_decentral.checkpoint.state import build_manifest, warn_if_replicas_differ
+from hf_decentral.config.values import EQUAL
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
-from hf_decentral.trainer import arguments, data, lockstep, losses, saving
+from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.disks import PerDiskSaveMixin
 from hf_decentral.trainer.preemption import SaveOnSignalMixin, skip_model_files
@@ -69,13 +70,8 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         self._residuals = QuantizationResidualCache()
         self._deferred_errors: list[Exception] | None = None  # a list only while a checkpoint is written
         super().__init__(*args, **kwargs)
-        if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_plain_ddp:
-            raise LaunchError(
-                "the model was loaded with distributed_config=, so transformers averages its gradients",
-                "gossip and quantized All-Reduce need a model that Accelerate prepares",
-                "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
-                "topology allreduce with plain averaging",
-            )
+        if not self._is_plain_ddp:
+            upstream.check_accelerate_prepares_model(self)
         arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
         # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
         # A subclass may replace the others with code that needs a model file.
@@ -100,6 +96,10 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
                 setattr(self, name, self._use_optimizer_eval_mode()(getattr(self, name)))
             save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
+        if self.plugin.settings.balance != EQUAL:
+            from hf_decentral.trainer.balance import BalancedTrainerPatches
+
+            BalancedTrainerPatches(self)
         if self.plugin.elastic is not None:
             from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 

@@ -37,3 +37,14 @@ def check_overridden_methods_exist() -> None:
             "expected these methods, through which hf_decentral keeps the workers synchronized",
             "install a newer hf-decentral, or the version of transformers in its constraints.txt",
         )
+
+
+def check_accelerate_prepares_model(trainer: Trainer) -> None:
+    """Raise a LaunchError if transformers distributes the model itself, which bypasses our hooks."""
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+        raise LaunchError(
+            "the model was loaded with distributed_config=, so transformers averages its gradients",
+            "gossip and quantized All-Reduce need a model that Accelerate prepares",
+            "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
+            "topology allreduce with plain averaging",
+        )

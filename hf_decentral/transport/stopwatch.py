@@ -29,6 +29,12 @@ class Stopwatch:
         self._add_finished_gpu_intervals()
         return self._seconds
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether :attr:`seconds` includes every interval so far."""
+        self._add_finished_gpu_intervals()
+        return not self._spans
+
     def _add_finished_gpu_intervals(self) -> None:
         while self._spans and self._spans[0][1].query():
             began, ended = self._spans.popleft()

@@ -1,0 +1,124 @@
+"""Count the labels of a batch, and find out by experiment how a loss may be split."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
+from hf_decentral.balance.shares import LossReduction, RowRange
+from hf_decentral.seeding import use_temporary_seed
+
+_IGNORED_LABEL = -100
+
+
+def count_labels(inputs: Any, shifts: bool) -> float | None:
+    """Return the number of ``labels`` that are not -100, or None if the inputs have no such tensor.
+
+    Args:
+        shifts: whether the loss leaves out each row's first label, as that of a causal language model does.
+    """
+    if not isinstance(inputs, Mapping):
+        return None
+    labels = inputs.get("shift_labels", inputs.get("labels"))
+    if not isinstance(labels, Tensor):
+        return None
+    if shifts and "shift_labels" not in inputs:
+        labels = labels[..., 1:]
+    return float(labels.ne(_IGNORED_LABEL).sum())
+
+
+def find_min_rows(models: Sequence[nn.Module]) -> int:
+    """Return the fewest rows that the models can train on: BatchNorm needs two."""
+    return 1 + has_module(models, _BatchNorm)
+
+
+def has_module(models: Sequence[nn.Module], kind: type) -> bool:
+    """Return whether any of the models contains a module of this class."""
+    return any(isinstance(module, kind) for model in models for module in model.modules())
+
+
+def load_split_batch(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
+    """Return the inputs of a step's largest micro-batch and, if it can be split, of two unequal parts."""
+    rows = max(step.batches, key=len)
+    size, cut = len(rows), min_rows
+    ranges = [RowRange(0, 0, size), RowRange(1, 0, size)]
+    ranges += [RowRange(0, 0, cut), RowRange(0, cut, size)] if size >= 2 * cut else []
+    trial = GlobalBatch([rows, rows], {})
+    reader.load_ranges(trial, ranges)
+    whole, again, *parts = (trial.loaded[part] for part in ranges)
+    if parts and _is_random_and_batch_first(whole, again, size):  # such as masks drawn by the collator
+        parts = [{name: x[span] for name, x in whole.items()} for span in (slice(cut), slice(cut, size))]
+    return [whole, *parts]
+
+
+def _is_random_and_batch_first(inputs: Any, again: Any, size: int) -> bool:
+    return (
+        isinstance(inputs, Mapping)
+        and all(isinstance(x, Tensor) and x.shape[:1] == (size,) for x in inputs.values())
+        and not all(torch.equal(inputs[name], again[name]) for name in inputs)
+    )
+
+
+def find_reduction(
+    losses: Sequence[float], labels: Sequence[float | None], rows: Sequence[int], tolerance: float
+) -> LossReduction:
+    """Return the first way of combining two parts' losses that gives the loss of the whole micro-batch.
+
+    Args:
+        losses: of the whole, and of its parts.
+        labels, rows: of the parts.
+    """
+    counts = [size if count is None else count for size, count in zip(rows, labels, strict=True)]
+    candidates = {
+        LossReduction.SUM: [1.0, 1.0],
+        LossReduction.MEAN_OVER_LABELS: [count / (sum(counts) or 1) for count in counts],
+        LossReduction.MEAN_OVER_ROWS: [size / sum(rows) for size in rows],
+    }
+    for reduction, weights in candidates.items():
+        combined = sum(weight * loss for weight, loss in zip(weights, losses[1:], strict=True) if weight)
+        if losses[0] and math.isclose(combined, losses[0], rel_tol=tolerance):
+            return reduction
+    return LossReduction.INDIVISIBLE
+
+
+def starts_collectives(function: Callable[[], object]) -> bool:
+    """Call ``function``, and return whether it used torch.distributed's default group."""
+    group: Any = dist.group.WORLD
+    before = group and group._get_sequence_number_for_group()
+    function()
+    return bool(group and group._get_sequence_number_for_group() != before)
+
+
+@contextmanager
+def preserve_training_state(model: nn.Module, device: torch.device) -> Iterator[None]:
+    """Allow forward passes that leave no trace in the model's modes and buffers, or in random generators."""
+    modes = {module: module.training for module in model.modules()}
+    buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
+    syncs = {m: m.require_forward_param_sync for m in modes if isinstance(m, DistributedDataParallel)}
+    devices = [] if device.type in ("cpu", "mps") else [device]
+    try:
+        for wrapper in syncs:
+            wrapper.require_forward_param_sync = False
+        with (
+            torch.no_grad(),
+            torch.random.fork_rng(devices, device_type=device.type if devices else "cpu"),
+            use_temporary_seed(0),
+            torch.compiler.set_stance("force_eager"),
+        ):
+            yield
+    finally:
+        for module, training in modes.items():
+            module.training = training
+        for wrapper, sync in syncs.items():
+            wrapper.require_forward_param_sync = sync
+        for buffer, value in buffers:
+            buffer.data.copy_(value)

@@ -1,0 +1,237 @@
+"""Balance a run's batches by speed: the set-up, and the loader for Accelerate loops. Loaded on demand."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from itertools import count
+from typing import TYPE_CHECKING, Any
+
+import torch
+from accelerate.utils import send_to_device
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
+
+from hf_decentral.balance.balancer import Balancer, LossDescription, WeightedBatch, replace_methods
+from hf_decentral.balance.losses import count_labels, find_min_rows, has_module
+from hf_decentral.balance.reader import CannotBalanceError, GlobalBatch, GlobalBatchReader
+from hf_decentral.balance.shares import LossReduction, SplitRule
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.config.values import EQUAL, SPEED
+from hf_decentral.errors import ParameterError, SettingsError
+from hf_decentral.plugin import launch
+
+if TYPE_CHECKING:
+    from hf_decentral.plugin.plugin import DecentralizedPlugin
+
+
+def start_balancing(
+    plugin: DecentralizedPlugin, loader: Any, gather: Gather, loss: LossDescription
+) -> tuple[Balancer, GlobalBatchReader]:
+    """Return the balancer of a run whose models are prepared, and a reader of its loader. Collective.
+
+    Raises:
+        CannotBalanceError: the run must keep equal shares.
+        SettingsError: fixed shares that fit neither the hosts nor the workers.
+    """
+    settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
+    if sharding := launch.is_sharded(accelerator):
+        raise CannotBalanceError(f"{sharding} needs the same passes on all processes")
+    if settings.slots and plugin.gossips:
+        raise CannotBalanceError("with a lighthouse, gossiping hosts do not take their steps together")
+    if settings.strategy.is_auto:
+        raise CannotBalanceError("the topology auto measures and plans with equal batches")
+    modules = (module for model in handler.models for module in model.modules())
+    if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
+        raise CannotBalanceError("DDP's static_graph needs the same passes in every step")
+    processes = accelerator.num_processes
+    if settings.slots:
+        hosts: Sequence[int] = [slot for slot in range(settings.slots) for _ in range(processes)]
+    else:
+        hosts = handler.find_worker_hosts() or [0] * processes
+    worker = (settings.slot or 0) * processes + accelerator.process_index
+    speeds = _expand_fixed_speeds(settings.balance, hosts)
+    reader = GlobalBatchReader(loader, len(hosts), gather)
+    handler.tally.worker_hosts = list(hosts)
+    return Balancer(accelerator, handler, gather, loss, worker, speeds), reader
+
+
+def _expand_fixed_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
+    """Return each worker's speed from the ``balance`` setting, or zeros if they are to be measured."""
+    if balance in (SPEED, EQUAL):
+        return [0.0] * len(hosts)
+    speeds, names = list(map(float, balance.split(","))), sorted(set(hosts))
+    if len(speeds) == len(hosts):
+        return speeds
+    if len(speeds) == len(names):
+        return [speeds[names.index(host)] for host in hosts]
+    raise SettingsError(
+        f"balance={balance!r} has {len(speeds)} numbers",
+        f"expected one for each of the {len(names)} hosts, or of the {len(hosts)} workers",
+        "correct it, or give balance=speed to have the speeds measured",
+    )
+
+
+class BalancedLoader:
+    """A loader whose micro-batches are this worker's share of each step; see ``plugin.balance``.
+
+    Attributes:
+        loader: the prepared loader, whose length and order it keeps.
+    """
+
+    def __init__(
+        self, plugin: DecentralizedPlugin, loader: Any, count: Callable[[Any], float] | None = None
+    ) -> None:
+        self._plugin, self.loader, self._epoch = plugin, loader, 0
+        self._loss = LossDescription(count or self._count_labels, self._find_rule)
+        self._started: tuple[Balancer, GlobalBatchReader] | None = None
+        self._is_equal = False
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    @property
+    def dataset(self) -> Any:
+        """The data set."""
+        return self.loader.dataset
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the number of the next epoch, which seeds the shuffling."""
+        self._epoch = epoch
+        self.loader.set_epoch(epoch)
+
+    def __iter__(self) -> Iterator[Any]:
+        epoch, self._epoch = self._epoch, self._epoch + 1
+        accumulation = self._plugin.accelerator.gradient_accumulation_steps
+        for step in self._iterate_epoch(epoch, 0, accumulation):
+            yield from self._iterate_inputs(step)
+        if self._is_equal:
+            yield from self.loader
+
+    def iterate_steps(self, skip: int, seed_epoch: Callable[[int], object]) -> Iterator[Iterator[Any]]:
+        """Yield an iterator over each step's inputs, without end; or nothing if the shares stay equal.
+
+        Args:
+            skip: the micro-batches of each worker that earlier steps have read.
+            seed_epoch: a function that seeds the shuffling of an epoch.
+        """
+        first, skip = divmod(skip, len(self))
+        accumulation = self._plugin.accelerator.gradient_accumulation_steps
+        rounds: list[list[Any]] = []
+        for epoch in count(first):
+            seed_epoch(epoch)
+            # One micro-batch for each worker at a time, since a step may span two epochs.
+            for part in self._iterate_epoch(epoch, skip * (epoch == first), 1, accumulation == 1):
+                rounds.append(part.batches)
+                if len(rounds) == accumulation:
+                    batches = [rows for own in zip(*rounds, strict=True) for rows in own]
+                    yield self._iterate_inputs(GlobalBatch(batches, part.loaded))
+                    rounds = []
+            if self._is_equal:
+                return
+
+    def _iterate_epoch(
+        self, epoch: int, skip: int, accumulation: int, prefetch: bool = True
+    ) -> Iterator[GlobalBatch]:
+        plugin = self._plugin
+        try:
+            if not self._is_equal:
+                self._started = self._started or start_balancing(
+                    plugin, self.loader, plugin.handler.gather, self._loss
+                )
+                balancer, reader = self._started
+                predict = balancer.predict_ranges if prefetch else lambda sizes: []
+                yield from reader.iterate_steps(epoch, skip, accumulation, predict)
+        except CannotBalanceError as reason:
+            self._is_equal, plugin.handler.tally.worker_hosts = True, ()
+            plugin.report.warn_of_equal_shares(str(reason))
+
+    def _iterate_inputs(self, step: GlobalBatch) -> Iterator[Any]:
+        if self._started is None:
+            return
+        accelerator, (balancer, reader) = self._plugin.accelerator, self._started
+        for batch in balancer.iterate_batches(reader, step, self._plugin.handler.models):
+            guard = _AccumulationGuard(self._plugin, batch)
+            with replace_methods(accelerator, **guard.make_methods()):
+                yield send_to_device(batch.inputs, accelerator.device, non_blocking=True)
+            guard.check()
+
+    def _count_labels(self, inputs: Any) -> float | None:
+        return count_labels(inputs, any(map(_shifts_labels, self._plugin.handler.models)))
+
+    def _find_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> SplitRule:
+        models = self._plugin.handler.models
+        lockstep = has_module(models, nn.SyncBatchNorm)
+        return SplitRule(LossReduction.MEAN_OVER_LABELS, find_min_rows(models), lockstep)
+
+
+def _shifts_labels(model: nn.Module) -> bool:
+    """Return whether the outermost transformers model in ``model`` is a causal language model."""
+    inner: Any = next((m for m in model.modules() if hasattr(type(m), "loss_function")), None)
+    if inner is None or getattr(inner.config, "is_encoder_decoder", False):
+        return False
+    kind = getattr(inner, "loss_type", None)  # without one, transformers falls back on the causal loss
+    return LOSS_MAPPING.get(kind) is ForCausalLMLoss if kind else bool(inner.can_generate())
+
+
+class _AccumulationGuard:
+    """Checks that a loop treats one micro-batch as a part of a step, since workers get unequally many."""
+
+    def __init__(self, plugin: DecentralizedPlugin, batch: WeightedBatch) -> None:
+        self._accelerator, self._optimizers, self._batch = (
+            plugin.accelerator,
+            plugin.handler.optimizers,
+            batch,
+        )
+        self._after_backward: list[Any] | None = None
+
+    def make_methods(self) -> dict[str, Any]:
+        """Return replacements of the Accelerator's methods, which clip only a complete gradient."""
+        accelerator, backward = self._accelerator, self._accelerator.backward
+
+        def record_backward(loss: Tensor, **kwargs: Any) -> None:
+            backward(loss, **kwargs)
+            self._after_backward = self._read_versions()
+
+        def clip_at_end(clip: Callable[..., Any]) -> Callable[..., Any]:
+            return lambda *args, **kw: clip(*args, **kw) if accelerator.sync_gradients else torch.zeros(())
+
+        clips = {name: clip_at_end(getattr(accelerator, name)) for name in _CLIPPING}
+        return {"backward": record_backward, **clips}
+
+    def _read_versions(self) -> list[Any]:
+        groups = [] if self._batch.is_last else [g for o in self._optimizers for g in o.param_groups]
+        firsts = [p for group in groups for p in group["params"][:4]]
+        rates = [group.get("lr") for group in groups]
+        return rates + [(p._version, None if p.grad is None else p.grad._version) for p in firsts]
+
+    def check(self) -> None:
+        """Raise a ParameterError if the loop skipped backward, or changed what only a whole step may."""
+        if self._after_backward is None:
+            raise ParameterError(
+                "the loop asked plugin.balance() for a batch without accelerator.backward() on the last one",
+                "that call weights each batch's loss by its share of the step",
+                "call accelerator.backward(loss) for every batch, and evaluate with another loader",
+            )
+        if self._after_backward != self._read_versions():
+            raise ParameterError(
+                "gradients, weights or the learning rate changed between the micro-batches of a step",
+                "with plugin.balance() workers get unequally many, and only the last one ends the step",
+                "use the prepared optimizer and scheduler, or put that code under "
+                "`if accelerator.sync_gradients:`",
+            )
+
+
+_CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
+
+
+def balance_loader(plugin: DecentralizedPlugin, loader: Any, count: Callable[[Any], float] | None) -> Any:
+    """Prepare a loader if necessary, and wrap it unless the run has one worker or asks for equal shares."""
+    settings = plugin.settings
+    if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):
+        loader = plugin.accelerator.prepare(plugin.shard(loader))
+    is_alone = plugin.processes * (settings.slots or 1) == 1
+    if is_alone or (settings.balance == EQUAL and settings.is_given("balance")):
+        return loader
+    return BalancedLoader(plugin, loader, count)

@@ -1,0 +1,91 @@
+"""The plugin's methods for a loop's data and steps. A Trainer loads none of the modules behind them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from hf_decentral.log import warn_once
+
+Plugin = Any  # the DecentralizedPlugin, which imports this module
+
+
+class LoopMixin:
+    """Shards and balances a loop's data, and counts its steps."""
+
+    _shard_was_called = False
+
+    def shard(self: Plugin, dataset: Any) -> Any:
+        """Return this host's share of a DataLoader or data set in an elastic run; otherwise all of it.
+
+        Prefer to pass a DataLoader that is not yet prepared: it then yields the same batches as under DDP.
+        """
+        run, self._shard_was_called = self.settings, True
+        if (slots := run.slots or 1) == 1:
+            return dataset
+        from hf_decentral.plugin.dealing import shard_dataset, shard_loader
+
+        if isinstance(dataset, DataLoader):
+            return shard_loader(dataset, self.accelerator, run, self.progress.seeds)
+        return shard_dataset(dataset, run.slot or 0, slots)
+
+    def balance(self: Plugin, loader: Any, count_labels: Callable[[Any], float] | None = None) -> Any:
+        """Return a loader, prepared, that gives fast workers more of each step's rows; see docs/balance.md.
+
+        Workers then get unequally many micro-batches, and ``accelerator.sync_gradients`` marks the last of
+        a step. ``accelerator.backward`` weights each loss, which must be a mean over the batch's labels.
+
+        Args:
+            count_labels: a function that returns the number by which a batch's loss is divided. By default
+                that is its ``labels`` other than -100, or its rows if it has none.
+        """
+        from hf_decentral.plugin.balance import balance_loader
+
+        return balance_loader(self, loader, count_labels)
+
+    def steps(
+        self: Plugin, total: int, start: int | None = None, same: Mapping[str, object] | None = None
+    ) -> Iterator[int]:
+        """Yield the number of each optimizer step; after the last one, average all workers' weights.
+
+        In a fault-tolerant (lighthouse) run, this host first joins the others and starts at their step. It
+        copies their state of all prepared objects except loaders, and of objects registered for
+        checkpointing.
+
+        Args:
+            total: the number of steps of the whole run.
+            start: the first step; by default that of the checkpoint that ``load_state`` has read, or 0.
+            same: named values that a fault-tolerant run checks to be equal on all hosts.
+
+        Raises:
+            LeftBehind: here or in the loop's body, if this host was dropped. A new loop joins again.
+        """
+        from hf_decentral.plugin.loop import collect_loop_state
+
+        start = self.progress.get_first_step(start, total, self.accelerator.is_main_process)
+        if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
+            self.accelerator.step = 0
+        objects = collect_loop_state(self.accelerator, self.progress.seeds)
+        steps = self.handler.iterate_steps(start, total, objects, same or {})
+        yield from self.progress.track_steps(steps, [held.optimizer for held in self.accelerator._optimizers])
+        self.average_parameters()
+
+    def batches(
+        self: Plugin,
+        loader: Any,
+        total: int,
+        start: int | None = None,
+        same: Mapping[str, object] | None = None,
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield ``(step, micro-batches)`` for each of :meth:`steps`, repeating the loader as needed.
+
+        The micro-batches are a list, or an iterator if the loader comes from :meth:`balance`.
+        """
+        from hf_decentral.plugin.loop import iterate_step_batches
+
+        if (self.settings.slots or 1) > 1 and not self._shard_was_called:
+            warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
+        steps = self.steps(total, start, same)
+        return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)

@@ -1,0 +1,105 @@
+"""Models, losses and data whose balanced training is compared with stock DDP's."""
+
+from types import SimpleNamespace
+
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import Dataset, IterableDataset
+
+from hf_decentral.transport import stopwatch
+
+ROWS = 38
+
+
+class Rows(Dataset):
+    """Row k has k % 6 labels, so some have none."""
+
+    def __init__(self, rows=ROWS):
+        self.x = torch.randn(rows, 4, generator=torch.Generator().manual_seed(0))
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, row):
+        labels = torch.where(torch.arange(5) < row % 6, row % 3, -100)
+        return {"input_ids": self.x[row] + row % 3, "labels": labels, "row": row}
+
+
+class LabelledRows(Rows):
+    def __getitem__(self, row):
+        return {**super().__getitem__(row), "labels": torch.where(torch.arange(5) <= row % 5, row % 3, -100)}
+
+
+class Stream(IterableDataset):
+    def __init__(self, first=0):
+        self.first = first
+
+    def __iter__(self):
+        return map(Rows(60).__getitem__, range(self.first, 60))
+
+
+class Clock:
+    """Replaces the clock of this process's timers, and advances only when a model computes."""
+
+    now, seconds_per_row = 0.0, 1.0
+
+    @classmethod
+    def install(cls):
+        stopwatch.time = SimpleNamespace(perf_counter=lambda: cls.now)
+
+
+class MeanOverLabels(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.net, self.batches = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3)), []
+
+    def predict(self, x, row):
+        if torch.is_grad_enabled():
+            self.batches.append(row.tolist())
+            Clock.now += Clock.seconds_per_row * len(row)
+        return self.net(x)[:, :, None].expand(-1, -1, 5)
+
+    def forward(self, input_ids, labels, row):
+        losses = functional.cross_entropy(self.predict(input_ids, row), labels, reduction="none")
+        return {"loss": losses.sum() / labels.ne(-100).sum()}  # its gradient is NaN without labels
+
+
+class SumOverLabels(MeanOverLabels):
+    def forward(self, input_ids, labels, row, num_items_in_batch=None, **kwargs):
+        loss = functional.cross_entropy(self.predict(input_ids, row), labels, reduction="sum")
+        return {"loss": loss / num_items_in_batch}
+
+
+class IgnoresTheCount(MeanOverLabels):
+    """As T5 and BERT do."""
+
+    def forward(self, input_ids, labels, row, **kwargs):
+        return super().forward(input_ids, labels, row)
+
+
+class MeanOverRows(MeanOverLabels):
+    def forward(self, input_ids, labels, row):
+        losses = functional.cross_entropy(self.predict(input_ids, row), labels, reduction="none")
+        return {"loss": (losses.sum(1) / labels.ne(-100).sum(1)).mean()}
+
+
+class InBatchNegatives(MeanOverLabels):
+    def forward(self, input_ids, labels, row):
+        points = self.predict(input_ids, row)[:, :, 0]
+        return {"loss": functional.cross_entropy(points @ input_ids[:, :3].T, torch.arange(len(row)))}
+
+
+class GatheredNegatives(MeanOverLabels):
+    def forward(self, input_ids, labels, row):
+        every = [torch.empty_like(input_ids) for _ in range(torch.distributed.get_world_size())]
+        torch.distributed.all_gather(every, input_ids)
+        scores = self.predict(input_ids, row)[:, :, 0] @ torch.cat(every)[:, :3].T
+        return {"loss": functional.cross_entropy(scores, torch.arange(len(row)))}
+
+
+class Normalized(MeanOverLabels):
+    def __init__(self):
+        super().__init__()
+        self.net.insert(1, nn.BatchNorm1d(8))

@@ -1,0 +1,197 @@
+"""A Trainer with unequal shares ends at the weights and logs of the stock Trainer under DDP."""
+
+import logging
+from functools import partial
+from logging.handlers import BufferingHandler
+
+import pytest
+import torch
+from datasets import Dataset
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.errors import SettingsError
+from tests import processes
+from tests.balance import cases
+from tests.trainer import runs
+
+SHORT = {
+    "max_steps": 7, "per_device_train_batch_size": 4, "optim": "sgd", "learning_rate": 0.2,
+    "logging_steps": 1, "ddp_find_unused_parameters": False,
+}  # fmt: skip
+TWICE = {"gradient_accumulation_steps": 2}
+BY_ROW = {"accelerator_config": {"dispatch_batches": False}}
+TOKENS_SEEN = {"include_num_input_tokens_seen": "all"}
+
+
+class GathersMetrics:
+    def compute_loss(self, model, inputs, **kwargs):
+        if self.state.global_step == 3:
+            self.accelerator.gather(torch.ones(1))
+        return super().compute_loss(model, inputs, **kwargs)
+
+
+class BuildsItsBatches:
+    def _prepare_inputs(self, inputs):
+        return super()._prepare_inputs(inputs)
+
+
+# The model, the data, arguments, a mixin, and the rows of the first step's forward passes on both workers.
+CASES = {
+    "a sum over labels": (cases.SumOverLabels, cases.Rows, TWICE | TOKENS_SEEN, None, [[4, 4, 4], [4]]),
+    "each worker's own count": (
+        cases.SumOverLabels, cases.Rows, {"average_tokens_across_devices": False}, None, [[4, 2], [2]],
+    ),
+    "a mean over labels": (cases.MeanOverLabels, cases.Rows, {}, None, [[4, 2], [2]]),
+    "a count that is ignored": (cases.IgnoresTheCount, cases.Rows, {}, None, [[4, 2], [2]]),
+    "a mean over rows": (cases.MeanOverRows, cases.LabelledRows, {}, None, [[4, 2], [2]]),
+    "loader processes": (cases.SumOverLabels, cases.Rows, {"dataloader_num_workers": 1}, None, [[4, 2], [2]]),
+    "in-batch negatives": (cases.InBatchNegatives, cases.Rows, TWICE, None, [[4, 4, 4], [4]]),
+    "gathered negatives": (cases.GatheredNegatives, cases.Rows, TWICE, None, [[4, 4], [4, 4]]),
+    "rare gathers": (cases.MeanOverLabels, cases.LabelledRows, {}, GathersMetrics, [[4, 2], [1, 1]]),
+    "own batches": (cases.MeanOverLabels, cases.Rows, {}, BuildsItsBatches, [[4], [4]]),
+    "a dispatched stream": (cases.SumOverLabels, cases.Stream, {"max_steps": 10}, None, [[4, 2], [2]]),
+    "a sharded stream": (cases.SumOverLabels, cases.Stream, TWICE | BY_ROW, None, [[4, 4, 4], [4]]),
+    "streams that differ": (
+        cases.SumOverLabels, lambda: cases.Stream(torch.distributed.get_rank()), {}, None, [[4], [4]],
+    ),
+}  # fmt: skip
+REASONS = {
+    "gathered negatives": "communicates",
+    "own batches": "_prepare_inputs",
+    "streams that differ": "streams",
+}
+
+
+def make_trainer(folder, model, data, more, mixin=None, balance=None, callbacks=None):
+    base, arguments = Trainer, TrainingArguments
+    if balance:
+        base = DecentralizedTrainer
+        arguments = partial(DecentralizedTrainingArguments, topology="allreduce", balance=balance)
+    kind = type("Own", (mixin, base), {}) if mixin else base
+    args = arguments(**runs.settings(folder, **SHORT | more))
+    return kind(model(), args, train_dataset=data(), callbacks=callbacks)
+
+
+def train(trainer, checkpoint=None):
+    metrics = trainer.train(checkpoint).metrics
+    logs = [(line["loss"], line["grad_norm"]) for line in trainer.state.log_history if "loss" in line]
+    return runs.weights(trainer.model), torch.tensor(logs), metrics
+
+
+def assert_equals_stock(make, name, balance="3,1"):
+    """Return our Trainer and its metrics, after comparing it with the stock one."""
+    stock, ours = make(), make(balance=balance)
+    expected, found = train(stock), train(ours)
+    torch.testing.assert_close(found[0], expected[0], rtol=0, atol=1e-5, msg=lambda text: f"{name}: {text}")
+    torch.testing.assert_close(found[1], expected[1], rtol=1e-4, atol=0, msg=lambda text: f"{name}: {text}")
+    assert ours.state.num_input_tokens_seen == stock.state.num_input_tokens_seen, name
+    assert (ours.state.epoch, ours.state.total_flos) == (stock.state.epoch, stock.state.total_flos), name
+    return ours, found[2]
+
+
+def losses_and_loaders(rank, folder):
+    records = BufferingHandler(1000)
+    logging.getLogger("hf_decentral").addHandler(records)
+    for name, (*parts, sizes) in CASES.items():
+        ours, metrics = assert_equals_stock(partial(make_trainer, folder, *parts), name)
+        assert list(map(len, ours.model.batches[: len(sizes[rank])])) == sizes[rank], name
+        assert max(map(len, ours.model.batches)) <= 4, name
+        said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
+        assert len(said) == (name in REASONS and not rank) and all(REASONS[name] in s for s in said), name
+        if not rank:
+            assert metrics.get("sync_share_0") == (None if name in REASONS else 0.75), name
+        records.flush()
+
+
+class ChangesSpeed(TrainerCallback):
+    def on_step_begin(self, args, state, control, model, **kwargs):
+        slow = args.process_index == (state.global_step < 10)
+        cases.Clock.seconds_per_row = 3.0 if slow else 1.0
+        model.batches.append("step")
+
+
+def measured_speeds(rank, folder):
+    cases.Clock.install()
+    more = {"max_steps": 18}
+    make = partial(make_trainer, folder, cases.SumOverLabels, cases.Rows, more, callbacks=[ChangesSpeed])
+    ours, _ = assert_equals_stock(make, "measured", "speed")
+    steps = []
+    for batch in ours.model.batches:
+        steps = [*steps, 0] if batch == "step" else [*steps[:-1], steps[-1] + len(batch)]
+    first = [4] * 5 + [6] * 9 + [2] * 4
+    assert steps == ([8 - rows for rows in first] if rank else first)
+
+
+def equal_speeds_are_bitwise_stock(rank, folder):
+    cases.Clock.seconds_per_row = 0.0
+    make = partial(make_trainer, folder, partial(runs.model, dropout=0.1), runs.Rows, TWICE)
+    assert torch.equal(train(make(balance="speed"))[0], train(make())[0])
+
+
+def resume_is_bitwise(rank, folder):
+    for name, data, more in (
+        ("plain", runs.Rows, {}),
+        ("int4", runs.Rows, {"averaging": "int4", "hosts": "1,1"}),
+        ("gossip", runs.Rows, {"topology": "ring"}),
+    ):
+        more = more | {"save_strategy": "steps", "save_steps": 4}
+        make = partial(make_trainer, f"{folder}/{name}", partial(runs.model, 0.1), data, more, balance="3,1")
+        whole, _, metrics = train(make())
+        assert rank or metrics["sync_share_0"] == 0.75, name
+        assert torch.equal(train(make(), f"{folder}/{name}/checkpoint-4")[0], whole), name
+
+
+def batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder):
+    trainer = make_trainer(folder, cases.Normalized, cases.LabelledRows, {"max_steps": 2}, balance="50,1")
+    trainer.train()
+    assert list(map(len, trainer.model.batches)) == ([2, 2] if rank else [4, 2, 4, 2])
+    assert rank or trainer.model.net[1].num_batches_tracked == 4
+
+
+def a_real_model_under_trl(rank, folder):
+    from trl import SFTConfig, SFTTrainer
+
+    from hf_decentral.trainer.trainers import Decentralized
+
+    data = Dataset.from_dict({"input_ids": [list(range(k % 7, k % 7 + 3 + k % 5)) for k in range(24)]})
+
+    def make(balance=None):
+        kind = type("Own", (Decentralized, SFTTrainer), {}) if balance else SFTTrainer
+        more = {"bf16": False, "gradient_checkpointing": False, "max_steps": 3}
+        args = SFTConfig(**runs.settings(folder, **SHORT | more))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("DECENTRAL_BALANCE", balance or "equal")
+            return kind(runs.model(), args, train_dataset=data, processing_class=make_tokenizer())
+
+    ours, metrics = assert_equals_stock(make, "SFT")
+    assert rank or metrics["sync_share_0"] == 0.75
+    assert not ours._metrics["eval"]
+
+
+def make_tokenizer():
+    from tokenizers import Tokenizer, models
+    from transformers import PreTrainedTokenizerFast
+
+    words = models.WordLevel({f"w{k}": k for k in range(runs.VOCABULARY)}, "w0")
+    return PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), eos_token="w0", pad_token="w0")
+
+
+def too_many_shares_are_refused(rank, folder):
+    with pytest.raises(SettingsError, match="3,2,1"):
+        make_trainer(folder, cases.SumOverLabels, cases.Rows, {}, balance="3,2,1").train()
+
+
+def run_scenarios(rank, folder):
+    losses_and_loaders(rank, folder)
+    resume_is_bitwise(rank, folder)
+    batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder)
+    too_many_shares_are_refused(rank, folder)
+    measured_speeds(rank, folder)
+    equal_speeds_are_bitwise_stock(rank, folder)
+    a_real_model_under_trl(rank, folder)
+
+
+def test_balanced_trainers(tmp_path):
+    pytest.importorskip("trl")
+    processes.run(2, run_scenarios, str(tmp_path), timeout=280)
