@@ -13,6 +13,7 @@ from rich.table import Table
 
 from hf_decentral import files
 from hf_decentral.timing.plan_report import (
+    describe_balancing,
     describe_cluster,
     format_milliseconds,
     list_table_footnotes,
@@ -23,10 +24,12 @@ from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.units import format_number
 
 if TYPE_CHECKING:
+    from hf_decentral.timing.measured import ClusterProfile
     from hf_decentral.timing.planning import PlannerResult as PlanResult
     from hf_decentral.timing.predict import Prediction
 
 WIDTH = 80  # characters per line
+_MAX_COUNTED_ROWS = 100_000  # in larger batches, rounding to whole rows does not matter
 
 
 @dataclass(frozen=True)
@@ -49,7 +52,8 @@ class PlanCommand(PlanSettings):
     def run(self) -> None:
         """Print the recommendation and the table, and write the requested files."""
         self.check()
-        measured, notes = self.load_cluster()
+        given, notes = self.load_cluster()
+        measured = _balance_workers(given, self.global_batch, notes)
         from hf_decentral.timing import prices
         from hf_decentral.timing.planning import (
             format_launch_command,
@@ -59,8 +63,8 @@ class PlanCommand(PlanSettings):
         )
 
         topologies, averagings = self.parse_list_flag("topology"), self.parse_list_flag("averaging")
-        planned = plan(
-            measured,
+        make_plan = partial(
+            plan,
             topologies=topologies,
             averagings=averagings,
             steps=self.steps,
@@ -68,14 +72,16 @@ class PlanCommand(PlanSettings):
             price=self.price,
             prices=None if self.prices is None else prices.read_step_ratios(self.prices),
         )
+        planned = make_plan(measured)
+        gain = [] if measured is given else [describe_balancing(planned, make_plan(given))]
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
-        show(_wrap_lines([f"recommended: {planned.recommendation.why}", "", describe_cluster(measured), ""]))
+        show(_wrap_lines([f"recommended: {planned.recommendation.why}", "", describe_cluster(given), ""]))
         console.print(_build_table(planned, self.global_batch is not None), width=WIDTH)
-        show(_wrap_lines(["", *list_table_footnotes(planned, notes)]))
+        show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes)]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),
@@ -87,6 +93,24 @@ class PlanCommand(PlanSettings):
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
             show(format_launch_command(measured, self.write))
+
+
+def _balance_workers(profile: ClusterProfile, global_batch: float | None, notes: list[str]) -> ClusterProfile:
+    """Return the cluster with rows shared by speed, or ``profile`` itself if that gains too little.
+
+    If the batch size is known, workers get the whole rows that training would give them.
+    """
+    from hf_decentral.balance.shares import SplitRule, assign_rows, count_rows
+    from hf_decentral.timing.balancing import balance_cluster, list_speeds
+
+    balanced = balance_cluster(profile)
+    if balanced is profile or global_batch is None or global_batch > _MAX_COUNTED_ROWS:
+        return balanced
+    sizes = [max(1, round(global_batch / profile.workers))] * profile.workers
+    rows = count_rows(assign_rows(sizes, dict(enumerate(list_speeds(profile))), SplitRule()))
+    if (balanced := balance_cluster(profile, list(rows.values()))) is profile:
+        notes.append(f"a global batch of {global_batch:g} has too few rows to share by speed")
+    return balanced
 
 
 def _wrap_lines(lines: Sequence[str]) -> str:

@@ -34,6 +34,15 @@ def parse_positive(text: str) -> float:
     return value
 
 
+def parse_speeds(flag: str, text: str) -> list[float]:
+    """Parse relative speeds such as ``3,1,1``; they may differ by a factor of up to a million."""
+    with suppress(ValueError):
+        speeds = list(map(parse_positive, text.split(",")))
+        if max(speeds) <= 1e6 * min(speeds):
+            return speeds
+    raise out_of_range(flag, text, "comma-separated relative speeds above 0", "write for example 3,1")
+
+
 def parse_whole_numbers(flag: str, text: str, minimum: int, advice: str) -> list[int]:
     """Parse a comma-separated list of integers, each ``minimum`` or more."""
 

@@ -64,18 +64,36 @@ def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
     ]
 
 
+def describe_balancing(balanced: PlanResult, equal: PlanResult) -> str:
+    """Say what the recommendation with balancing gains over the one with equal shares."""
+    from hf_decentral.timing.planning import format_launch_flags
+
+    after, before = (
+        next(row for row in plan.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
+        for plan, advice in ((balanced, balanced.recommendation), (equal, equal.recommendation))
+    )
+    gain = before.same_loss_seconds / after.same_loss_seconds
+    return (
+        f"all rows assume --balance {after.balance}, which makes the advice {gain:.2f} times as fast as that "
+        f"for equal shares ({format_launch_flags(before)}: "
+        f"{format_milliseconds(before.step_seconds)} ms a step)"
+    )
+
+
 def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
     """Return advice to try int4 All-Reduce first, if the recommended configuration converges more slowly.
 
     The number of extra steps that it needs varies by model, so its predicted gain is less certain.
     """
+    from hf_decentral.timing.planning import format_launch_flags
+
     rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
     safe = rows.get(("allreduce", "int4"))
     ratio = rows[advice.topology, advice.codec].steps_to_same_loss
     if safe is None or ratio <= safe.steps_to_same_loss:
         return []
     return [
-        f"start with --topology allreduce --averaging int4 (x {safe.speedup_over_allreduce:.2f}), which "
+        f"start with {format_launch_flags(safe)} (x {safe.speedup_over_allreduce:.2f}), which "
         f"keeps All-Reduce's loss, and compare: the advice assumes x {ratio:.3g} steps for your model"
     ]
 

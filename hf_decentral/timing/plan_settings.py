@@ -16,6 +16,7 @@ from hf_decentral.config.flag_values import (
     check_known_name,
     check_topologies,
     parse_list,
+    parse_speeds,
     parse_worker_values,
 )
 from hf_decentral.config.options import option
@@ -52,6 +53,9 @@ class PlanSettings:
     )
     step_cv: float | None = _cluster_option(
         "Standard deviation of forward and backward, relative to their mean. Default: 0.05."
+    )
+    speeds: str | None = _cluster_option(
+        "Relative speed of each host, or worker: 3,1. The step time is that of the fastest.", metavar="LIST"
     )
     slow_worker: str | None = _cluster_option("3=2: worker 3 takes twice as long.", metavar="LIST")
     global_batch: float | None = _run_option("Samples (or tokens) per step, over all workers.")
@@ -92,6 +96,10 @@ class PlanSettings:
             value = getattr(self, name)
             if value is not None:
                 units.check_range(f"--{name.replace('_', '-')}", value, least, most, unit, question)
+        if self.speeds is not None and self.slow_worker is not None:
+            raise SettingsError(
+                "both --speeds and --slow-worker were given", "expected one of them", "leave one out"
+            )
         if self.write is not None and self.write.is_file() and not self.force:
             raise SettingsError(
                 f"{str(self.write)!r} already exists",
@@ -108,6 +116,7 @@ class PlanSettings:
             SettingsError: the cluster file or a value is invalid, or a required flag is missing.
         """
         from hf_decentral.timing.assumed import NominalClusterSpec, assume_cluster, override_measurements
+        from hf_decentral.timing.balancing import set_speeds
         from hf_decentral.timing.candidates import get_parameter_dtype
         from hf_decentral.timing.measured import read_cluster_file
 
@@ -132,9 +141,13 @@ class PlanSettings:
             dtype=self.dtype,
         )
         if known is not None:
-            return override_measurements(known, figures, "--model" if self.model else "--params")
-        note = "nothing was measured; `hf-decentral calibrate` narrows the uncertainty"
-        return assume_cluster(figures, self.model or f"{self.params} parameters"), [note]
+            profile, notes = override_measurements(known, figures, "--model" if self.model else "--params")
+        else:
+            profile = assume_cluster(figures, self.model or f"{self.params} parameters")
+            notes = ["nothing was measured; `hf-decentral calibrate` narrows the uncertainty"]
+        if self.speeds is not None:
+            profile = set_speeds(profile, parse_speeds("--speeds", self.speeds))
+        return profile, notes
 
     def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:
         """Return the given step time in seconds; reject one that is implausible for the model's size."""

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from hf_decentral.codecs.formats import GRADIENT_ONLY, PLAIN, QUANTIZED, describe_format, get_gossip_format
 from hf_decentral.config.strategy import ALLREDUCE
+from hf_decentral.config.values import EQUAL
 from hf_decentral.errors import missing_flag_error, out_of_range
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.timing.assumed import (
@@ -92,6 +93,8 @@ def format_launch_flags(prediction: Prediction) -> str:
     ]
     if prediction.ddp_bucket_mb is not None:
         words += ["--ddp_bucket_cap_mb", str(prediction.ddp_bucket_mb)]
+    if prediction.balance != EQUAL:
+        words += ["--balance", prediction.balance]
     return shlex.join(words)
 
 
@@ -444,6 +447,8 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
         settings["averaging"] = (
             f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
         )
+    if "balance" in profile.about:
+        settings["balance"] = profile.about["balance"]
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     if several:
         settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"

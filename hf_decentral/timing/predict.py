@@ -13,6 +13,7 @@ import torch
 
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.bucket import MAX_BUCKETS
 from hf_decentral.timing.assumed import count_workers_per_host
 from hf_decentral.timing.candidates import (
@@ -72,6 +73,7 @@ class Prediction(StepTimeBreakdown):
         steps_to_same_loss: the steps it needs for All-Reduce's loss, relative to All-Reduce.
         hours_to_same_loss: the time to the loss that All-Reduce has at the end of the run.
         ddp_bucket_mb: the best ``bucket_cap_mb`` for plain All-Reduce; None: DDP's default.
+        balance: the setting ``balance`` that the times assume.
     """
 
     topology: str
@@ -88,6 +90,7 @@ class Prediction(StepTimeBreakdown):
     steps_to_same_loss: float = 1.0
     hours_to_same_loss: float | None = None
     ddp_bucket_mb: int | None = None
+    balance: str = EQUAL
 
     @property
     def same_loss_seconds(self) -> float:
@@ -141,6 +144,7 @@ def predict_candidates(
             steps_to_same_loss=ratio,
             hours_to_same_loss=None if hours is None else ratio * hours,
             ddp_bucket_mb=round(method.bucket_bytes / MIB) if tuned else None,
+            balance=profile.about.get("balance", EQUAL),
         )
         rows.append(row)
     return rows

@@ -85,6 +85,34 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert f"accelerate launch --config_file {launch} --machine_rank RANK --main_process_ip ADDRESS" in out
 
 
+def test_unequal_speeds_are_balanced(typed, tmp_path: Path):
+    path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
+    # So small a model that a step is all compute.
+    common = "--params 0.01M --hosts 2 --link 100gbit --step-seconds 1 --step-cv 0 --topology allreduce"
+
+    def predict(flags: str) -> tuple[float, str, str]:
+        words = f"{common} --averaging plain {flags} --force --json".split()
+        code, out, err = typed(*words, str(path), "--write", str(launch))
+        assert code == 0, err
+        (row,) = json.loads(path.read_text())["rows"]
+        written = yaml.safe_load(launch.read_text())["mpirun_config"].get("decentral_balance", "equal")
+        advice = json.loads(path.read_text())["recommendation"]["why"]
+        assert written == row["balance"] and ("--balance speed" in advice) == (written == "speed")
+        return round(row["step_seconds"], 2), row["balance"], out
+
+    seconds, balance, out = predict("--speeds 3,1")
+    assert (seconds, balance) == (1.5, "speed")
+    assert "2.00 times" in out and "3,000 ms" in out
+    assert predict("--slow-worker 1=3") == (seconds, balance, out)
+    assert predict("--speeds 3,1 --workers-per-host 2")[:2] == (1.5, "speed")
+    assert predict("--speeds 3,3,3,1 --workers-per-host 2")[:2] == (1.2, "speed")
+    assert predict("--speeds 3,1 --global-batch 6")[:2] == (1.67, "speed")  # 5 rows and 1
+    seconds, balance, out = predict("--speeds 3,1 --global-batch 2")
+    assert (seconds, balance) == (3.0, "equal") and "global batch of 2" in out
+    assert predict("--speeds 2,2")[:2] == (1.0, "equal")
+    assert predict("--speeds 1.02,1")[:2] == (1.02, "equal")
+
+
 SLOW = ("--params", "124M", "--step-seconds", "0.5")
 
 
@@ -230,6 +258,10 @@ def test_few_rows_hold_all_reduce_and_the_advice():
         (("--model", "gpt-2-xl"), "gpt2-xl"),
         (("--slow-worker", "99=2"), "workers below 16"),
         (("--slow-worker", "x"), "3=2"),
+        (("--speeds", "3,2,1"), "3,2,1"),
+        (("--speeds", "3,0,1,1"), "3,0,1,1"),
+        (("--speeds", "1e300,1e-300,1,1"), "1e300"),
+        (("--speeds", "3,1,1,1", "--slow-worker", "1=2"), "--slow-worker"),
         (("--topology", "rign"), "'ring'"),
         (("--topology", ","), "--topology"),
         (("--averaging", "int9"), "'int8'"),
