@@ -57,8 +57,8 @@ class ComputeTimer:
     """
 
     def __init__(self, on_gpu: bool) -> None:
-        self._on_gpu, self._is_warm = on_gpu, False
-        self._last_param: Tensor | None = None
+        self._on_gpu, self._is_warm, self._has_gradient = on_gpu, False, False
+        self._last_param: Any = None
         self._stopwatch = Stopwatch()
         self._began: Any = None
         self.reset()
@@ -72,9 +72,9 @@ class ComputeTimer:
     def time_step(self, models: Sequence[nn.Module], rows: int) -> Iterator[None]:
         """Time the passes over ``rows`` rows that run inside the context."""
         params: list[Any] = [self._last_param]
-        if self._last_param is None:
+        if not self._has_gradient:  # in the first step, or if that parameter was unused
             params = [p for model in models for p in model.parameters() if p.requires_grad]
-        self._last_param = None  # if it gets no gradient, the next step watches all again
+        self._has_gradient = False
         hooks = [p.register_post_accumulate_grad_hook(self._record_gradient) for p in params]
         self._stopwatch = Stopwatch()
         self._stopwatch.on_gpu = self._on_gpu
@@ -84,7 +84,7 @@ class ComputeTimer:
         finally:
             for hook in hooks:
                 hook.remove()
-        if self._is_warm and self._last_param is not None:
+        if self._is_warm and self._has_gradient:
             self._pending.append((self._stopwatch, rows))
         self._is_warm = True
 
@@ -92,6 +92,7 @@ class ComputeTimer:
     def _record_gradient(self, param: Tensor) -> None:
         self._stopwatch.add_time_since(self._began)
         self._began, self._last_param = self._stopwatch.record_timestamp(), param
+        self._has_gradient = True
 
     def exclude_calls(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return ``function``, which waits for other workers, wrapped so that its time does not count."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from accelerate.utils import send_to_device
@@ -22,12 +22,12 @@ from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.plugin import launch
 
-if TYPE_CHECKING:
-    from hf_decentral.plugin.plugin import DecentralizedPlugin
+Plugin = Any  # the DecentralizedPlugin, which imports this module
+_CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 
 
 def start_balancing(
-    plugin: DecentralizedPlugin, loader: Any, gather: Gather, loss: LossDescription
+    plugin: Plugin, loader: Any, gather: Gather, loss: LossDescription
 ) -> tuple[Balancer, GlobalBatchReader]:
     """Return the balancer of a run whose models are prepared, and a reader of its loader. Collective.
 
@@ -80,9 +80,7 @@ class BalancedLoader:
         loader: the prepared loader, whose length and order it keeps.
     """
 
-    def __init__(
-        self, plugin: DecentralizedPlugin, loader: Any, count: Callable[[Any], float] | None = None
-    ) -> None:
+    def __init__(self, plugin: Plugin, loader: Any, count: Callable[[Any], float] | None = None) -> None:
         self._plugin, self.loader, self._epoch = plugin, loader, 0
         self._loss = LossDescription(count or self._count_labels, self._find_rule)
         self._started: tuple[Balancer, GlobalBatchReader] | None = None
@@ -178,7 +176,7 @@ def _shifts_labels(model: nn.Module) -> bool:
 class _AccumulationGuard:
     """Checks that a loop treats one micro-batch as a part of a step, since workers get unequally many."""
 
-    def __init__(self, plugin: DecentralizedPlugin, batch: WeightedBatch) -> None:
+    def __init__(self, plugin: Plugin, batch: WeightedBatch) -> None:
         self._accelerator, self._optimizers, self._batch = (
             plugin.accelerator,
             plugin.handler.optimizers,
@@ -223,10 +221,7 @@ class _AccumulationGuard:
             )
 
 
-_CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
-
-
-def balance_loader(plugin: DecentralizedPlugin, loader: Any, count: Callable[[Any], float] | None) -> Any:
+def balance_loader(plugin: Plugin, loader: Any, count: Callable[[Any], float] | None) -> Any:
     """Prepare a loader if necessary, and wrap it unless the run has one worker or asks for equal shares."""
     settings = plugin.settings
     if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):

@@ -79,8 +79,7 @@ def loops_that_would_go_wrong_are_stopped(rank):
     def check(mistake, word):
         loop = Loop("3,1", accumulation=4)  # both workers have several micro-batches
         with pytest.raises(ParameterError, match=word):
-            for batch in loop.loader:
-                mistake(loop, batch)
+            [mistake(loop, batch) for batch in loop.loader]
 
     check(lambda loop, batch: loop.model(**batch)["loss"].backward(), "accelerator.backward")
     for change in (
@@ -95,7 +94,7 @@ def loops_that_would_go_wrong_are_stopped(rank):
 def a_loop_without_the_call_is_told(rank):
     run = loops.Run("allreduce", balance="speed")
     run.train(2)
-    run.plugin.report.figures()
+    run.plugin.report.compute_metrics()
     assert rank or "plugin.balance(loader)" in run.plugin.report._result[1]
 
 
