@@ -41,13 +41,14 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.checkpoint.workers import (
+    CUSTOM_OBJECTS,
     CheckpointablePlugin,
-    _are_replicas_interchangeable,
-    _has_identical_replicas,
+    are_replicas_interchangeable,
     build_manifest,
     check_ranks_see_same_checkpoint,
     choose_rank_to_load_from,
     format_partial_load_error_parts,
+    has_identical_replicas,
     has_same_world_size,
     list_saved_ranks,
     read_worker_file,
@@ -57,7 +58,6 @@ from hf_decentral.checkpoint.workers import (
 )
 from hf_decentral.errors import CheckpointError
 
-_CUSTOM = "decentral_custom_{}.pkl"
 _HOOKS = "decentral_hooks"  # without the mean, save hooks see one replica, and write it here
 logger = logging.getLogger(__name__)
 
@@ -152,12 +152,12 @@ def _write_worker_state(plugin: CheckpointablePlugin, writer: CheckpointWriter, 
         | {"progress": plugin.progress.state_dict()}
         | extra_state
     )
-    if writer.is_writer or not _has_identical_replicas(plugin.handler):
+    if writer.is_writer or not has_identical_replicas(plugin.handler):
         state |= snapshot.get_model_and_optimizer_states(accelerator)
     write_worker_file(plugin, writer.path, state)
     if accelerator._custom_objects:
         custom = [registered.state_dict() for registered in accelerator._custom_objects]
-        torch.save(custom, writer.path / _CUSTOM.format(accelerator.process_index))
+        torch.save(custom, writer.path / CUSTOM_OBJECTS.format(accelerator.process_index))
 
 
 def _get_weights_filename(index: int, safetensors: bool) -> str:
@@ -267,7 +267,7 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
         state |= {name: first[name] for name in ("models", "optimizers")}
     if mean_weights is not None:
         state["weights"] = mean_weights
-    elif not has_same_world_size(plugin, manifest) and not _are_replicas_interchangeable(plugin, manifest):
+    elif not has_same_world_size(plugin, manifest) and not are_replicas_interchangeable(plugin, manifest):
         paths = [folder / _get_weights_filename(k, True) for k in range(len(accelerator._models))]
         state["weights"] = [
             load_file(path)
@@ -277,7 +277,7 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
         ]
     if accelerator._custom_objects:
         # As in Accelerate: a registered object may keep anything in its state.
-        path = folder / _CUSTOM.format(choose_rank_to_load_from(plugin, folder))
+        path = folder / CUSTOM_OBJECTS.format(choose_rank_to_load_from(plugin, folder))
         state["custom"] = torch.load(path, map_location="cpu", weights_only=False)
     return state
 

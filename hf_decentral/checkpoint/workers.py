@@ -27,6 +27,7 @@ from hf_decentral.engine.handler import SyncHandler, describe_workers
 from hf_decentral.engine.parameters import all_finite
 from hf_decentral.errors import CheckpointError
 
+CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
 logger = logging.getLogger(__name__)
 
@@ -109,13 +110,13 @@ def _get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
     return workers, manifest.get("processes", workers)
 
 
-def _are_replicas_interchangeable(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+def are_replicas_interchangeable(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether any worker can resume from any other's file, as under unsharded All-Reduce."""
     workers, processes = _get_saved_world_size(manifest)
-    return _has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
+    return has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
 
 
-def _has_identical_replicas(handler: SyncHandler) -> bool:
+def has_identical_replicas(handler: SyncHandler) -> bool:
     """Return whether all processes hold the same, unsharded model and optimizer state."""
     return not handler.replicas_differ and handler.config.mesh is None
 
@@ -131,7 +132,7 @@ def list_saved_ranks(folder: Path) -> list[int]:
 def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
     worker = choose_rank_to_load_from(plugin, folder)
-    own = (WORKER.format(worker), _CUSTOM.format(worker), RESIDUALS.format(worker))
+    own = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
     verify_file_checksums(folder, own, is_local_main=plugin.accelerator.is_local_main_process)
 
 
@@ -201,7 +202,7 @@ def restore_worker_states(
             describe_workers(*_get_saved_world_size(manifest)),
             describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
             "the saved moments"
-            if _are_replicas_interchangeable(plugin, manifest)
+            if are_replicas_interchangeable(plugin, manifest)
             else "the consensus with new moments",
             "loaders and random numbers" if "loaders" in state else "random numbers",
         )

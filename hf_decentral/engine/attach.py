@@ -90,9 +90,7 @@ def decentralize(
         plan = make_gossip_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
         return _create_gossip_handle(optimizer, model, transport, plan)
 
-    handle = build_and_compare_across_ranks(
-        transport, build, lambda own: _list_settings_to_compare(own, model)
-    )
+    handle = build_and_compare_across_ranks(transport, build, partial(_list_settings_to_compare, model=model))
     _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer
 

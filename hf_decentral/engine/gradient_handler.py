@@ -14,7 +14,6 @@ import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
-from torch.autograd import Variable
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -23,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_gradient_future
-from hf_decentral.engine.ddp import time_ddp_all_reduce_wait, wrap_ddp_pre_forward
+from hf_decentral.engine.ddp import call_after_ddp_backward, time_ddp_all_reduce_wait, wrap_ddp_pre_forward
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.handshake import broadcast_from_first_worker
 from hf_decentral.engine.parameters import find_trained_models, get_trainable_params, to_local
@@ -97,9 +96,7 @@ class AllReduceHandler(SyncHandler):
         """
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
         if not model._join_config.enable and self._count_step_and_is_check_due(model):
-            engine = Variable._execution_engine
-            # Queued twice, to run after DDP has waited for its buckets.
-            engine.queue_callback(lambda: engine.queue_callback(partial(self._repair_replicas, model)))
+            call_after_ddp_backward(partial(self._repair_replicas, model))
 
     def _count_step_and_is_check_due(self, model: nn.Module) -> bool:
         """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after

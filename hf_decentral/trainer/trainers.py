@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
@@ -17,16 +17,18 @@ import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint import replicas, snapshot
+from hf_decentral.checkpoint import snapshot
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.folder import CheckpointWriter, lacks_averaged_weights
-from hf_decentral.checkpoint.workers import build_manifest, warn_if_replicas_differ
+from hf_decentral.checkpoint.folder import lacks_averaged_weights
+from hf_decentral.checkpoint.workers import warn_if_replicas_differ
+from hf_decentral.config.values import EQUAL
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
-from hf_decentral.trainer import arguments, data, lockstep, losses, saving
+from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
+from hf_decentral.trainer.atomic_save import AtomicSaveMixin
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.disks import PerDiskSaveMixin
-from hf_decentral.trainer.preemption import SaveOnSignalMixin, disable_model_save_and_push
+from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
@@ -52,7 +54,7 @@ def _skip_override_under_plain_ddp(method: Method) -> Method:
     return cast(Method, call)
 
 
-class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
+class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalMixin):
     """The mixin that makes a Trainer decentralized; list it before the Trainer among the bases.
 
     Attributes:
@@ -67,15 +69,9 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
         self._residuals = QuantizationResidualCache()
-        self._deferred_errors: list[Exception] | None = None  # a list only while a checkpoint is written
         super().__init__(*args, **kwargs)
-        if getattr(self, "is_distributed_loading_by_transformers", False) and not self._is_plain_ddp:
-            raise LaunchError(
-                "the model was loaded with distributed_config=, so transformers averages its gradients",
-                "gossip and quantized All-Reduce need a model that Accelerate prepares",
-                "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
-                "topology allreduce with plain averaging",
-            )
+        if not self._is_plain_ddp:
+            upstream.check_accelerate_prepares_model(self)
         arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
         # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
         # A subclass may replace the others with code that needs a model file.
@@ -100,6 +96,10 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
                 setattr(self, name, self._use_optimizer_eval_mode()(getattr(self, name)))
             save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
+        if self.plugin.settings.balance != EQUAL:
+            from hf_decentral.trainer.balance import BalancedTrainerPatches
+
+            BalancedTrainerPatches(self)
         if self.plugin.elastic is not None:
             from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 
@@ -309,88 +309,6 @@ class DecentralizedTrainerMixin(PerDiskSaveMixin, SaveOnSignalMixin):
         if "train_runtime" in logs:
             logs |= self.plugin.report.compute_metrics()
         super().log(logs, start_time)
-
-    # ---- saving ----
-
-    @contextmanager
-    def _defer_errors(self) -> Iterator[None]:
-        """While saving a checkpoint, record errors to raise later, so that no rank skips a collective."""
-        try:
-            yield
-        except Exception as error:
-            if self._deferred_errors is None:
-                raise
-            self._deferred_errors.append(error)
-
-    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        if not replicas.must_save_without_averaging(self.plugin.handler):  # else only the workers save them
-            with self._defer_errors():
-                super()._save_optimizer_and_scheduler(output_dir)
-
-    def _save_rng_state(self, output_dir: str) -> None:
-        with self._defer_errors():
-            super()._save_rng_state(output_dir)
-
-    def _save_atomically(self, save: Callable[..., None], model: Any, trial: Any) -> None:
-        """Save a stock checkpoint of the averaged weights, plus every worker's own state. Collective.
-
-        Raises:
-            CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
-        """
-        gather, diverged = self._make_checked_gather("a checkpoint"), self.plugin.find_diverged(self.model)
-        folder = self._get_checkpoint_folder(trial)
-        # Delete no checkpoint before this one is complete.
-        limit, self.args.save_total_limit = self.args.save_total_limit, None
-        self._deferred_errors = []
-        writing = CheckpointWriter(folder, self.args.process_index, gather, in_place=True)
-        try:
-            writing.open()
-            metadata: dict[str, Any] = {}
-            if replicas.must_save_without_averaging(self.plugin.handler):
-                writing.run_on_all_ranks(
-                    lambda: self._write_unaveraged_checkpoint(partial(save, model, trial), writing, diverged)
-                )
-                metadata = replicas.gather_worker_file_checksums(
-                    writing, self.plugin.handler, self.args.process_index
-                )
-                metadata["postponed"] = sorted(self._postponed)
-            else:
-                writing.run_on_all_ranks(
-                    lambda: self._write_checkpoint(partial(save, model, trial), folder, diverged)
-                )
-            writing.commit(build_manifest(self.plugin, folder, gather) | metadata)
-        finally:
-            self._deferred_errors, self.args.save_total_limit = None, limit
-        if writing.is_writer:
-            saving.rotate_checkpoints(self._get_output_dir(trial), limit, self.state.best_model_checkpoint)
-
-    def _write_checkpoint(
-        self, save: Callable[[], None], folder: Path, local_tensors: Sequence[torch.Tensor]
-    ) -> None:
-        """Write the averaged model and this worker's state, with its own frozen tensors ``local_tensors``."""
-        with self._use_averaged_weights("a checkpoint"):
-            save()
-        if getattr(self.args, "save_workers", True):
-            saving.write_worker_state(
-                self.plugin, folder, self.lr_scheduler, local_tensors, self._has_several_disks
-            )
-            if self.args.save_only_model:
-                self._save_rng_state(str(folder))
-        if self._deferred_errors:
-            raise self._deferred_errors[0]
-
-    def _write_unaveraged_checkpoint(
-        self, save: Callable[[], None], writer: CheckpointWriter, local_tensors: Sequence[torch.Tensor]
-    ) -> None:
-        """Write this worker's own weights and state to a checkpoint, without averaging between workers."""
-        with disable_model_save_and_push(self), self._defer_errors():
-            save()
-        saving.write_unaveraged_replica(self.plugin, writer, self.model, self.lr_scheduler, local_tensors)
-        config = getattr(self.model, "config", None)
-        if writer.is_writer and hasattr(config, "save_pretrained"):
-            cast(Any, config).save_pretrained(writer.path)
-        if self._deferred_errors:
-            raise self._deferred_errors[0]
 
     # ---- resuming ----
 
