@@ -1,4 +1,4 @@
-"""The plugin's methods for a loop's data and steps. A Trainer loads none of the modules behind them."""
+"""The plugin's methods for a loop's data, steps and checkpoints. A Trainer loads none of their modules."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Plugin = Any  # the DecentralizedPlugin, which imports this module
 
 
 class LoopMixin:
-    """Shards and balances a loop's data, and counts its steps."""
+    """Shards and balances a loop's data, counts its steps, and saves its state."""
 
     _shard_was_called = False
 
@@ -91,3 +91,13 @@ class LoopMixin:
             warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)
         return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)
+
+    def _save_loop_state(self: Plugin, *args: Any, **kwargs: Any) -> Any:
+        from hf_decentral.checkpoint.state import save_state
+
+        return save_state(self, *args, **kwargs)
+
+    def _load_loop_state(self: Plugin, *args: Any, **kwargs: Any) -> Any:
+        from hf_decentral.checkpoint.state import load_state
+
+        return load_state(self, *args, **kwargs)

@@ -17,7 +17,6 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
@@ -28,7 +27,6 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.checkpoint.state import load_state, save_state
 from hf_decentral.codecs.formats import PLAIN, QUANTIZED
 from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.settings import Settings, SettingsKwargs
@@ -148,8 +146,7 @@ class DecentralizedPlugin(LoopMixin):
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
         )
         if self.axis is not None or not launch.is_sharded(accelerator):
-            accelerator.save_state = partial(save_state, self)
-            accelerator.load_state = partial(load_state, self)
+            accelerator.save_state, accelerator.load_state = self._save_loop_state, self._load_loop_state
         self._preemption = AccelerateLoopSignalHandler(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")
