@@ -314,7 +314,7 @@ def _load_hub_pairs(
             splits[SPLITS[split]] = rows.select(range(min(limit or len(rows), len(rows)))).map(
                 _extract_pairs,
                 batched=True,
-                fn_kwargs={"place": f"a row of {f'{name}, {split}'!r}", "columns": columns},
+                fn_kwargs={"location": f"a row of {f'{name}, {split}'!r}", "columns": columns},
                 remove_columns=rows.column_names,
             )
     if not splits:

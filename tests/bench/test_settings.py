@@ -35,7 +35,7 @@ def test_the_old_names_of_flags():
     ]
     new = ["--png", "a_b.png", "--step-seconds", "0.05", "--parameter-bytes", "2e6", "--slow-worker", "1=2"]
     before, now = read(BENCH, old), read(BENCH, new)
-    assert before.slow == now.slow == {1: 2.0} and before.png == now.png == "a_b.png"
+    assert before.slowdown_by_rank == now.slowdown_by_rank == {1: 2.0} and before.png == now.png == "a_b.png"
     assert (before.step_seconds, before.parameter_bytes) == (now.step_seconds, now.parameter_bytes)
 
 
