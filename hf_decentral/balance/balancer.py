@@ -26,17 +26,17 @@ from hf_decentral.balance.shares import (
     Speeds,
     SplitRule,
     assign_rows,
-    combine_rules,
+    combine_split_rules,
     count_rows,
 )
-from hf_decentral.balance.speed import ComputeTimer, RebalancePolicy, RowTime
+from hf_decentral.balance.speed import ComputeTimer, RebalancePolicy, SecondsPerRow
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handler import SyncHandler
 
 _EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
 
 
-class WorkerReport(NamedTuple):
+class WorkerStepReport(NamedTuple):
     """What a worker sends in a step's gather.
 
     Attributes:
@@ -48,7 +48,7 @@ class WorkerReport(NamedTuple):
     worker: int
     view: float
     speed: float
-    time: RowTime
+    time: SecondsPerRow
     rule: Sequence[float]
     labels: Sequence[float]
 
@@ -57,9 +57,11 @@ class WorkerReport(NamedTuple):
         return list(map(float, (self.worker, self.view, self.speed, *self.time, *self.rule, *self.labels)))
 
     @classmethod
-    def from_numbers(cls, numbers: Sequence[float]) -> WorkerReport:
+    def from_numbers(cls, numbers: Sequence[float]) -> WorkerStepReport:
         """Rebuild a report from :meth:`to_numbers`."""
-        return cls(int(numbers[0]), numbers[1], numbers[2], RowTime(*numbers[3:5]), numbers[5:8], numbers[8:])
+        return cls(
+            int(numbers[0]), numbers[1], numbers[2], SecondsPerRow(*numbers[3:5]), numbers[5:8], numbers[8:]
+        )
 
 
 class WeightedBatch(NamedTuple):
@@ -80,20 +82,20 @@ class WeightedBatch(NamedTuple):
     is_last: bool
 
 
-class LossDescription(NamedTuple):
+class LossCallbacks(NamedTuple):
     """What the balancer needs to know about a script's loss.
 
     Attributes:
         count_labels: a function that returns the number of labels in collated inputs, or None if it has none.
-        find_rule: a function that finds out how micro-batches may be split. It is collective within a
-            launch, and is called only when the shares first become unequal.
+        find_split_rule: a function that finds out how micro-batches may be split. It is collective within a
+            launch, and is called only while the shares are unequal.
     """
 
     count_labels: Callable[[Any], float | None]
-    find_rule: Callable[[GlobalBatchReader, GlobalBatch], SplitRule]
+    find_split_rule: Callable[[GlobalBatchReader, GlobalBatch], SplitRule]
 
 
-class Balancer:
+class BatchBalancer:
     """Shares the steps of one run among its live workers.
 
     Args:
@@ -109,7 +111,7 @@ class Balancer:
         accelerator: Accelerator,
         handler: SyncHandler,
         gather: Gather,
-        loss: LossDescription,
+        loss: LossCallbacks,
         worker: int,
         fixed_speeds: Sequence[float],
     ) -> None:
@@ -117,13 +119,13 @@ class Balancer:
         self._worker, self.workers = worker, len(fixed_speeds)
         self._policy = None if any(fixed_speeds) else RebalancePolicy()
         self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
-        self._rule, self._has_rule = SplitRule(), False
+        self._rule, self._next_trial, self._trial_gap = SplitRule(), 0, 1
         self._timer = ComputeTimer(accelerator.device.type == "cuda")
         self._steps = 0
         self._is_incomplete = False
         self.labels_by_worker: list[float] = []
 
-    def predict_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
+    def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
         """Return the ranges that this worker computes in a step of these sizes, if the shares stay."""
         return assign_rows(sizes, self._speeds, self._rule)[self._worker]
 
@@ -139,7 +141,7 @@ class Balancer:
             reports = self._agree_on_shares(reader, step)
             rows = count_rows(assign_rows(step.sizes, self._speeds, self._rule))
             with self._timer.time_step(models, rows[self._worker]):
-                for batch in self._weight_batches(reader, step, reports):
+                for batch in self._iterate_weighted_batches(reader, step, reports):
                     with self._configure_accelerator(batch, models):
                         yield batch
             if not self._is_incomplete:
@@ -148,50 +150,61 @@ class Balancer:
                 optimizer.zero_grad()
         self._handler.tally.rows.append(rows)
         self._steps += 1
-        self._follow_speeds(step.sizes, reports)
+        self._adopt_measured_speeds(step.sizes, reports)
 
-    def _agree_on_shares(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerReport]:
+    def _agree_on_shares(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerStepReport]:
         """Load this worker's ranges, and return the live workers' reports once all have the same view."""
         steps = self._steps
         due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
         gathers = not self._handler.replicas_differ or (due and self._policy is not None)
         while True:
-            if not self._has_rule and (len(self._speeds) < self.workers or len({*self._speeds.values()}) > 1):
-                self._rule = combine_rules([self._rule, self._loss.find_rule(reader, step)])
-                self._has_rule = gathers = True
-            own = self._load_and_report(reader, step)
+            gathers |= self._update_split_rule_if_due(reader, step)
+            own = self._load_rows_and_build_report(reader, step)
             if not gathers:
                 return [own]
             every = self._handler.gather_between_hosts(self._gather(own.to_numbers()))
-            reports = list(map(WorkerReport.from_numbers, every))
+            reports = list(map(WorkerStepReport.from_numbers, every))
             speeds = {report.worker: report.speed for report in reports}
             if speeds == self._speeds and all(report.view == own.view for report in reports):
                 self.labels_by_worker = [sum(report.labels) for report in reports]
                 return reports
-            self._speeds, self._rule = speeds, combine_rules(report.rule for report in reports)
+            self._speeds, self._rule = speeds, combine_split_rules(report.rule for report in reports)
             self._timer.reset()
 
-    def _load_and_report(self, reader: GlobalBatchReader, step: GlobalBatch) -> WorkerReport:
-        ranges, labels = self.predict_ranges(step.sizes), [0.0] * len(step.batches)
+    def _update_split_rule_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
+        """Try the loss when the shares first become unequal, and after ever longer gaps; return whether due.
+
+        A single batch may hide that a loss is no mean, for example if all its rows have one class.
+        """
+        is_unequal = len(self._speeds) < self.workers or len(set(self._speeds.values())) > 1
+        if not is_unequal or self._steps < self._next_trial:
+            return False
+        self._next_trial, self._trial_gap = self._steps + self._trial_gap, 2 * self._trial_gap
+        if self._rule.reduction is not LossReduction.INDIVISIBLE:
+            self._rule = combine_split_rules([self._rule, self._loss.find_split_rule(reader, step)])
+        return True
+
+    def _load_rows_and_build_report(self, reader: GlobalBatchReader, step: GlobalBatch) -> WorkerStepReport:
+        ranges, labels = self.get_own_row_ranges(step.sizes), [0.0] * len(step.batches)
         reader.load_ranges(step, ranges)
         for rows in ranges:
             labels[rows.batch] += self._count_labels(step, rows)
         view = zlib.crc32(repr((sorted(self._speeds.items()), *map(int, self._rule))).encode())
         speed = self._speeds[self._worker]
-        return WorkerReport(self._worker, view, speed, self._timer.estimate(), self._rule, labels)
+        return WorkerStepReport(self._worker, view, speed, self._timer.estimate(), self._rule, labels)
 
     def _count_labels(self, step: GlobalBatch, rows: RowRange) -> float:
         count = 0 if rows.is_padding else self._loss.count_labels(step.loaded[rows])
         return rows.size if count is None else count
 
-    def _weight_batches(
-        self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerReport]
+    def _iterate_weighted_batches(
+        self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerStepReport]
     ) -> Iterator[WeightedBatch]:
-        ranges, accumulation = self.predict_ranges(step.sizes), len(step.batches) // self.workers
+        ranges, accumulation = self.get_own_row_ranges(step.sizes), len(step.batches) // self.workers
         is_local = self._handler.replicas_differ
         counted = [report.labels for report in reports if not is_local or report.worker == self._worker]
         labels = [sum(counts) for counts in zip(*counted, strict=True)]
-        weights = [self._compute_weight(step, rows, labels) for rows in ranges]
+        weights = [self._compute_loss_weight(step, rows, labels) for rows in ranges]
         # The mean is taken over the live workers only.
         scale = len(self._speeds) / self.workers
         if is_local and self._rule.reduction is not LossReduction.SUM:
@@ -205,7 +218,7 @@ class Balancer:
             place = index == 0, index == len(ranges) - 1
             yield WeightedBatch(step.loaded[rows], scale * weight, own, sum(labels), *place)
 
-    def _compute_weight(self, step: GlobalBatch, rows: RowRange, labels: Sequence[float]) -> float:
+    def _compute_loss_weight(self, step: GlobalBatch, rows: RowRange, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""
         reduction, share = self._rule.reduction, rows.size / len(step.batches[rows.batch])
         if rows.is_padding:
@@ -226,22 +239,27 @@ class Balancer:
 
         def weighted_backward(loss: Tensor, **kwargs: Any) -> None:
             backward(loss if batch.weight == 1 else loss * batch.weight, **kwargs)
-            if batch.is_last and self._handler.discard_incomplete_mean(len(self._speeds)):
+            if not batch.is_last:
+                return
+            self._timer.stop()
+            if self._handler.discard_incomplete_mean(len(self._speeds)):
                 self._is_incomplete = True
                 accelerator.gradient_state._set_sync_gradients(False)  # so that a loop takes no step
 
         self._is_incomplete = False
         accelerator.gradient_state._set_sync_gradients(batch.is_last)
-        gather = self._timer.exclude_calls(accelerator.gather)
+        gather = self._timer.exclude_from_timing(accelerator.gather)
         with ExitStack() as stack:
             for model in () if batch.is_last else models:
                 stack.enter_context(accelerator.no_sync(model))
             stack.enter_context(
-                replace_methods(accelerator, backward=weighted_backward, gather=gather, _do_sync=lambda: None)
+                replace_attributes(
+                    accelerator, backward=weighted_backward, gather=gather, _do_sync=lambda: None
+                )
             )
             yield
 
-    def _follow_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerReport]) -> None:
+    def _adopt_measured_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerStepReport]) -> None:
         if self._policy is None or len(reports) < len(self._speeds):
             return
         speeds = self._policy.choose_speeds(
@@ -256,7 +274,7 @@ class Balancer:
 
 
 @contextmanager
-def replace_methods(target: object, **methods: Any) -> Iterator[None]:
+def replace_attributes(target: object, **methods: Any) -> Iterator[None]:
     """Set attributes on one instance inside the context."""
     before = {name: vars(target)[name] for name in methods if name in vars(target)}
     vars(target).update(methods)

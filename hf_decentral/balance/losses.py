@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
+from torch.overrides import TorchFunctionMode
 
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import LossReduction, RowRange
@@ -36,7 +37,7 @@ def count_labels(inputs: Any, shifts: bool) -> float | None:
     return float(labels.ne(_IGNORED_LABEL).sum())
 
 
-def find_min_rows(models: Sequence[nn.Module]) -> int:
+def find_min_rows_per_pass(models: Sequence[nn.Module]) -> int:
     """Return the fewest rows that the models can train on: BatchNorm needs two."""
     return 1 + has_module(models, _BatchNorm)
 
@@ -46,7 +47,7 @@ def has_module(models: Sequence[nn.Module], kind: type) -> bool:
     return any(isinstance(module, kind) for model in models for module in model.modules())
 
 
-def load_split_batch(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
+def load_batch_and_two_parts(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
     """Return the inputs of a step's largest micro-batch and, if it can be split, of two unequal parts."""
     rows = max(step.batches, key=len)
     size, cut = len(rows), min_rows
@@ -68,15 +69,19 @@ def _is_random_and_batch_first(inputs: Any, again: Any, size: int) -> bool:
     )
 
 
-def find_reduction(
+def infer_loss_reduction(
     losses: Sequence[float], labels: Sequence[float | None], rows: Sequence[int], tolerance: float
-) -> LossReduction:
+) -> LossReduction | None:
     """Return the first way of combining two parts' losses that gives the loss of the whole micro-batch.
+
+    Return None if that loss is not finite, or too small to tell.
 
     Args:
         losses: of the whole, and of its parts.
         labels, rows: of the parts.
     """
+    if not tolerance < abs(losses[0]) < math.inf:
+        return None
     counts = [size if count is None else count for size, count in zip(rows, labels, strict=True)]
     candidates = {
         LossReduction.SUM: [1.0, 1.0],
@@ -85,9 +90,21 @@ def find_reduction(
     }
     for reduction, weights in candidates.items():
         combined = sum(weight * loss for weight, loss in zip(weights, losses[1:], strict=True) if weight)
-        if losses[0] and math.isclose(combined, losses[0], rel_tol=tolerance):
+        if math.isclose(combined, losses[0], rel_tol=tolerance, abs_tol=tolerance / 10):
             return reduction
     return LossReduction.INDIVISIBLE
+
+
+class ClassWeightDetector(TorchFunctionMode):
+    """Notices, inside a ``with`` block, a loss that is divided by the class weights of its batch."""
+
+    found = False
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in (nn.functional.cross_entropy, nn.functional.nll_loss):
+            self.found |= kwargs.get("weight") is not None and kwargs.get("reduction", "mean") == "mean"
+        return func(*args, **kwargs)
 
 
 def starts_collectives(function: Callable[[], object]) -> bool:
@@ -102,7 +119,8 @@ def starts_collectives(function: Callable[[], object]) -> bool:
 def preserve_training_state(model: nn.Module, device: torch.device) -> Iterator[None]:
     """Allow forward passes that leave no trace in the model's modes and buffers, or in random generators."""
     modes = {module: module.training for module in model.modules()}
-    buffers = [(buffer, buffer.clone()) for buffer in model.buffers()]
+    # Large integer buffers are quantized weights, which a forward pass does not change.
+    buffers = [(b, b.clone()) for b in model.buffers() if b.is_floating_point() or b.numel() < 1 << 16]
     syncs = {m: m.require_forward_param_sync for m in modes if isinstance(m, DistributedDataParallel)}
     devices = [] if device.type in ("cpu", "mps") else [device]
     try:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import copy
 import math
-import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, cycle, islice
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 from accelerate.data_loader import (
@@ -14,27 +15,27 @@ from accelerate.data_loader import (
     DataLoaderShard,
     IterableDatasetShard,
 )
-from accelerate.utils import synchronize_rng_states
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from hf_decentral.balance.order import (
+    CannotBalanceError,
+    Rows,
+    end_streams_together,
+    group_items,
+    iterate_sampler_rounds,
+    iterate_stream_rounds,
+)
 from hf_decentral.balance.shares import RowRange
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.seeding import use_temporary_seed
-
-Rows = list[Any]
-"""Indices into a data set, or the rows themselves if it is a stream."""
-
-
-class CannotBalanceError(Exception):
-    """Raised on all workers if a run must keep equal shares; its text says why. Handled internally."""
 
 
 class GlobalBatch(NamedTuple):
-    """The rows of one optimizer step.
+    """The training examples (rows) of one optimizer step, over all workers.
 
     Attributes:
-        batches: DDP's micro-batches: those of worker 0, then those of worker 1, and so on.
-        loaded: the collated inputs of the ranges that this worker has loaded so far.
+        batches: the micro-batches that DDP's worker 0 would read, then those of worker 1, and so on. Each
+            lists indices into the data set, or the examples themselves if it is a stream.
+        loaded: the model inputs that this worker has collated so far, by the slice of a micro-batch.
     """
 
     batches: list[Rows]
@@ -50,24 +51,34 @@ class _RangeCollator(Dataset[GlobalBatch]):
     """Loads the requested ranges of a step; a data set, so that DataLoader's processes can do it."""
 
     def __init__(self, dataset: Any, collate: Callable[[Rows], Any]) -> None:
-        self._dataset, self._collate = dataset, collate
+        vars(self).update(_dataset=dataset, _collate=collate)
 
     def __getitem__(self, request: tuple[list[Rows], Sequence[RowRange]]) -> GlobalBatch:
         batches, ranges = request
         return GlobalBatch(
-            batches, {r: self.collate_rows(batches[r.batch][r.start : r.stop]) for r in ranges}
+            batches, {r: self._collate_rows(batches[r.batch][r.start : r.stop]) for r in ranges}
         )
 
-    def collate_rows(self, rows: Rows) -> Any:
-        if isinstance(self._dataset, IterableDataset):
-            return self._collate(rows)
-        fetch = getattr(self._dataset, "__getitems__", None)
-        return self._collate(fetch(rows) if fetch else [self._dataset[row] for row in rows])
+    def _collate_rows(self, rows: Rows) -> Any:
+        if not isinstance(self._dataset, IterableDataset):
+            fetch = getattr(self._dataset, "__getitems__", None)
+            rows = fetch(rows) if fetch else [self._dataset[row] for row in rows]
+        if isinstance(rows, list):  # a row may be collated again, and collators pop keys
+            rows = [copy.copy(row) if isinstance(row, Mapping) else row for row in rows]
+        return self._collate(rows)
 
+    # A worker_init_fn gets this object as get_worker_info().dataset.
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
+        if name.startswith("__") or "_dataset" not in vars(self):
             raise AttributeError(name)
-        return getattr(self._dataset, name)  # for get_worker_info().dataset
+        return getattr(self._dataset, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._dataset, name, value)
+
+
+def _return_unchanged(item: Any) -> Any:
+    return item
 
 
 class GlobalBatchReader:
@@ -88,10 +99,10 @@ class GlobalBatchReader:
             self._splitter, self._dataset = self._dataset, self._dataset.dataset
         else:
             self._splitter = loader if self.is_stream else loader.batch_sampler
-        self._check_rows_are_known()
+        self._check_all_workers_rows_visible()
         self._collator = _RangeCollator(self._dataset, loader.collate_fn)
 
-    def _check_rows_are_known(self) -> None:
+    def _check_all_workers_rows_visible(self) -> None:
         splitter = self._splitter
         if isinstance(splitter, BatchSamplerShard):
             known = splitter.num_processes == self._workers and (splitter.even_batches or splitter.drop_last)
@@ -113,12 +124,17 @@ class GlobalBatchReader:
         Raises:
             CannotBalanceError: before the first step, if the workers have different data.
         """
-        self.loader.set_epoch(epoch)
-        rounds = self._iterate_stream_rounds() if self.is_stream else self._iterate_sampler_rounds(epoch)
-        groups = _group_items(islice(rounds, skip, None), accumulation)
+        loader = self.loader
+        if self.is_stream:
+            processes = loader.num_workers, loader.prefetch_factor
+            make = partial(self._make_loader, self._dataset, None, *processes, loader.batch_size)
+            rounds = iterate_stream_rounds(loader, make, self._workers, epoch, self._gather)
+        else:
+            rounds = iterate_sampler_rounds(loader, epoch, self._gather)
+        groups = group_items(islice(rounds, skip, None), accumulation)
         steps = ([rows for own in zip(*group, strict=True) for rows in own] for group in groups)
         if self.is_stream:
-            yield from self._end_stream_together(steps)
+            yield from (GlobalBatch(step, {}) for step in end_streams_together(steps, self._gather))
             return
         # Without processes nothing is gained by loading before the shares are final.
         prefetches = bool(self.loader.num_workers)
@@ -144,12 +160,13 @@ class GlobalBatchReader:
         processes: int,
         prefetch: int | None = None,
         size: int | None = None,
+        collate: Callable[[Any], Any] = _return_unchanged,
     ) -> DataLoader[Any]:
         return DataLoader(
             dataset,
             batch_size=size,
             sampler=requests,
-            collate_fn=_return_unchanged,
+            collate_fn=collate,
             num_workers=processes,
             prefetch_factor=prefetch,
             pin_memory=self.loader.pin_memory and bool(processes) and size is None,
@@ -157,67 +174,3 @@ class GlobalBatchReader:
             worker_init_fn=self.loader.worker_init_fn,
             multiprocessing_context=self.loader.multiprocessing_context,
         )
-
-    def _iterate_sampler_rounds(self, epoch: int) -> Iterator[Sequence[Rows]]:
-        """Yield one micro-batch for each worker at a time, padded at the end as Accelerate does."""
-        shard, sampler = self._splitter, self._splitter.batch_sampler
-        if hasattr(sampler, "set_epoch"):
-            sampler.set_epoch(epoch)
-        if self.loader.rng_types is not None:
-            synchronize_rng_states(self.loader.rng_types, self.loader.synchronized_generator)
-        batches = list(map(list, sampler))
-        orders = self._gather(zlib.crc32(repr(batches[:16]).encode()))
-        if len(set(orders)) > 1:  # it drew from global generators, which unequal shares put out of step
-            self.loader.set_epoch(epoch)
-            with use_temporary_seed(orders[0]):
-                batches = list(map(list, sampler))
-        if len(set(self._gather(hash(tuple(map(len, batches)))))) > 1:
-            raise CannotBalanceError("the workers' data sets have different lengths")
-        shards = []
-        for worker in range(self._workers):
-            own = _BatchIterator(map(list, batches), shard.batch_size, shard.drop_last)
-            shards.append(
-                BatchSamplerShard(own, self._workers, worker, shard.split_batches, shard.even_batches)
-            )
-        yield from zip(*shards, strict=True)
-
-    def _iterate_stream_rounds(self) -> Iterator[Sequence[Rows]]:
-        """Yield one micro-batch for each worker at a time; the first rows pad the last round."""
-        loader, size = self.loader, self.loader.batch_size
-        first: Rows = []
-        try:
-            source = self._make_loader(self._dataset, None, loader.num_workers, loader.prefetch_factor, size)
-            rounds = _group_items(chain.from_iterable(source), size * self._workers)
-            first = next(rounds, [])
-        except OSError:
-            pass  # under DDP only worker 0 needs the files; its loader reports the error if it lacks them
-        if len(set(self._gather(zlib.crc32(repr(first[:2]).encode())))) > 1 or not first:
-            raise CannotBalanceError("the workers' streams do not begin with the same rows")
-        for rows in chain([first], rounds):
-            if len(rows) == size * self._workers or not loader.drop_last:
-                # Accelerate's dispatcher shrinks the last micro-batches; its shards fill them.
-                each = math.ceil(len(rows) / self._workers) if self._splitter is loader else size
-                yield list(_group_items(islice(chain(rows, cycle(first)), each * self._workers), each))
-
-    def _end_stream_together(self, steps: Iterator[list[Rows]]) -> Iterator[GlobalBatch]:
-        while count := min(self._gather(len(step := next(steps, [])))):
-            yield GlobalBatch(step[:count], {})
-
-
-class _BatchIterator:
-    """Batches that were drawn already, in the form of the batch sampler that ``BatchSamplerShard`` takes."""
-
-    def __init__(self, batches: Iterator[Rows], batch_size: int | None, drop_last: bool) -> None:
-        self._batches, self.batch_size, self.drop_last = batches, batch_size, drop_last
-
-    def __iter__(self) -> Iterator[Rows]:
-        return self._batches
-
-
-def _group_items(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    iterator = iter(items)
-    return iter(lambda: list(islice(iterator, size)), [])
-
-
-def _return_unchanged(item: Any) -> Any:
-    return item

@@ -55,7 +55,7 @@ class RowRange(NamedTuple):
         return self.stop - self.start
 
 
-def combine_rules(rules: Iterable[Sequence[float]]) -> SplitRule:
+def combine_split_rules(rules: Iterable[Sequence[float]]) -> SplitRule:
     """Return the rule that is at least as strict as each of ``rules``."""
     reduction, min_rows, lockstep = map(max, zip(*rules, strict=True))
     return SplitRule(LossReduction(int(reduction)), int(min_rows), bool(lockstep))
@@ -84,13 +84,13 @@ def _assign_rows(
         unit for batch, size in enumerate(sizes) for unit in _split_range(RowRange(batch, 0, size), unit_rows)
     ]
     for minimum in range(1, len(units) // len(rates) + 1):
-        counts, remaining = _apportion_units(len(units), rates, minimum), iter(units)
+        counts, remaining = _apportion_by_speed(len(units), rates, minimum), iter(units)
         ranges = [_merge_ranges(islice(remaining, count)) for count in counts]
         passes = max(map(len, ranges))
         if not rule.lockstep or min(counts) >= passes:
             break
     if rule.lockstep:
-        ranges = [_split_into_passes(own, passes, unit_rows) for own in ranges]
+        ranges = [_split_into_forward_passes(own, passes, unit_rows) for own in ranges]
     return dict(zip(workers, ranges, strict=True))
 
 
@@ -105,7 +105,7 @@ def _merge_ranges(units: Iterable[RowRange]) -> list[RowRange]:
     return [group[0]._replace(stop=group[-1].stop) for group in groups]
 
 
-def _apportion_units(total: int, speeds: Sequence[float], minimum: int) -> list[int]:
+def _apportion_by_speed(total: int, speeds: Sequence[float], minimum: int) -> list[int]:
     """Give each worker ``minimum`` units, and each further one to the worker that would finish it first."""
     counts = [minimum] * len(speeds)
     finish_times = sorted(((minimum + 1) / speed, worker) for worker, speed in enumerate(speeds))
@@ -116,7 +116,7 @@ def _apportion_units(total: int, speeds: Sequence[float], minimum: int) -> list[
     return counts
 
 
-def _split_into_passes(ranges: list[RowRange], passes: int, unit_rows: int) -> list[RowRange]:
+def _split_into_forward_passes(ranges: list[RowRange], passes: int, unit_rows: int) -> list[RowRange]:
     """Halve a worker's largest ranges until it has ``passes`` of them; pad if they cannot be halved."""
     while len(ranges) < passes:
         largest = max(ranges, key=lambda rows: rows.size)

@@ -20,14 +20,14 @@ _SMALL_GAIN, _LARGE_GAIN = 1.02, 1.2  # of the step time; a large one is taken a
 _FIRST_HOLD, _LONGEST_HOLD = 4, 128  # steps from one small change to the next
 
 
-class RowTime(NamedTuple):
+class SecondsPerRow(NamedTuple):
     """A worker's seconds for one row, and their relative standard error. Both are 0 until they are known."""
 
     seconds: float = 0.0
     error: float = 0.0
 
 
-class RowTimeEstimator:
+class SecondsPerRowEstimator:
     """Estimates a worker's seconds per row from its recent steps, ignoring single outliers."""
 
     def __init__(self) -> None:
@@ -41,13 +41,13 @@ class RowTimeEstimator:
         if older and (min(recent) > _JUMP * median(older) or _JUMP * max(recent) < median(older)):
             self._samples = deque(recent, maxlen=_MAX_SAMPLES)
 
-    def estimate(self) -> RowTime:
+    def estimate(self) -> SecondsPerRow:
         """Return the median of the samples, with its error."""
         if len(self._samples) < _MIN_SAMPLES or not (center := median(self._samples)):
-            return RowTime()
+            return SecondsPerRow()
         # One sample may be anything, such as a step that compiled.
         deviations = sorted(abs(sample / center - 1) for sample in self._samples)[:-1]
-        return RowTime(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)
+        return SecondsPerRow(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)
 
 
 class ComputeTimer:
@@ -58,6 +58,7 @@ class ComputeTimer:
 
     def __init__(self, on_gpu: bool) -> None:
         self._on_gpu, self._is_warm, self._has_gradient = on_gpu, False, False
+        self._is_running = False
         self._last_param: Any = None
         self._stopwatch = Stopwatch()
         self._began: Any = None
@@ -65,16 +66,16 @@ class ComputeTimer:
 
     def reset(self) -> None:
         """Forget the steps so far: with other shares, fixed costs weigh differently."""
-        self._estimator = RowTimeEstimator()
+        self._estimator = SecondsPerRowEstimator()
         self._pending: deque[tuple[Stopwatch, int]] = deque()
 
     @contextmanager
     def time_step(self, models: Sequence[nn.Module], rows: int) -> Iterator[None]:
         """Time the passes over ``rows`` rows that run inside the context."""
         params: list[Any] = [self._last_param]
-        if not self._has_gradient:  # in the first step, or if that parameter was unused
+        if not (self._has_gradient and self._last_param.requires_grad):  # it may be unused or frozen
             params = [p for model in models for p in model.parameters() if p.requires_grad]
-        self._has_gradient = False
+        self._has_gradient, self._is_running = False, True
         hooks = [p.register_post_accumulate_grad_hook(self._record_gradient) for p in params]
         self._stopwatch = Stopwatch()
         self._stopwatch.on_gpu = self._on_gpu
@@ -90,22 +91,30 @@ class ComputeTimer:
 
     @_disable_dynamo
     def _record_gradient(self, param: Tensor) -> None:
-        self._stopwatch.add_time_since(self._began)
+        self._add_elapsed_time()
         self._began, self._last_param = self._stopwatch.record_timestamp(), param
         self._has_gradient = True
 
-    def exclude_calls(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def _add_elapsed_time(self) -> None:
+        if self._is_running:
+            self._stopwatch.add_time_since(self._began)
+
+    def stop(self) -> None:
+        """Count nothing more in this step. Call it after the last backward pass, which ends in a wait."""
+        self._is_running = False
+
+    def exclude_from_timing(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Return ``function``, which waits for other workers, wrapped so that its time does not count."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            self._stopwatch.add_time_since(self._began)
+            self._add_elapsed_time()
             result = function(*args, **kwargs)
             self._began = self._stopwatch.record_timestamp()
             return result
 
         return call
 
-    def estimate(self) -> RowTime:
+    def estimate(self) -> SecondsPerRow:
         """Return this worker's seconds per row, from the steps that its device has finished."""
         while self._pending and self._pending[0][0].is_complete:
             stopwatch, rows = self._pending.popleft()
@@ -127,7 +136,7 @@ class RebalancePolicy:
         self,
         step: int,
         speeds: Speeds,
-        times: Mapping[int, RowTime],
+        times: Mapping[int, SecondsPerRow],
         count_rows: Callable[[Speeds], Mapping[int, int]],
     ) -> Speeds:
         """Return new speeds with the mean 1 if they shorten a step enough, and otherwise ``speeds``.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from accelerate.utils import send_to_device
@@ -13,9 +14,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
 
-from hf_decentral.balance.balancer import Balancer, LossDescription, WeightedBatch, replace_methods
-from hf_decentral.balance.losses import count_labels, find_min_rows, has_module
-from hf_decentral.balance.reader import CannotBalanceError, GlobalBatch, GlobalBatchReader
+from hf_decentral.balance.balancer import BatchBalancer, LossCallbacks, WeightedBatch, replace_attributes
+from hf_decentral.balance.losses import count_labels, find_min_rows_per_pass, has_module
+from hf_decentral.balance.order import CannotBalanceError
+from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import LossReduction, SplitRule
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.values import EQUAL, SPEED
@@ -23,12 +25,13 @@ from hf_decentral.errors import ParameterError, SettingsError
 from hf_decentral.plugin import launch
 
 Plugin = Any  # the DecentralizedPlugin, which imports this module
+_COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "save_state")
 _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 
 
-def start_balancing(
-    plugin: Plugin, loader: Any, gather: Gather, loss: LossDescription
-) -> tuple[Balancer, GlobalBatchReader]:
+def create_batch_balancer(
+    plugin: Plugin, loader: Any, gather: Gather, loss: LossCallbacks
+) -> tuple[BatchBalancer, GlobalBatchReader]:
     """Return the balancer of a run whose models are prepared, and a reader of its loader. Collective.
 
     Raises:
@@ -54,7 +57,18 @@ def start_balancing(
     speeds = _expand_fixed_speeds(settings.balance, hosts)
     reader = GlobalBatchReader(loader, len(hosts), gather)
     handler.tally.worker_hosts = list(hosts)
-    return Balancer(accelerator, handler, gather, loss, worker, speeds), reader
+    return BatchBalancer(accelerator, handler, gather, loss, worker, speeds), reader
+
+
+def is_only_worker(plugin: Plugin) -> bool:
+    """Return whether this process trains alone, also counting the other hosts of a lighthouse."""
+    return bool(plugin.processes * (plugin.settings.slots or 1) == 1)
+
+
+def fall_back_to_equal_shares(plugin: Plugin, reason: CannotBalanceError) -> None:
+    """Record that the run reads its loader as DDP does, and tell the user why."""
+    plugin.handler.tally.worker_hosts = ()
+    plugin.report.warn_of_equal_shares(str(reason))
 
 
 def _expand_fixed_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
@@ -82,8 +96,8 @@ class BalancedLoader:
 
     def __init__(self, plugin: Plugin, loader: Any, count: Callable[[Any], float] | None = None) -> None:
         self._plugin, self.loader, self._epoch = plugin, loader, 0
-        self._loss = LossDescription(count or self._count_labels, self._find_rule)
-        self._started: tuple[Balancer, GlobalBatchReader] | None = None
+        self._loss = LossCallbacks(count or self._count_labels, self._find_split_rule)
+        self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._is_equal = False
 
     def __len__(self) -> int:
@@ -103,7 +117,7 @@ class BalancedLoader:
         epoch, self._epoch = self._epoch, self._epoch + 1
         accumulation = self._plugin.accelerator.gradient_accumulation_steps
         for step in self._iterate_epoch(epoch, 0, accumulation):
-            yield from self._iterate_inputs(step)
+            yield from self._iterate_micro_batches(step)
         if self._is_equal:
             yield from self.loader
 
@@ -124,7 +138,7 @@ class BalancedLoader:
                 rounds.append(part.batches)
                 if len(rounds) == accumulation:
                     batches = [rows for own in zip(*rounds, strict=True) for rows in own]
-                    yield self._iterate_inputs(GlobalBatch(batches, part.loaded))
+                    yield self._iterate_micro_batches(GlobalBatch(batches, part.loaded))
                     rounds = []
             if self._is_equal:
                 return
@@ -135,33 +149,33 @@ class BalancedLoader:
         plugin = self._plugin
         try:
             if not self._is_equal:
-                self._started = self._started or start_balancing(
+                self._started = self._started or create_batch_balancer(
                     plugin, self.loader, plugin.handler.gather, self._loss
                 )
                 balancer, reader = self._started
-                predict = balancer.predict_ranges if prefetch else lambda sizes: []
+                predict = balancer.get_own_row_ranges if prefetch else lambda sizes: []
                 yield from reader.iterate_steps(epoch, skip, accumulation, predict)
         except CannotBalanceError as reason:
-            self._is_equal, plugin.handler.tally.worker_hosts = True, ()
-            plugin.report.warn_of_equal_shares(str(reason))
+            self._is_equal = True
+            fall_back_to_equal_shares(plugin, reason)
 
-    def _iterate_inputs(self, step: GlobalBatch) -> Iterator[Any]:
+    def _iterate_micro_batches(self, step: GlobalBatch) -> Iterator[Any]:
         if self._started is None:
             return
         accelerator, (balancer, reader) = self._plugin.accelerator, self._started
         for batch in balancer.iterate_batches(reader, step, self._plugin.handler.models):
             guard = _AccumulationGuard(self._plugin, batch)
-            with replace_methods(accelerator, **guard.make_methods()):
+            with replace_attributes(accelerator, **guard.make_accelerator_overrides()):
                 yield send_to_device(batch.inputs, accelerator.device, non_blocking=True)
             guard.check()
 
     def _count_labels(self, inputs: Any) -> float | None:
         return count_labels(inputs, any(map(_shifts_labels, self._plugin.handler.models)))
 
-    def _find_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> SplitRule:
+    def _find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> SplitRule:
         models = self._plugin.handler.models
         lockstep = has_module(models, nn.SyncBatchNorm)
-        return SplitRule(LossReduction.MEAN_OVER_LABELS, find_min_rows(models), lockstep)
+        return SplitRule(LossReduction.MEAN_OVER_LABELS, find_min_rows_per_pass(models), lockstep)
 
 
 def _shifts_labels(model: nn.Module) -> bool:
@@ -184,21 +198,24 @@ class _AccumulationGuard:
         )
         self._after_backward: list[Any] | None = None
 
-    def make_methods(self) -> dict[str, Any]:
-        """Return replacements of the Accelerator's methods, which clip only a complete gradient."""
+    def make_accelerator_overrides(self) -> dict[str, Any]:
+        """Return methods for the Accelerator that clip and communicate only at the end of a step."""
         accelerator, backward = self._accelerator, self._accelerator.backward
 
         def record_backward(loss: Tensor, **kwargs: Any) -> None:
             backward(loss, **kwargs)
-            self._after_backward = self._read_versions()
+            self._after_backward = self._snapshot_gradients_and_rates()
 
         def clip_at_end(clip: Callable[..., Any]) -> Callable[..., Any]:
             return lambda *args, **kw: clip(*args, **kw) if accelerator.sync_gradients else torch.zeros(())
 
         clips = {name: clip_at_end(getattr(accelerator, name)) for name in _CLIPPING}
-        return {"backward": record_backward, **clips}
+        refused = {
+            name: partial(_refuse_collective, name) for name in _COLLECTIVES if not self._batch.is_last
+        }
+        return {"backward": record_backward, **clips, **refused}
 
-    def _read_versions(self) -> list[Any]:
+    def _snapshot_gradients_and_rates(self) -> list[Any]:
         groups = [] if self._batch.is_last else [g for o in self._optimizers for g in o.param_groups]
         firsts = [p for group in groups for p in group["params"][:4]]
         rates = [group.get("lr") for group in groups]
@@ -212,7 +229,7 @@ class _AccumulationGuard:
                 "that call weights each batch's loss by its share of the step",
                 "call accelerator.backward(loss) for every batch, and evaluate with another loader",
             )
-        if self._after_backward != self._read_versions():
+        if self._after_backward != self._snapshot_gradients_and_rates():
             raise ParameterError(
                 "gradients, weights or the learning rate changed between the micro-batches of a step",
                 "with plugin.balance() workers get unequally many, and only the last one ends the step",
@@ -221,12 +238,19 @@ class _AccumulationGuard:
             )
 
 
+def _refuse_collective(name: str, *args: Any, **kwargs: Any) -> NoReturn:
+    raise ParameterError(
+        f"accelerator.{name}() was called between the micro-batches of a step",
+        "with plugin.balance() workers get unequally many, so they would not call it equally often",
+        "put that call under `if accelerator.sync_gradients:`",
+    )
+
+
 def balance_loader(plugin: Plugin, loader: Any, count: Callable[[Any], float] | None) -> Any:
     """Prepare a loader if necessary, and wrap it unless the run has one worker or asks for equal shares."""
     settings = plugin.settings
     if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):
         loader = plugin.accelerator.prepare(plugin.shard(loader))
-    is_alone = plugin.processes * (settings.slots or 1) == 1
-    if is_alone or (settings.balance == EQUAL and settings.is_explicitly_set("balance")):
+    if is_only_worker(plugin) or (settings.balance == EQUAL and settings.is_explicitly_set("balance")):
         return loader
     return BalancedLoader(plugin, loader, count)

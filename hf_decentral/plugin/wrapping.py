@@ -72,7 +72,7 @@ class AcceleratorPatches:
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _get_global_step_hook_listeners()[self] = None
+            _get_patches_notified_of_steps()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -313,7 +313,7 @@ def build_ddp_kwargs(
 
 
 @cache
-def _get_global_step_hook_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
+def _get_patches_notified_of_steps() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
     """Return the weak set of ``AcceleratorPatches`` to notify when an unregistered optimizer steps.
 
     The first call installs the global optimizer hook that notifies them.

@@ -26,7 +26,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import no_traceback
-from hf_decentral.run.deferred import call_before_first_library_import
+from hf_decentral.run.deferred import call_before_first_installed_import
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.startup import mark_running_under_run_module
@@ -114,7 +114,7 @@ def _patch_libraries_for_script(
     if script_dir is None:
         patch()
     else:
-        call_before_first_library_import(str(script_dir), patch)
+        call_before_first_installed_import(str(script_dir), patch)
     try:
         yield
     except SystemExit as end:

@@ -189,7 +189,7 @@ class ModelWorkload:
         if not 0 <= self.forward_share < 1:
             advice = "a third is usual: backward takes twice as long"
             raise out_of_range("forward_share", self.forward_share, "0 or more, and below 1", advice)
-        for name, value in self._durations_by_field.items():
+        for name, value in self._phase_seconds_by_name.items():
             if not 0 <= value < math.inf:
                 raise out_of_range(name, value, "seconds, 0 or more", "use 0 to ignore this cost")
         shares = [share for _, share in self.pieces]
@@ -206,7 +206,9 @@ class ModelWorkload:
     def scaled(self, factor: float) -> ModelWorkload:
         """Return a copy for a model ``factor`` times as large, with its bytes and all times scaled."""
         codings = {name: coding.scaled(factor) for name, coding in self.codings.items()}
-        seconds: dict[str, Any] = {name: factor * value for name, value in self._durations_by_field.items()}
+        seconds: dict[str, Any] = {
+            name: factor * value for name, value in self._phase_seconds_by_name.items()
+        }
         return replace(
             self,
             parameter_bytes=factor * self.parameter_bytes,
@@ -217,7 +219,7 @@ class ModelWorkload:
         )
 
     @property
-    def _durations_by_field(self) -> dict[str, float]:
+    def _phase_seconds_by_name(self) -> dict[str, float]:
         names = [part.name for part in fields(self) if part.name.endswith("_seconds")]
         return {name: getattr(self, name) for name in names}
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 from torch.nn import functional
-from torch.utils.data import Dataset, IterableDataset
+from torch.utils.data import Dataset, IterableDataset, default_collate
 
 from hf_decentral.transport import stopwatch
 
@@ -37,6 +37,32 @@ class Stream(IterableDataset):
 
     def __iter__(self):
         return map(Rows(60).__getitem__, range(self.first, 60))
+
+
+class ShuffledStream(IterableDataset):
+    """Shuffles by torch's global generator, from its third block of rows on."""
+
+    def __iter__(self):
+        rows = Rows(64)
+        for first in range(0, 64, 16):
+            order = torch.randperm(16) if first else torch.arange(16)
+            yield from (rows[first + k] for k in order.tolist())
+
+
+class OpenedRows(Rows):
+    """Can be read only in a loader's process whose ``worker_init_fn`` has run."""
+
+    is_open = False
+
+    def __getitem__(self, row):
+        assert self.is_open
+        return super().__getitem__(row)
+
+
+def collate_destructively(rows):
+    torch.rand(len(rows))  # as masking does
+    labels = torch.stack([row.pop("labels") for row in rows])
+    return {**default_collate(rows), "labels": labels}
 
 
 class Clock:
@@ -97,6 +123,18 @@ class GatheredNegatives(MeanOverLabels):
         torch.distributed.all_gather(every, input_ids)
         scores = self.predict(input_ids, row)[:, :, 0] @ torch.cat(every)[:, :3].T
         return {"loss": functional.cross_entropy(scores, torch.arange(len(row)))}
+
+
+class WeightedClasses(MeanOverLabels):
+    def forward(self, input_ids, labels, row):
+        logits, rare = self.predict(input_ids, row)[:, :, 0], (row % 10 == 0).long()
+        return {"loss": functional.cross_entropy(logits, rare, torch.tensor([1.0, 9.0, 1.0]))}
+
+
+class GradientPenalty(MeanOverLabels):
+    def forward(self, input_ids, labels, row):
+        loss = super().forward(input_ids.requires_grad_(), labels, row)["loss"]
+        return {"loss": loss + torch.autograd.grad(loss, input_ids, create_graph=True)[0].square().sum()}
 
 
 class Normalized(MeanOverLabels):

@@ -64,15 +64,20 @@ def loops_equal_ddp(rank):
         torch.testing.assert_close(
             found, expected, rtol=0, atol=1e-5, msg=lambda s, name=name: f"{name}: {s}"
         )
-        assert rank or ours.plugin.report.finish()["sync_share_0"] == 0.75, name
+        assert ours.plugin.report.finish().get("sync_share_0") == (None if rank else 0.75), name
 
 
 def the_call_alone_measures_speeds(rank):
     cases.Clock.install()
     cases.Clock.seconds_per_row = (3.0, 1.0)[rank]
     loop = Loop(None)
-    loop.train_epochs()
-    assert rank or loop.plugin.report.finish()["sync_share_0"] == 0.25
+    for _ in range(2):
+        for batch in loop.loader:
+            loop.step(batch)
+            if loop.accelerator.sync_gradients:
+                cases.Clock.now += 8 * rank  # the fast worker has waited for the gradients
+                loop.accelerator.gather(torch.ones(1))
+    assert loop.plugin.report.finish().get("sync_share_0") == (None if rank else 0.25)
 
 
 def loops_that_would_go_wrong_are_stopped(rank):
@@ -82,6 +87,7 @@ def loops_that_would_go_wrong_are_stopped(rank):
             [mistake(loop, batch) for batch in loop.loader]
 
     check(lambda loop, batch: loop.model(**batch)["loss"].backward(), "accelerator.backward")
+    check(lambda loop, batch: loop.accelerator.gather_for_metrics(torch.ones(1)), "accelerator.gather")
     for change in (
         lambda loop: loop.model.zero_grad(),
         lambda loop: torch.nn.utils.clip_grad_norm_(loop.model.parameters(), 0.1),
@@ -98,10 +104,24 @@ def a_loop_without_the_call_is_told(rank):
     assert rank or "plugin.balance(loader)" in run.plugin.report._result[1]
 
 
+def open_rows(worker):
+    torch.utils.data.get_worker_info().dataset.is_open = True
+
+
+def rows_are_read_only_in_initialized_processes(rank):
+    loop = Loop("3,1")
+    loop.loader = loop.plugin.balance(
+        DataLoader(cases.OpenedRows(16), 4, num_workers=1, worker_init_fn=open_rows)
+    )
+    loop.train_without_accumulate()
+    assert sum(map(len, loop.net.batches)) == (12, 4)[rank]
+
+
 def run_scenarios(rank):
     loops_equal_ddp(rank)
     loops_that_would_go_wrong_are_stopped(rank)
     a_loop_without_the_call_is_told(rank)
+    rows_are_read_only_in_initialized_processes(rank)
     the_call_alone_measures_speeds(rank)
 
 

@@ -5,8 +5,9 @@ from itertools import pairwise
 
 import pytest
 
+from hf_decentral.balance.losses import infer_loss_reduction
 from hf_decentral.balance.shares import LossReduction, SplitRule, assign_rows, count_rows
-from hf_decentral.balance.speed import RebalancePolicy, RowTimeEstimator
+from hf_decentral.balance.speed import RebalancePolicy, SecondsPerRowEstimator
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 
@@ -53,7 +54,7 @@ def simulate(seconds, workers, sizes, steps=200, seed=0, noise=0.0, overhead=0.0
     """Return each step's rows by worker, where ``seconds(step, worker)`` is the time of a row."""
     draw, policy, history = random.Random(seed), RebalancePolicy(), []
     speeds = dict.fromkeys(range(workers), 1.0)
-    estimators = {worker: RowTimeEstimator() for worker in speeds}
+    estimators = {worker: SecondsPerRowEstimator() for worker in speeds}
 
     def count(speeds):
         return count_rows(assign_rows(sizes, speeds, SplitRule()))
@@ -66,7 +67,7 @@ def simulate(seconds, workers, sizes, steps=200, seed=0, noise=0.0, overhead=0.0
             own = seconds(step, worker) * (rows + overhead * len(ranges)) * draw.lognormvariate(0, noise)
             estimators[worker].add_sample(own / rows)
         if (chosen := policy.choose_speeds(step, speeds, times, count)) != speeds:
-            speeds, estimators = chosen, {worker: RowTimeEstimator() for worker in speeds}
+            speeds, estimators = chosen, {worker: SecondsPerRowEstimator() for worker in speeds}
     return history
 
 
@@ -111,3 +112,18 @@ def test_the_setting_is_read(given, expected):
 def test_a_bad_setting_is_named(given):
     with pytest.raises(SettingsError, match=f"balance={given!r}"):
         resolve_settings({"balance": given}, {})
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        ([3.0, 1.0, 2.0], LossReduction.SUM),
+        ([1.5, 1.0, 2.0], LossReduction.MEAN_OVER_LABELS),
+        ([1.75, 1.0, 2.0], LossReduction.MEAN_OVER_ROWS),
+        ([1.9, 1.0, 2.0], LossReduction.INDIVISIBLE),
+        ([0.0, 0.0, 0.0], None),
+        ([float("nan"), 1.0, 2.0], None),
+    ],
+)
+def test_a_reduction_is_inferred_from_two_parts(losses, expected):
+    assert infer_loss_reduction(losses, [5, 5], [1, 3], 1e-5) is expected

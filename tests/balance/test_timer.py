@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from hf_decentral.balance.speed import ComputeTimer, RowTime
+from hf_decentral.balance.speed import ComputeTimer, SecondsPerRow
 
 
 class Event:
@@ -36,11 +36,11 @@ def test_events_are_read_late_and_waits_do_not_count(monkeypatch):
         with timer.time_step([model], rows=4):
             for _ in range(2):
                 advance(3)
-                timer.exclude_calls(advance)(50)  # a gather
+                timer.exclude_from_timing(advance)(50)  # a gather
                 advance(1)
                 model(torch.ones(2, 2)).sum().backward()
             advance(100)  # the All-Reduce
-        assert timer.estimate() == RowTime()
+        assert timer.estimate() == SecondsPerRow()
     Event.reached = Event.now
-    assert timer.estimate() == RowTime(2.0, 0.0)
+    assert timer.estimate() == SecondsPerRow(2.0, 0.0)
     assert not any(p._post_accumulate_grad_hooks for p in model.parameters())

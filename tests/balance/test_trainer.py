@@ -21,19 +21,37 @@ SHORT = {
 }  # fmt: skip
 TWICE = {"gradient_accumulation_steps": 2}
 BY_ROW = {"accelerator_config": {"dispatch_batches": False}}
+PROCESSES, SEARCH = {"dataloader_num_workers": 1}, {"ddp_find_unused_parameters": True}
 TOKENS_SEEN = {"include_num_input_tokens_seen": "all"}
 
 
 class GathersMetrics:
     def compute_loss(self, model, inputs, **kwargs):
         if self.state.global_step == 3:
-            self.accelerator.gather(torch.ones(1))
+            self.accelerator.gather(inputs["row"])
         return super().compute_loss(model, inputs, **kwargs)
 
 
 class BuildsItsBatches:
     def _prepare_inputs(self, inputs):
         return super()._prepare_inputs(inputs)
+
+
+class FreezesALayer:
+    def training_step(self, *args):
+        loss = super().training_step(*args)
+        if self.state.global_step == 2 and self.accelerator.sync_gradients:
+            self.model.net[0].requires_grad_(False)
+        return loss
+
+
+class ReplacesItsStep:
+    def train(self, *args):
+        step = self.training_step
+        self.training_step = lambda model, inputs, items: (
+            step(model, inputs, items) + 0 * len(inputs["labels"])
+        )
+        return super().train(*args)
 
 
 # The model, the data, arguments, a mixin, and the rows of the first step's forward passes on both workers.
@@ -45,10 +63,15 @@ CASES = {
     "a mean over labels": (cases.MeanOverLabels, cases.Rows, {}, None, [[4, 2], [2]]),
     "a count that is ignored": (cases.IgnoresTheCount, cases.Rows, {}, None, [[4, 2], [2]]),
     "a mean over rows": (cases.MeanOverRows, cases.LabelledRows, {}, None, [[4, 2], [2]]),
-    "loader processes": (cases.SumOverLabels, cases.Rows, {"dataloader_num_workers": 1}, None, [[4, 2], [2]]),
+    "loader processes": (cases.SumOverLabels, cases.Rows, PROCESSES, None, [[4, 2], [2]]),
     "in-batch negatives": (cases.InBatchNegatives, cases.Rows, TWICE, None, [[4, 4, 4], [4]]),
+    "class weights": (cases.WeightedClasses, cases.Rows, {}, None, [[4], [4]]),
+    "a gradient penalty": (cases.GradientPenalty, cases.LabelledRows, {}, None, [[4], [4]]),
+    "frozen in mid-run": (cases.SumOverLabels, cases.Rows, SEARCH, FreezesALayer, [[4, 2], [2]]),
+    "a replaced method": (cases.SumOverLabels, cases.Rows, {}, ReplacesItsStep, [[4], [4]]),
+    "a stream's processes": (cases.SumOverLabels, cases.Stream, PROCESSES, None, [[4, 2], [2]]),
     "gathered negatives": (cases.GatheredNegatives, cases.Rows, TWICE, None, [[4, 4], [4, 4]]),
-    "rare gathers": (cases.MeanOverLabels, cases.LabelledRows, {}, GathersMetrics, [[4, 2], [1, 1]]),
+    "rare gathers": (cases.MeanOverLabels, cases.LabelledRows, {}, GathersMetrics, [[4], [4]]),
     "own batches": (cases.MeanOverLabels, cases.Rows, {}, BuildsItsBatches, [[4], [4]]),
     "a dispatched stream": (cases.SumOverLabels, cases.Stream, {"max_steps": 10}, None, [[4, 2], [2]]),
     "a sharded stream": (cases.SumOverLabels, cases.Stream, TWICE | BY_ROW, None, [[4, 4, 4], [4]]),
@@ -57,6 +80,10 @@ CASES = {
     ),
 }  # fmt: skip
 REASONS = {
+    "rare gathers": "communicates",
+    "class weights": "not a sum or mean",
+    "a gradient penalty": "raised RuntimeError",
+    "a replaced method": "training_step",
     "gathered negatives": "communicates",
     "own batches": "_prepare_inputs",
     "streams that differ": "streams",
@@ -178,6 +205,36 @@ def make_tokenizer():
     return PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), eos_token="w0", pad_token="w0")
 
 
+def a_shuffled_stream_is_read_once(rank, folder):
+    more = {"max_steps": 8, "remove_unused_columns": False}
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.ShuffledStream, more, balance="3,1")
+    trainer.data_collator = cases.collate_destructively
+    trainer.train()
+    every = trainer.plugin.gather([row for batch in trainer.model.batches for row in batch])
+    assert list(map(len, every)) == [48, 16] and sorted(every[0] + every[1]) == list(range(64))
+
+
+class Endless:
+    """A sampler that shuffles by the global generator, again and again."""
+
+    def __iter__(self):
+        while True:
+            yield from torch.randperm(32).tolist()
+
+    def __len__(self):
+        return 2**40
+
+
+def an_endless_sampler_is_read_in_step(rank, folder):
+    mixin = type("Samples", (), {"_get_train_sampler": lambda *_: Endless()})
+    more = {"max_steps": 24, "remove_unused_columns": False}
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, mixin, balance="3,1")
+    trainer.data_collator = cases.collate_destructively
+    trainer.train()
+    every = trainer.plugin.gather([row for batch in trainer.model.batches for row in batch])
+    assert sorted(every[0] + every[1]) == sorted([*range(32)] * 6)
+
+
 def too_many_shares_are_refused(rank, folder):
     with pytest.raises(SettingsError, match="3,2,1"):
         make_trainer(folder, cases.SumOverLabels, cases.Rows, {}, balance="3,2,1").train()
@@ -188,6 +245,8 @@ def run_scenarios(rank, folder):
     resume_is_bitwise(rank, folder)
     batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder)
     too_many_shares_are_refused(rank, folder)
+    a_shuffled_stream_is_read_once(rank, folder)
+    an_endless_sampler_is_read_in_step(rank, folder)
     measured_speeds(rank, folder)
     equal_speeds_are_bitwise_stock(rank, folder)
     a_real_model_under_trl(rank, folder)
