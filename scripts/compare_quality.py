@@ -15,6 +15,7 @@ A plan is a list of runs; a setting that is a list is a grid:
     - {method: dadamw, topology: aer, lr: [2e-3, 4e-3, 8e-3], seed: 0}
     - {method: accumadamw, topology: aer, accum: 4, horizon: steps, lr: 4e-3, seed: [0, 1, 2]}
     - {method: allreduce, gradients: int4, lr: 4e-3}
+    - {method: allreduce, gradients: [plain, int1], look_ahead: [0, 0.5], lr: 4e-3}
     - {method: dadamw, topology: "then(aer, 1000, allreduce)", gradients: int4, lr: 4e-3}
 """
 
@@ -40,11 +41,12 @@ from tqdm import tqdm
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.formats import QUANTIZED, get_look_ahead
 from hf_decentral.codecs.tiles import compute_bits_per_element
 from hf_decentral.config.strategy import split_all_reduce_switch
 from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.engine.consensus import average_moments
+from hf_decentral.engine.look_ahead import OFFSET, LookAhead
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.engine.switch_handler import build_gossip_phase
 from hf_decentral.errors import SettingsError, no_traceback
@@ -103,6 +105,11 @@ class Run:
     final_rate: float = 0.1  # as a share of lr
     heads: int = 0  # 0: one for each 32 of the width
     contexts: int = CONTEXTS
+    look_ahead: float | None = None  # None: the default of `gradients`, as in training
+
+    def __post_init__(self) -> None:
+        share = 0 if self.all_reduce_start is None else get_look_ahead(self.gradients, self.look_ahead)
+        object.__setattr__(self, "look_ahead", float(share))
 
     @property
     def all_reduce_start(self) -> int | None:
@@ -118,9 +125,10 @@ class Run:
     def name(self) -> str:
         """The name of the result file, which encodes every setting."""
         settings = asdict(self)
+        ahead = f"-ahead{self.look_ahead:g}" if settings.pop("look_ahead") else ""
         if all(settings[name] == getattr(Run, name) for name in NEWER_SETTINGS):
             settings = {name: value for name, value in settings.items() if name not in NEWER_SETTINGS}
-        return "-".join(f"{v:g}" if isinstance(v, float) else str(v) for v in settings.values())
+        return "-".join(f"{v:g}" if isinstance(v, float) else str(v) for v in settings.values()) + ahead
 
 
 def load_data(dataset: str | None, vocabulary: int = VOCABULARY) -> TextData:
@@ -180,6 +188,7 @@ def build_model(run: Run) -> GPT2LMHeadModel:
         vocab_size=run.vocabulary, n_positions=run.block,
         n_embd=run.width, n_layer=run.layers, n_head=run.heads or run.width // 32,
         resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0, bos_token_id=0, eos_token_id=0,
+        activation_function="gelu_pytorch_tanh",  # GPT-2's own function, in one kernel
     )  # fmt: skip
     return GPT2LMHeadModel(config)
 
@@ -256,6 +265,7 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
     return {
         **asdict(run),
         "val_loss": curve[-1]["val_loss"],
+        "iterate_val_loss": evaluate_iterate(stack, optimizer, held_out) if run.look_ahead else None,
         "consensus_distance": gossip(optimizer).distance() if gossips else 0.0,
         "sent_bytes": gossip(optimizer).sent_bytes if gossips else None,
         "bits": count_gradient_bits(run, named, low_rank),
@@ -287,6 +297,8 @@ def step_optimizer(run: Run, step: int, optimizer: torch.optim.Optimizer, stack:
         group["lr"] = get_learning_rate(run, step) * group["scale"]
         if "accum" in group:
             group["accum"] = 1 if step < run.accum_warmup else run.accum
+    if run.look_ahead and step == run.all_reduce_start:
+        LookAhead(optimizer, run.look_ahead)
     optimizer.step()
     optimizer.zero_grad()
     if step + 1 == run.all_reduce_start:
@@ -345,6 +357,16 @@ def evaluate(stack: StackedReplicas, held_out: list[Tensor]) -> float:
     return sum(losses) / sum(map(len, held_out))
 
 
+@torch.no_grad()
+def evaluate_iterate(
+    stack: StackedReplicas, optimizer: torch.optim.Optimizer, held_out: list[Tensor]
+) -> float:
+    """Take the look-ahead off the weights for good, and return the validation loss there."""
+    for p in stack.rows:
+        p.sub_(optimizer.state[p].pop(OFFSET, 0))
+    return evaluate(stack, held_out)
+
+
 def read_plan(path: Path) -> list[dict[str, Any]]:
     """Return the rows of a plan in YAML or JSON."""
     try:
@@ -384,14 +406,15 @@ def run_job(job: tuple[int, Run, Path, str | None]) -> None:
 
 def get_setting(result: dict[str, Any], name: str) -> Any:
     """Return a setting of a result, or its default if an older result lacks it."""
-    return result.get(name, getattr(Run, name, ""))
+    return result.get(name, 0.0 if name == "look_ahead" else getattr(Run, name, ""))
 
 
 def find_baselines(rows: Iterable[list[dict[str, Any]]]) -> dict[tuple[Any, ...], dict[int, float]]:
     """Return the final losses of the best plain All-Reduce setting, by run size and seed."""
     best: dict[tuple[Any, ...], dict[int, float]] = {}
     for results in rows:
-        if results[0]["method"] == "allreduce" and get_setting(results[0], "gradients") == "plain":
+        kind = [get_setting(results[0], name) for name in ("method", "gradients", "look_ahead")]
+        if kind == ["allreduce", "plain", 0]:
             size = tuple(get_setting(results[0], name) for name in SIZES)
             losses = {result["seed"]: result["val_loss"] for result in results}
             best[size] = min(losses, best.get(size, losses), key=lambda seeds: mean(seeds.values()))

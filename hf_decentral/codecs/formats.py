@@ -38,6 +38,7 @@ class GradientFormat(NamedTuple):
         passes: the number of memory passes over the gradients for encoding and for decoding, from which the
             planner estimates their time.
         tolerance: the largest relative error that the ``doctor`` command accepts.
+        look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
     """
 
     step_ratio: StepsToLossRatio
@@ -45,6 +46,7 @@ class GradientFormat(NamedTuple):
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
     tolerance: float = 0.15
+    look_ahead: float = 0.0
 
 
 FORMATS = {
@@ -67,6 +69,7 @@ FORMATS = {
         1,
         "int4",
         (31, 9),
+        look_ahead=0.5,
     ),
 }
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
@@ -81,6 +84,11 @@ def describe_format(name: str) -> str:
     if bits := QUANTIZED.get(name):
         return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
+
+
+def get_look_ahead(averaging: str, given: float | None) -> float:
+    """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
+    return FORMATS.get(averaging, FORMATS[PLAIN]).look_ahead if given is None else given
 
 
 def check_all_reduce_supports(averaging: str) -> None:

@@ -20,6 +20,7 @@ from hf_decentral.config.values import (
     make_integer_parser,
     make_positive_float_parser,
     parse_averaging,
+    parse_share,
     parse_text,
     parse_topology,
 )
@@ -127,6 +128,10 @@ class Settings:
         f"Default: {JOIN_TIMEOUT:g}.",
         parse=make_positive_float_parser("seconds"),
     )
+    look_ahead: float | None = option(
+        "Share of a step by which the weights lead the optimizer under All-Reduce. Default: 0.5 in int1.",
+        parse=parse_share,
+    )
 
     @cached_property
     def strategy(self) -> Strategy:
@@ -164,6 +169,7 @@ class SettingsKwargs(TypedDict, total=False):
     accum: int | None
     horizon: str | None
     averaging: str | None
+    look_ahead: float | None
     order: str | None
     comm_timeout: float | None
     hosts: str | int | Sequence[int] | None

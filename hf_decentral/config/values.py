@@ -17,25 +17,29 @@ Parser = Callable[[str, Any], Any]
 
 def make_integer_parser(unit: str, minimum: int = 1) -> Parser:
     """Return a parser for a setting that is an integer of at least ``minimum``; errors name ``unit``."""
-    return _make_number_parser(int, minimum - 1, f"a whole number{unit and f' of {unit}'}, {minimum} or more")
+    expected = f"a whole number{unit and f' of {unit}'}, {minimum} or more"
+    return _make_number_parser(int, lambda number: number >= minimum, expected)
 
 
 def make_positive_float_parser(unit: str) -> Parser:
     """Return a parser of finite numbers above 0."""
-    return _make_number_parser(float, 0, f"{unit}, more than 0")
+    return _make_number_parser(float, lambda number: 0 < number < float("inf"), f"{unit}, more than 0")
 
 
-def _make_number_parser(number_type: type[int | float], lower_bound: int, expected_text: str) -> Parser:
+def _make_number_parser(number_type: type[float], accepts: Callable[[float], bool], expected: str) -> Parser:
     def parse(name: str, value: Any) -> float:
         try:
             number = number_type(value)
-            if lower_bound < number < float("inf") and number == float(value) and not isinstance(value, bool):
+            if accepts(number) and number == float(value) and not isinstance(value, bool):
                 return number
         except (TypeError, ValueError, OverflowError):
             pass
-        raise out_of_range(name, value, expected_text, "correct it, or leave it out")
+        raise out_of_range(name, value, expected, "correct it, or leave it out")
 
     return parse
+
+
+parse_share = _make_number_parser(float, lambda number: 0 <= number <= 1, "a number from 0 to 1")
 
 
 def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:

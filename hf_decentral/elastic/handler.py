@@ -14,10 +14,12 @@ from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.codecs.formats import QUANTIZED, get_look_ahead
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import MessageTag, yield_mean_exchanges
 from hf_decentral.elastic.host import LocalProcessGroup
@@ -31,7 +33,7 @@ from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "6"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "7"  # raise it when messages between hosts change, the quantized ones included
 
 
 class ElasticHandler(SyncHandler):
@@ -70,6 +72,10 @@ class ElasticHandler(SyncHandler):
         (index).
         """
         return self.slots[:1] == [self.elastic.slot]
+
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
+        """Return whether gradients are quantized between hosts, however many of them are live."""
+        return self.config.averaging in QUANTIZED and self.elastic.slots > 1
 
     def iterate_steps(
         self, start: int, total: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
@@ -130,6 +136,7 @@ class ElasticHandler(SyncHandler):
                 "--slots": self.elastic.slots,
                 "the topology": self.topology,
                 "the averaging": self.config.averaging,
+                "look_ahead": get_look_ahead(self.config.averaging, self.config.look_ahead),
                 "the number of processes": self.config.workers,
                 **state.describe_for_comparison(),
                 "the number of trained weights": sum(p.numel() for p in self._params.values()),

@@ -46,7 +46,7 @@ class GossipHandler(SyncHandler):
                 return
             model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
             options = vars(self.config) | self._options()
-            del options["workers"]
+            del options["workers"], options["look_ahead"]
             options["averaging"] = rules.select_rules_for_model(options["averaging"], model, models)
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)

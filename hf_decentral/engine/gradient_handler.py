@@ -50,7 +50,6 @@ class AllReduceHandler(SyncHandler):
 
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
-        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
         self._counters: list[RemovableHandle] = []
@@ -84,9 +83,8 @@ class AllReduceHandler(SyncHandler):
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
-        reduced = partial(
-            _call_weak_method, weakref.WeakMethod(self._schedule_replica_check), weakref.ref(model)
-        )
+        check = weakref.WeakMethod(self._schedule_replica_check)
+        reduced = partial(_call_weak_method, check, weakref.ref(model))
         model.register_comm_hook(
             _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
         )
@@ -310,12 +308,8 @@ class _CommHookState:
     def __init__(
         self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
     ) -> None:
-        self._hook, self._should_reduce, self._on_reduction, self._reduces = (
-            hook,
-            should_reduce,
-            on_reduction,
-            False,
-        )
+        self._hook, self._should_reduce, self._on_reduction = hook, should_reduce, on_reduction
+        self._reduces = False
 
     @_disable_dynamo
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:

@@ -18,8 +18,9 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
+from hf_decentral.codecs.formats import get_look_ahead
 from hf_decentral.engine import consensus, registry, replicas
-from hf_decentral.engine.parameters import get_trainable_params
+from hf_decentral.engine.parameters import find_trained_models, get_trainable_params
 from hf_decentral.engine.tally import StepStatistics, TrafficCounters
 from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_manual_path
@@ -49,6 +50,7 @@ class SyncConfig:
     comm_timeout: float = COMM_TIMEOUT
     bucket_mb: float = 4.0
     mesh: DeviceMesh | None = None
+    look_ahead: float | None = None
 
 
 class _CumulativeTrafficCounter:
@@ -95,11 +97,10 @@ class SyncHandler:
         self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
         self._step_hooks: list[RemovableHandle] = []
+        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._transport: ProcessTransport | None = None
-        self._sent, self._waited = (
-            _CumulativeTrafficCounter("sent_bytes"),
-            _CumulativeTrafficCounter("waited_seconds"),
-        )
+        self._sent = _CumulativeTrafficCounter("sent_bytes")
+        self._waited = _CumulativeTrafficCounter("waited_seconds")
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -131,6 +132,15 @@ class SyncHandler:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_counters)
         self.optimizers.append(optimizer)
+        vars(optimizer).pop("_stop_look_ahead", lambda: None)()  # that of an earlier run
+        if share := get_look_ahead(self.config.averaging, self.config.look_ahead):
+            from hf_decentral.engine.look_ahead import attach_look_ahead
+
+            vars(optimizer)["_stop_look_ahead"] = attach_look_ahead(optimizer, share, self).remove
+
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer's gradients are quantized between hosts."""
+        return bool(find_trained_models(optimizer, list(self._reducers))) and self.config.workers > 1
 
     def prepare_model(self, model: nn.Module) -> None:
         """Register a new model for synchronization; call it after preparing the model's optimizers."""

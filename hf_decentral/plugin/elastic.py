@@ -55,6 +55,10 @@ def _check_elastic_gossip_settings(settings: Settings) -> None:
         raise make_unsupported_error(
             f"topology={settings.topology!r}", "expected 'allreduce' or a gossip topology by name"
         )
+    if settings.look_ahead:
+        raise make_unsupported_error(
+            f"gossip with look_ahead={settings.look_ahead}", "only All-Reduce looks ahead"
+        )
     for name, allowed in (("averaging", ("plain", "bf16")), ("order", ("awc",)), ("delay", (None, 1))):
         if getattr(settings, name) not in allowed:
             raise make_unsupported_error(

@@ -113,5 +113,5 @@ def check_sharding(accelerator: Accelerator) -> None:
             "several workers, each with the whole model: on one device, or on several by FSDP2",
             "set fsdp_version to 2, and of the parallelism_config dp_replicate_size to the number of workers "
             "and dp_shard_size to the devices of each; or start without sharding (distributed_type "
-            "MULTI_GPU), or leave it to Accelerate by topology='allreduce' with plain averaging",
+            "MULTI_GPU), or leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead",
         )

@@ -30,7 +30,7 @@ from typing_extensions import Unpack
 from hf_decentral.checkpoint.preemption import LoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.state import load_state, save_state
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED, get_look_ahead
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
@@ -133,6 +133,7 @@ class DecentralizedPlugin:
         self._handler, report_class = self._make_handler(accelerator)
         if not self._handler.uses_stock_all_reduce:
             launch.check_device(accelerator)
+        if not self._handler.uses_stock_all_reduce or self.settings.look_ahead:
             launch.check_sharding(accelerator)
         self._check_fsdp_settings()
         self._accelerator = accelerator
@@ -166,6 +167,7 @@ class DecentralizedPlugin:
         hosts = assign_training_hosts(run.hosts, processes)
         hosts = hosts and hosts[:: processes // workers]
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
+        config = replace(config, look_ahead=run.look_ahead)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
@@ -195,6 +197,7 @@ class DecentralizedPlugin:
             return
         hosts = assign_training_hosts(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
+        own["look_ahead"] = str(get_look_ahead(self.averaging, self.settings.look_ahead))
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
         check_same_on_all_workers("what to do next", calls)
@@ -205,7 +208,7 @@ class DecentralizedPlugin:
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""
         forced: dict[str, Any] = {"topology": AUTO, "averaging": PLAIN, "order": "awc", "write_cluster": path}
         sources = dict(self.settings.sources) | dict.fromkeys(forced, "calibrate")
-        forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster"))
+        forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster", "look_ahead"))
         self.settings = replace(self.settings, sources=tuple(sources.items()), **forced)
         self._topology_object = None
 

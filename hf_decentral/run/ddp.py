@@ -7,6 +7,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, MutableMapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import find_writer_ranks
+from hf_decentral.codecs.formats import get_look_ahead
 from hf_decentral.config.hosts import assign_training_hosts
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
@@ -120,8 +122,11 @@ class DDPPatches:
         check_same_on_all_workers(
             "the averaging and hosts", gather_from_all_ranks(f"{run.averaging}, {hosts}")
         )
+        share = get_look_ahead(run.averaging, run.look_ahead)
+        check_same_on_all_workers("look_ahead", gather_from_all_ranks(str(share)))
         _warn_of_separate_disks()
-        handler = AllReduceHandler(SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb))
+        config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb)
+        handler = AllReduceHandler(replace(config, look_ahead=run.look_ahead))
         return handler, RunReport(handler, run)
 
     def _register_comm_hook(
@@ -132,6 +137,8 @@ class DDPPatches:
             self._run[1].discard()  # its traffic is unknown
             if slot is not None and hook is not comm_hook:
                 warn_once("The averaging is not used: the script registers its own communication hook.")
+                config = self._run[0].config  # nor is the format's default look-ahead
+                self._run[0].config = replace(config, look_ahead=config.look_ahead or 0.0)
         if slot is None:
             original(model, state, hook)
         else:

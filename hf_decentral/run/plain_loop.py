@@ -47,10 +47,14 @@ class PlainDDPLoopPatches:
         hosts = assign_training_hosts(settings.hosts, processes)
         self._accelerator = accelerator
         self._handler = AllReduceHandler(
-            SyncConfig(processes, hosts=hosts, comm_timeout=settings.comm_timeout)
+            SyncConfig(
+                processes, hosts=hosts, comm_timeout=settings.comm_timeout, look_ahead=settings.look_ahead
+            )
         )
         self._report = RunReport(self._handler, settings, make_tracker_logger(accelerator))
         self._unsharded = not launch.is_sharded(accelerator)
+        if settings.look_ahead and not self._unsharded:
+            warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)

@@ -1,0 +1,235 @@
+"""Keep the weights a part of a step ahead of the optimizer, which offsets the lag of one-bit gradients.
+
+Error feedback delivers a part of each gradient about a step late. So with ``x`` the optimizer's own iterate,
+the model holds ``x + share * (x - x_before)``, and the next gradient is taken there. That point is also the
+one that is evaluated and saved; the weights equal ``x`` only inside ``optimizer.step()``.
+
+The offset from ``x`` is kept in ``optimizer.state``, so that checkpoints and joining hosts get it with the
+moments. Only runs that look ahead import this module.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable
+from functools import cache
+from types import FrameType
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.optim import LBFGS, Optimizer
+
+from hf_decentral.engine.hooks import _is_called_from, _is_state_initialization_step, find_step_frame
+from hf_decentral.engine.parameters import find_trained_models, get_params, is_dtensor, to_local
+from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.log import print_status, warn_once
+
+OFFSET = "look_ahead_offset"
+"""The key in ``optimizer.state[p]`` of the weights minus the optimizer's iterate."""
+
+_Call = tuple[tuple[Any, ...], dict[str, Any]]
+# The optimizers of these packages call a closure once, before they change a weight.
+_CALL_CLOSURE_FIRST = ("torch.", "transformers.", "hf_decentral.")
+_stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
+
+
+class LookAhead:
+    """Step hooks that move an optimizer's parameters back to its iterate before a step, and ahead after it.
+
+    Parameters without a gradient, and all parameters in a step that GradScaler skips, stay as they are.
+
+    Args:
+        share: how far to look ahead, as a share of the last step.
+        is_active: tells before each step whether to look ahead in it.
+
+    Raises:
+        SettingsError: ``share`` is not between 0 and 1.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, share: float, is_active: Callable[[Optimizer], bool] = lambda _: True
+    ) -> None:
+        if not 0 <= share <= 1:
+            raise out_of_range("share", share, "a number from 0 to 1", "start with 0.5")
+        self._share, self._is_active = share, is_active
+        self._frame: FrameType | None = None
+        self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
+        self._taken: Tensor | None = None
+        before = optimizer.register_step_pre_hook(self._step_back)
+        after = optimizer.register_step_post_hook(self._step_ahead)
+        # First, so that the user's hooks read and write the weights that the model keeps.
+        optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)  # type: ignore[attr-defined]
+        self._handles = [before, after]
+
+    def remove(self) -> None:
+        """Remove the hooks, and leave the weights where they are."""
+        for handle in self._handles:
+            handle.remove()
+
+    @_disable_dynamo
+    def _step_back(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
+        frame = find_step_frame()
+        if any(outer._encloses(frame, optimizer) for outer in _stepping):
+            return None
+        self._frame, self._buffers = None, {}  # left over if the last step raised
+        if not self._is_active(optimizer) or (not optimizer.state and _is_state_initialization_step(frame)):
+            return None
+        self._frame = frame
+        _stepping.add(self)
+        closure = kwargs.get("closure") or next(filter(callable, args[1:2]), None)
+        if reason := _find_obstacle(optimizer, closure is not None):
+            warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
+            return None
+        _announce(self._share)
+        call = None if closure is None else _evaluate_closure(closure, args, kwargs)
+        self._buffers = {p: _pop_offset(optimizer, p) for p in get_params(optimizer) if p.grad is not None}
+        # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
+        found_inf = getattr(optimizer, "found_inf", None)
+        self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
+        for params, buffers in self._group_local_tensors():
+            _move_back(params, buffers, self._taken)
+        return call
+
+    @_disable_dynamo
+    def _step_ahead(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if find_step_frame() is not self._frame:
+            return
+        for params, buffers in self._group_local_tensors():
+            _move_ahead(params, buffers, self._taken, self._share)
+        for p, offset in self._buffers.items():
+            optimizer.state[p][OFFSET] = offset
+        self._frame, self._buffers = None, {}
+        _stepping.discard(self)
+
+    def _encloses(self, frame: FrameType, optimizer: Optimizer) -> bool:
+        """Return whether a step on the same parameters runs inside this one's, as ``super().step()`` does."""
+        if self._frame is None or not _is_called_from(frame, self._frame):
+            return False
+        return not self._buffers or any(p in self._buffers for p in get_params(optimizer))
+
+    def _group_local_tensors(self) -> list[tuple[list[Tensor], list[Tensor]]]:
+        """Return this process's parameters and buffers by device and dtype, as foreach kernels need them."""
+        groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
+        for p, buffer in self._buffers.items():
+            params, buffers = groups.setdefault((p.device, p.dtype), ([], []))
+            params.append(to_local(p.detach()))
+            buffers.append(to_local(buffer))
+        return list(groups.values())
+
+
+class _Handler(Protocol):
+    """The part of a ``SyncHandler`` that decides in which steps an optimizer looks ahead."""
+
+    config: Any
+    models: list[nn.Module]
+    reduces_gradients: bool
+
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
+
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool: ...
+
+
+def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> LookAhead:
+    """Make an optimizer look ahead in the steps in which ``handler`` averages its gradients.
+
+    A format's default applies only where gradients are really quantized.
+
+    Raises:
+        SettingsError: the run never averages gradients.
+    """
+    if not handler.reduces_gradients:
+        raise SettingsError(
+            f"look_ahead={share} was given to a run that only gossips",
+            "only All-Reduce looks ahead",
+            "choose topology 'allreduce' or a schedule that ends in it, or set look_ahead to 0",
+        )
+    given, active = handler.config.look_ahead is not None, False
+    held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
+
+    def is_active(optimizer: Optimizer) -> bool:
+        nonlocal active
+        if (alive := held()) is not None:
+            active = alive.keeps_replicas_equal(optimizer) and (
+                given
+                or (alive.quantizes_gradients_of(optimizer) and not _steps_locally(optimizer, alive.models))
+            )
+        return active
+
+    return LookAhead(optimizer, share, is_active)
+
+
+def _steps_locally(optimizer: Optimizer, models: list[nn.Module]) -> bool:
+    """Return whether the optimizer steps inside DDP's ``no_sync()``, as under ``accelerate.LocalSGD``."""
+    unsynced = [model for model in models if not getattr(model, "require_backward_grad_sync", True)]
+    return bool(unsynced and find_trained_models(optimizer, unsynced))
+
+
+@cache
+def _announce(share: float) -> None:
+    if os.environ.get("RANK", "0") == "0":
+        print_status(f"hf-decentral: the weights are kept {share:g} of a step ahead (look_ahead).")
+
+
+def _find_obstacle(optimizer: Optimizer, has_closure: bool) -> str | None:
+    """Return why an optimizer cannot look ahead, or None if it can."""
+    if isinstance(optimizer, LBFGS):
+        return "it evaluates the model at points of its own"
+    if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
+        return "a schedule-free optimizer takes its gradients at a point of its own"
+    if has_closure and not type(optimizer).step.__module__.startswith(_CALL_CLOSURE_FIRST):
+        return "it may call the closure of step() at points of its own"
+    return None
+
+
+def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call:
+    """Call a closure while the weights are ahead; return arguments for ``step()`` that replay its loss."""
+    with torch.enable_grad():
+        loss = closure()
+    if kwargs.get("closure") is closure:
+        return args, kwargs | {"closure": lambda: loss}
+    return (args[0], lambda: loss, *args[2:]), kwargs
+
+
+def _pop_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
+    """Take a parameter's offset out of the state, since optimizers initialize a state only if it is empty."""
+    offset: Tensor | None = optimizer.state.get(p, {}).pop(OFFSET, None)
+    if offset is None or offset.shape != p.shape:
+        return torch.zeros_like(p.detach())
+    if is_dtensor(p) and not is_dtensor(offset):  # torch shards only the entries that it knows on loading
+        from torch.distributed.tensor import distribute_tensor
+
+        offset = distribute_tensor(offset, p.device_mesh, p.placements, src_data_rank=None)
+    return offset if (offset.device, offset.dtype) == (p.device, p.dtype) else offset.to(p.device, p.dtype)
+
+
+def _move_back(params: list[Tensor], buffers: list[Tensor], taken: Tensor | None) -> None:
+    """Subtract the offsets in ``buffers`` from the parameters, and copy the result into ``buffers``.
+
+    ``taken`` is a boolean scalar on the device; if it is false, nothing changes.
+    """
+    if taken is None:
+        torch._foreach_sub_(params, buffers)
+        torch._foreach_copy_(buffers, params)
+        return
+    gates = [taken.to(params[0])] * len(params)
+    torch._foreach_addcmul_(params, buffers, gates, -1)
+    torch._foreach_lerp_(buffers, params, gates)
+
+
+def _move_ahead(params: list[Tensor], buffers: list[Tensor], taken: Tensor | None, share: float) -> None:
+    """Extend the step from ``buffers`` to ``params`` by ``share``, and leave the offsets in ``buffers``.
+
+    The point ahead is rounded first, so an offset is what was really added and bf16 weights do not drift.
+    """
+    if taken is None:
+        torch._foreach_lerp_(buffers, params, 1 + share)
+        torch._foreach_sub_(buffers, params)
+        torch._foreach_add_(params, buffers)
+        return
+    gate = taken.to(params[0])
+    torch._foreach_lerp_(buffers, params, [gate * (1 + share)] * len(params))
+    torch._foreach_addcmul_(buffers, params, [gate] * len(params), -1)
+    torch._foreach_addcmul_(params, buffers, [gate] * len(params))
