@@ -11,6 +11,7 @@ moments. Only runs that look ahead import this module.
 from __future__ import annotations
 
 import os
+import traceback
 import weakref
 from collections.abc import Callable
 from functools import cache
@@ -75,7 +76,7 @@ class LookAhead:
         if any(outer._encloses(frame, optimizer) for outer in _stepping):
             return None
         self._frame, self._buffers = None, {}  # left over if the last step raised
-        if not self._is_active(optimizer) or (not optimizer.state and _is_state_initialization_step(frame)):
+        if not self._is_active(optimizer) or (not optimizer.state and _must_create_no_offsets(frame)):
             return None
         self._frame = frame
         _stepping.add(self)
@@ -184,6 +185,25 @@ def _find_obstacle(optimizer: Optimizer, has_closure: bool) -> str | None:
     return None
 
 
+def _must_create_no_offsets(frame: FrameType) -> bool:
+    """Return whether this is a dummy step of torch.distributed.checkpoint whose checkpoint may lack offsets.
+
+    That step creates the entries into which a checkpoint is loaded. Others are not loaded, but ``dcp.load``
+    raises for an entry that the checkpoint lacks. Only the callers know which checkpoint that is.
+    """
+    if not _is_state_initialization_step(frame):
+        return False
+    for caller, _ in traceback.walk_stack(frame):
+        if caller.f_code.co_name == "_load_optim_state_dict":  # torch's setter accepts missing entries
+            return False
+        if caller.f_code.co_name == "load_fsdp_optimizer" and "ckpt_dir" in caller.f_locals:  # Accelerate's
+            from torch.distributed.checkpoint import FileSystemReader
+
+            keys = FileSystemReader(caller.f_locals["ckpt_dir"]).read_metadata().state_dict_metadata
+            return not any(key.endswith(OFFSET) for key in keys)
+    return True
+
+
 def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call:
     """Call a closure while the weights are ahead; return arguments for ``step()`` that replay its loss."""
     with torch.enable_grad():
@@ -196,12 +216,8 @@ def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs:
 def _pop_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
     """Take a parameter's offset out of the state, since optimizers initialize a state only if it is empty."""
     offset: Tensor | None = optimizer.state.get(p, {}).pop(OFFSET, None)
-    if offset is None or offset.shape != p.shape:
+    if offset is None or offset.shape != p.shape or is_dtensor(offset) != is_dtensor(p):
         return torch.zeros_like(p.detach())
-    if is_dtensor(p) and not is_dtensor(offset):  # torch shards only the entries that it knows on loading
-        from torch.distributed.tensor import distribute_tensor
-
-        offset = distribute_tensor(offset, p.device_mesh, p.placements, src_data_rank=None)
     return offset if (offset.device, offset.dtype) == (p.device, p.dtype) else offset.to(p.device, p.dtype)
 
 
