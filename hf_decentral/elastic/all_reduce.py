@@ -217,10 +217,10 @@ class ElasticAllReduce(ElasticHandler):
         inside = replicas.find_drift(self._params, self.gather(own))
         if inside and self._host.leads:
             replicas.warn_of_repair(inside, self._step, f"processes {inside.replicas}", "this host's first")
-        names = {
-            *self._run_on_first_process(partial(self._resync_weights_between_hosts, own)),
-            *(inside.names if inside else ()),
-        }
+        between = self._run_on_first_process(partial(self._resync_weights_between_hosts, own))
+        names = {*between, *(inside.names if inside else ())}
+        if self._clear_offsets(self.optimizers, [self._params[name] for name in names]):
+            self._wants_check |= len(names) > len(between)  # the other hosts have kept those offsets
         self._host.broadcast_([p.data for name, p in self._params.items() if name in names])
 
     def _resync_weights_between_hosts(self, fingerprints: Tensor) -> list[str]:

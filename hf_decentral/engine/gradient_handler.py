@@ -131,6 +131,7 @@ class AllReduceHandler(SyncHandler):
         fingerprints = self.transport.gather(replicas.compute_fingerprints(params.values()))
         if drift := replicas.find_drift(params, fingerprints):
             broadcast_from_first_worker(self.transport, [params[name].data for name in drift.names])
+            self._clear_offsets(self.optimizers, [params[name] for name in drift.names])
             if self.transport.local == (0,):
                 step = self._reductions[model]
                 replicas.warn_of_repair(drift, step, f"workers {drift.replicas}", "worker 0")

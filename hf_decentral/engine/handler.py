@@ -96,6 +96,7 @@ class SyncHandler:
         self.optimizers: list[Optimizer] = []
         self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
+        self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []
         self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._transport: ProcessTransport | None = None
@@ -134,8 +135,9 @@ class SyncHandler:
         self.optimizers.append(optimizer)
         vars(optimizer).pop("_stop_look_ahead", lambda: None)()  # that of an earlier run
         if share := get_look_ahead(self.config.averaging, self.config.look_ahead):
-            from hf_decentral.engine.look_ahead import attach_look_ahead
+            from hf_decentral.engine.look_ahead import attach_look_ahead, clear_offsets
 
+            self._clear_offsets = clear_offsets
             vars(optimizer)["_stop_look_ahead"] = attach_look_ahead(optimizer, share, self).remove
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
@@ -270,15 +272,11 @@ class SyncHandler:
     # ---- checkpoints ----
 
     def state_dict(self) -> list[dict[str, Tensor]]:
-        """Return this process's synchronization state, such as quantization residuals, with one dict per
-        model; empty by default.
-        """
+        """Return this process's synchronization state, such as quantization residuals, one dict per model."""
         return []
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
-        """Restore this process's synchronization state, such as quantization residuals, from
-        :meth:`state_dict`.
-        """
+        """Restore this process's synchronization state from :meth:`state_dict`."""
 
     def find_drifted_processes(self) -> list[int]:
         """Return the ranks whose weights have drifted from the first worker's, although All-Reduce should

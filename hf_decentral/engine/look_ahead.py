@@ -162,6 +162,15 @@ def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> 
     return LookAhead(optimizer, share, is_active)
 
 
+def clear_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
+    """Zero these parameters' offsets, and return whether they had any.
+
+    Replicas whose weights were made equal would otherwise part again in the next step.
+    """
+    states = (optimizer.state.get(p, {}) for optimizer in optimizers for p in params)
+    return bool([to_local(state[OFFSET]).zero_() for state in states if OFFSET in state])
+
+
 def _steps_locally(optimizer: Optimizer, models: list[nn.Module]) -> bool:
     """Return whether the optimizer steps inside DDP's ``no_sync()``, as under ``accelerate.LocalSGD``."""
     unsynced = [model for model in models if not getattr(model, "require_backward_grad_sync", True)]
@@ -197,7 +206,7 @@ def _must_create_no_offsets(frame: FrameType) -> bool:
         if caller.f_code.co_name == "_load_optim_state_dict":  # torch's setter accepts missing entries
             return False
         if caller.f_code.co_name == "load_fsdp_optimizer" and "ckpt_dir" in caller.f_locals:  # Accelerate's
-            from torch.distributed.checkpoint import FileSystemReader
+            from torch.distributed.checkpoint.filesystem import FileSystemReader
 
             keys = FileSystemReader(caller.f_locals["ckpt_dir"]).read_metadata().state_dict_metadata
             return not any(key.endswith(OFFSET) for key in keys)
