@@ -39,6 +39,7 @@ class GradientFormat(NamedTuple):
             planner estimates their time.
         tolerance: the largest relative error that the ``doctor`` command accepts.
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
+        advised: whether the planner considers this format without being asked for it.
     """
 
     step_ratio: StepsToLossRatio
@@ -47,6 +48,7 @@ class GradientFormat(NamedTuple):
     passes: tuple[int, int] = (6, 3)
     tolerance: float = 0.15
     look_ahead: float = 0.0
+    advised: bool = True
 
 
 FORMATS = {
@@ -70,6 +72,7 @@ FORMATS = {
         "int4",
         (31, 9),
         look_ahead=0.5,
+        advised=False,
     ),
 }
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
@@ -92,9 +95,7 @@ def get_look_ahead(averaging: str, given: float | None) -> float:
 
 
 def check_all_reduce_supports(averaging: str) -> None:
-    """Raise a :class:`SettingsError` unless ``averaging`` names a gradient format that All-Reduce
-    supports.
-    """
+    """Raise a :class:`SettingsError` unless ``averaging`` names a format that All-Reduce supports."""
     if averaging not in FORMATS:
         raise SettingsError(
             f"averaging={averaging!r} was given with topology='allreduce'",

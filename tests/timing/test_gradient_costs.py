@@ -25,7 +25,7 @@ PRICES = {"allreduce+int1": 1.03, "allreduce+int2": 1.02}
 
 
 def advised(measured, prices=PRICES):
-    return plan(measured, topologies=["allreduce"], prices=prices).recommendation.codec
+    return plan(measured, topologies=["allreduce"], averagings=list(QUANTIZED), prices=prices).recommendation.codec
 
 
 @pytest.mark.parametrize("code", QUANTIZED)
@@ -71,8 +71,13 @@ def test_one_bit_is_advised_only_where_it_wins():
     assert advised(cluster(link="50mbit", shapes=((8, 1024),) * 610)) == "int4"
 
 
+def test_one_bit_is_compared_only_on_request():
+    compared = {row.codec for row in plan(cluster(link="20mbit"), topologies=["allreduce"]).rows}
+    assert "int2" in compared and "int1" not in compared
+
+
 def test_auto_names_one_bit_where_it_beats_gossip():
-    choice = choose(cluster(link="20mbit"), topologies=["ring"])
+    choice = choose(cluster(link="20mbit"), topologies=["ring"], averagings=["int4", "int1"])
     assert choice.topology == "ring" and "--topology allreduce --averaging int1" in choice.why
 
 
