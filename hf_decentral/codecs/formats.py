@@ -38,6 +38,8 @@ class GradientFormat(NamedTuple):
         passes: the number of memory passes over the gradients for encoding and for decoding, from which the
             planner estimates their time.
         tolerance: the largest relative error that the ``doctor`` command accepts.
+        look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
+        advised: whether the planner considers this format without being asked for it.
     """
 
     step_ratio: StepsToBaselineLossRatio
@@ -45,6 +47,8 @@ class GradientFormat(NamedTuple):
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
     tolerance: float = 0.15
+    look_ahead: float = 0.0
+    advised: bool = True
 
 
 FORMATS = {
@@ -67,6 +71,8 @@ FORMATS = {
         1,
         "int4",
         (31, 9),
+        look_ahead=0.5,
+        advised=False,
     ),
 }
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
@@ -83,10 +89,13 @@ def get_gradient_format_title(name: str) -> str:
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 
 
+def get_look_ahead(averaging: str, given: float | None) -> float:
+    """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
+    return FORMATS.get(averaging, FORMATS[PLAIN]).look_ahead if given is None else given
+
+
 def check_all_reduce_averaging(averaging: str) -> None:
-    """Raise a :class:`SettingsError` unless ``averaging`` names a gradient format that All-Reduce
-    supports.
-    """
+    """Raise a :class:`SettingsError` unless ``averaging`` names a format that All-Reduce supports."""
     if averaging not in FORMATS:
         raise SettingsError(
             f"averaging={averaging!r} was given with topology='allreduce'",

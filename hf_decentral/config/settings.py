@@ -22,6 +22,7 @@ from hf_decentral.config.values import (
     make_positive_float_parser,
     parse_averaging,
     parse_balance,
+    parse_share,
     parse_string_setting,
     parse_topology,
 )
@@ -135,6 +136,10 @@ class Settings:
         EQUAL,
         parse=parse_balance,
     )
+    look_ahead: float | None = option(
+        "Share of a step by which the weights lead the optimizer under All-Reduce. Default: 0.5 in int1.",
+        parse=parse_share,
+    )
 
     @cached_property
     def strategy(self) -> SyncStrategy:
@@ -172,6 +177,7 @@ class SettingsKwargs(TypedDict, total=False):
     accum: int | None
     horizon: str | None
     averaging: str | None
+    look_ahead: float | None
     order: str | None
     comm_timeout: float | None
     hosts: str | int | Sequence[int] | None

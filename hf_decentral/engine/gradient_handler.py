@@ -49,7 +49,6 @@ class AllReduceHandler(SyncHandler):
 
     def __init__(self, config: SyncConfig) -> None:
         super().__init__(config)
-        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
         self._counters: list[RemovableHandle] = []
@@ -83,9 +82,8 @@ class AllReduceHandler(SyncHandler):
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
-        reduced = partial(
-            _call_weak_method, weakref.WeakMethod(self._schedule_replica_check), weakref.ref(model)
-        )
+        check = weakref.WeakMethod(self._schedule_replica_check)
+        reduced = partial(_call_weak_method, check, weakref.ref(model))
         model.register_comm_hook(
             _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
         )
@@ -130,6 +128,7 @@ class AllReduceHandler(SyncHandler):
         fingerprints = self.transport.gather(replicas.compute_param_fingerprints(params.values()))
         if drift := replicas.find_replica_drift(params, fingerprints):
             broadcast_from_first_worker(self.transport, [params[name].data for name in drift.names])
+            self._clear_offsets(self.optimizers, [params[name] for name in drift.names])
             if self.transport.local == (0,):
                 step = self._reductions[model]
                 replicas.warn_replicas_resynchronized(drift, step, f"workers {drift.replicas}", "worker 0")
@@ -307,12 +306,8 @@ class _CommHookState:
     def __init__(
         self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
     ) -> None:
-        self._hook, self._should_reduce, self._on_reduction, self._reduces = (
-            hook,
-            should_reduce,
-            on_reduction,
-            False,
-        )
+        self._hook, self._should_reduce, self._on_reduction = hook, should_reduce, on_reduction
+        self._reduces = False
 
     @_disable_dynamo
     def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:

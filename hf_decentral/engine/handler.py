@@ -18,8 +18,9 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
+from hf_decentral.codecs.formats import get_look_ahead
 from hf_decentral.engine import consensus, registry, replicas
-from hf_decentral.engine.parameters import get_trainable_params
+from hf_decentral.engine.parameters import find_trained_models, get_trainable_params
 from hf_decentral.engine.tally import StepStatistics, TrafficCounters
 from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_docs_page_path
@@ -53,6 +54,7 @@ class SyncConfig:
     comm_timeout: float = COMM_TIMEOUT
     bucket_mb: float = 4.0
     mesh: DeviceMesh | None = None
+    look_ahead: float | None = None
 
 
 class _CumulativeTrafficCounter:
@@ -98,12 +100,12 @@ class SyncHandler:
         self.optimizers: list[Optimizer] = []
         self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
+        self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []
+        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
         self._transport: ProcessTransport | None = None
-        self._sent, self._waited = (
-            _CumulativeTrafficCounter("sent_bytes"),
-            _CumulativeTrafficCounter("waited_seconds"),
-        )
+        self._sent = _CumulativeTrafficCounter("sent_bytes")
+        self._waited = _CumulativeTrafficCounter("waited_seconds")
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -135,6 +137,16 @@ class SyncHandler:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
+        vars(optimizer).pop("_stop_look_ahead", lambda: None)()  # that of an earlier run
+        if share := get_look_ahead(self.config.averaging, self.config.look_ahead):
+            from hf_decentral.engine.look_ahead import attach_look_ahead, clear_offsets
+
+            self._clear_offsets = clear_offsets
+            vars(optimizer)["_stop_look_ahead"] = attach_look_ahead(optimizer, share, self).remove
+
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer's gradients are quantized between hosts."""
+        return bool(find_trained_models(optimizer, list(self._reducers))) and self.config.workers > 1
 
     def prepare_model(self, model: nn.Module) -> None:
         """Register a new model for synchronization; call it after preparing the model's optimizers."""
@@ -268,15 +280,11 @@ class SyncHandler:
     # ---- checkpoints ----
 
     def state_dict(self) -> list[dict[str, Tensor]]:
-        """Return this process's synchronization state, such as quantization residuals, with one dict per
-        model; empty by default.
-        """
+        """Return this process's synchronization state, such as quantization residuals, one dict per model."""
         return []
 
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
-        """Restore this process's synchronization state, such as quantization residuals, from
-        :meth:`state_dict`.
-        """
+        """Restore this process's synchronization state from :meth:`state_dict`."""
 
     def find_drifted_processes(self) -> list[int]:
         """Return the ranks whose weights have drifted from the first worker's, although All-Reduce should

@@ -27,7 +27,7 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED, get_look_ahead
 from hf_decentral.config.hosts import assign_training_workers_to_hosts
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
@@ -127,6 +127,7 @@ class DecentralizedPlugin(LoopMixin):
         self._handler, report_class = self._make_handler(accelerator)
         if not self._handler.uses_stock_all_reduce:
             launch.check_device_type_supported(accelerator)
+        if not self._handler.uses_stock_all_reduce or self.settings.look_ahead:
             launch.check_sharding_supported(accelerator)
         self._check_fsdp_settings()
         self._accelerator = accelerator
@@ -159,6 +160,7 @@ class DecentralizedPlugin(LoopMixin):
         hosts = assign_training_workers_to_hosts(run.hosts, processes)
         hosts = hosts and hosts[:: processes // workers]
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
+        config = replace(config, look_ahead=run.look_ahead)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
@@ -189,6 +191,7 @@ class DecentralizedPlugin(LoopMixin):
         hosts = assign_training_workers_to_hosts(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
         own["the balance"] = self.settings.balance
+        own["look_ahead"] = str(get_look_ahead(self.averaging, self.settings.look_ahead))
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
         check_same_on_all_workers("what to do next", calls)
@@ -199,7 +202,7 @@ class DecentralizedPlugin(LoopMixin):
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""
         forced: dict[str, Any] = {"topology": AUTO, "averaging": PLAIN, "order": "awc", "write_cluster": path}
         sources = dict(self.settings.sources) | dict.fromkeys(forced, "calibrate")
-        forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster"))
+        forced |= dict.fromkeys(("algorithm", "period", "delay", "cluster", "look_ahead"))
         self.settings = replace(self.settings, sources=tuple(sources.items()), **forced)
         self._topology_object = None
 
