@@ -71,7 +71,7 @@ OPTIONAL_MODULES = (
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
     "averaging", "checkpoint", "codecs", "engine", "optimizers", "plugin", "timing", "topology", "trainer",
-    "transport",
+    "transport", "balance",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
 READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP_", "MKL_", "LD_")
