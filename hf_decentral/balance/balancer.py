@@ -4,6 +4,7 @@ Under All-Reduce each step has one small all-gather, in which every worker repor
 time per row and the labels that it has loaded::
 
     assign rows -> load -> gather -> views differ, or a host is new or lost?  adopt the reports, and repeat
+                                  -> other shares are faster?  adopt the measured speeds, and repeat
                                   -> compute -> a host is missing from the mean?  repeat the step
 
 Under gossip a worker needs no other's counts, so the gather takes place only every few steps.
@@ -150,7 +151,6 @@ class BatchBalancer:
                 optimizer.zero_grad()
         self._handler.tally.rows.append(rows)
         self._steps += 1
-        self._adopt_measured_speeds(step.sizes, reports)
 
     def _agree_on_shares(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerStepReport]:
         """Load this worker's ranges, and return the live workers' reports once all have the same view."""
@@ -165,10 +165,14 @@ class BatchBalancer:
             every = self._handler.gather_between_hosts(self._gather(own.to_numbers()))
             reports = list(map(WorkerStepReport.from_numbers, every))
             speeds = {report.worker: report.speed for report in reports}
-            if speeds == self._speeds and all(report.view == own.view for report in reports):
+            if speeds != self._speeds or any(report.view != own.view for report in reports):
+                self._speeds, self._rule = speeds, combine_split_rules(report.rule for report in reports)
+                self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
+            elif (chosen := self._choose_speeds(step.sizes, reports)) != speeds:
+                self._speeds = chosen
+            else:
                 self.labels_by_worker = [sum(report.labels) for report in reports]
                 return reports
-            self._speeds, self._rule = speeds, combine_split_rules(report.rule for report in reports)
             self._timer.reset()
 
     def _update_split_rule_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
@@ -259,18 +263,15 @@ class BatchBalancer:
             )
             yield
 
-    def _adopt_measured_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerStepReport]) -> None:
-        if self._policy is None or len(reports) < len(self._speeds):
-            return
-        speeds = self._policy.choose_speeds(
+    def _choose_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerStepReport]) -> Speeds:
+        if self._policy is None:
+            return self._speeds
+        return self._policy.choose_speeds(
             self._steps,
             self._speeds,
             {report.worker: report.time for report in reports},
             lambda speeds: count_rows(assign_rows(sizes, speeds, self._rule)),
         )
-        if speeds != self._speeds:
-            self._speeds = speeds
-            self._timer.reset()
 
 
 @contextmanager

@@ -14,7 +14,8 @@ from torch._compile import _disable_dynamo
 from hf_decentral.balance.shares import Speeds
 from hf_decentral.transport.stopwatch import Stopwatch
 
-_MIN_SAMPLES, _MAX_SAMPLES = 3, 32
+_RECENT_SAMPLES, _MAX_SAMPLES = 3, 32
+_TWO_SAMPLE_ERROR = 0.12
 _JUMP = 1.25  # recent samples that all differ by this factor replace the older ones
 _SMALL_GAIN, _LARGE_GAIN = 1.02, 1.2  # of the step time; a large one is taken at once
 _FIRST_HOLD, _LONGEST_HOLD = 4, 128  # steps from one small change to the next
@@ -37,14 +38,17 @@ class SecondsPerRowEstimator:
         """Record one step's seconds per row."""
         self._samples.append(seconds)
         samples = list(self._samples)
-        older, recent = samples[:-_MIN_SAMPLES], samples[-_MIN_SAMPLES:]
+        older, recent = samples[:-_RECENT_SAMPLES], samples[-_RECENT_SAMPLES:]
         if older and (min(recent) > _JUMP * median(older) or _JUMP * max(recent) < median(older)):
             self._samples = deque(recent, maxlen=_MAX_SAMPLES)
 
     def estimate(self) -> SecondsPerRow:
         """Return the median of the samples, with its error."""
-        if len(self._samples) < _MIN_SAMPLES or not (center := median(self._samples)):
+        if len(self._samples) < 2 or not (center := median(self._samples)):
             return SecondsPerRow()
+        if len(self._samples) == 2:  # enough only if they agree, and for workers that are far apart
+            agree = max(self._samples) < _JUMP * min(self._samples)
+            return SecondsPerRow(center, _TWO_SAMPLE_ERROR) if agree else SecondsPerRow()
         # One sample may be anything, such as a step that compiled.
         deviations = sorted(abs(sample / center - 1) for sample in self._samples)[:-1]
         return SecondsPerRow(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -40,7 +41,7 @@ class BalancedTrainerPatches:
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
         self._loss = TrainerLossInspector(trainer)
-        for name in ("_run_epoch", "get_batch_samples", "training_step"):
+        for name in ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training"):
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
     def _run_epoch(self, run_epoch: Method, **loop: Any) -> None:
@@ -112,6 +113,14 @@ class BalancedTrainerPatches:
         if not trainer.plugin.handler.replicas_differ and not trainer.plugin.settings.slots:
             trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
         return total
+
+    def _finalize_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        """Finish training; ``train_loss`` needs the workers' mean, as each loss is weighted by its share."""
+        trainer = self._trainer
+        if self._started is not None and not trainer.plugin.handler.replicas_differ:
+            gathered = trainer._make_checked_gather("the end of training")(trainer._tr_loss.item())
+            trainer._tr_loss.fill_(fmean(gathered))
+        return original(*args, **kwargs)
 
     def _make_num_items(self, batch: WeightedBatch) -> Tensor | None:
         """Return the ``num_items_in_batch`` that these rows would get under DDP."""

@@ -61,13 +61,13 @@ def simulate(seconds, workers, sizes, steps=200, seed=0, noise=0.0, overhead=0.0
 
     for step in range(steps):
         times = {worker: estimator.estimate() for worker, estimator in estimators.items()}
+        if (chosen := policy.choose_speeds(step, speeds, times, count)) != speeds:
+            speeds, estimators = chosen, {worker: SecondsPerRowEstimator() for worker in speeds}
         history.append(list(count(speeds).values()))
         for worker, ranges in assign_rows(sizes, speeds, SplitRule()).items():
             rows = history[-1][worker]
             own = seconds(step, worker) * (rows + overhead * len(ranges)) * draw.lognormvariate(0, noise)
             estimators[worker].add_sample(own / rows)
-        if (chosen := policy.choose_speeds(step, speeds, times, count)) != speeds:
-            speeds, estimators = chosen, {worker: SecondsPerRowEstimator() for worker in speeds}
     return history
 
 

@@ -146,7 +146,7 @@ def measured_speeds(rank, folder):
     steps = []
     for batch in ours.model.batches:
         steps = [*steps, 0] if batch == "step" else [*steps[:-1], steps[-1] + len(batch)]
-    first = [4] * 5 + [6] * 9 + [2] * 4
+    first = [4] * 3 + [6] * 10 + [2] * 5
     assert steps == ([8 - rows for rows in first] if rank else first)
 
 
@@ -235,6 +235,12 @@ def an_endless_sampler_is_read_in_step(rank, folder):
     assert sorted(every[0] + every[1]) == sorted([*range(32)] * 6)
 
 
+def the_final_loss_is_the_mean_of_all_workers(rank, folder):
+    make = partial(make_trainer, folder, cases.SumOverLabels, cases.Rows)
+    unlogged = make({"logging_steps": 100}, balance="3,1").train().training_loss
+    assert unlogged == pytest.approx(make({}).train().training_loss, rel=1e-5)
+
+
 def too_many_shares_are_refused(rank, folder):
     with pytest.raises(SettingsError, match="3,2,1"):
         make_trainer(folder, cases.SumOverLabels, cases.Rows, {}, balance="3,2,1").train()
@@ -245,6 +251,7 @@ def run_scenarios(rank, folder):
     resume_is_bitwise(rank, folder)
     batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder)
     too_many_shares_are_refused(rank, folder)
+    the_final_loss_is_the_mean_of_all_workers(rank, folder)
     a_shuffled_stream_is_read_once(rank, folder)
     an_endless_sampler_is_read_in_step(rank, folder)
     measured_speeds(rank, folder)
