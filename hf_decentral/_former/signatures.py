@@ -25,7 +25,7 @@ PATCHES: dict[str, list[Callable[[ModuleType], None]]] = defaultdict(list)
 """The functions to apply to a module after its import, by module name."""
 
 
-def _register_patch(target: str, make_replacement: Function) -> None:
+def _register_compatibility_patch(target: str, make_replacement: Function) -> None:
     """Arrange for the attribute ``target`` to be replaced when its module is imported.
 
     ``target`` is ``module:name`` or ``module:Class.name``. ``make_replacement`` receives its current value
@@ -42,10 +42,10 @@ def _register_patch(target: str, make_replacement: Function) -> None:
 
 
 def _add_class_attribute(target: str, member: object) -> None:
-    _register_patch(target, lambda _: member)
+    _register_compatibility_patch(target, lambda _: member)
 
 
-def _register_adapter(
+def _register_old_signature_shim(
     target: str, keywords: str, when: Predicate | None = None
 ) -> Callable[[Function], Function]:
     """Return a decorator that installs a backward-compatibility adapter on the function ``target``.
@@ -65,7 +65,7 @@ def _register_adapter(
             vars(call).update(former_keywords=former, former_adapter=adapter)
             return call
 
-        _register_patch(target, wrap)
+        _register_compatibility_patch(target, wrap)
         return adapter
 
     return register
@@ -79,7 +79,7 @@ def _has_argument_at(position: int, kind: Any = object) -> Predicate:
 
 
 def _accept_old_argument_names(target: str, **new: str) -> None:
-    @_register_adapter(target, " ".join(new))
+    @_register_old_signature_shim(target, " ".join(new))
     def adapter(current: Function, *args: Any, **kwargs: Any) -> Any:
         renamed = {new[old]: kwargs.pop(old) for old in new if old in kwargs}
         return current(*args, **(kwargs | renamed))  # dataclasses.replace passes both names
@@ -95,7 +95,7 @@ def _declare_former_keywords(target: str, keywords: str) -> None:
         vars(current).update(former_keywords=frozenset(keywords.split()))
         return current
 
-    _register_patch(target, mark)
+    _register_compatibility_patch(target, mark)
 
 
 def _accept_old_field_names(cls: str, **new: str) -> None:
@@ -144,21 +144,23 @@ _declare_former_keywords("transport.memory:InMemoryTransport.start", "lane")
 _declare_former_keywords("transport.processes:ProcessTransport.start", "lane")
 
 
-@_register_adapter("engine.attach:decentralize", "early")
+@_register_old_signature_shim("engine.attach:decentralize", "early")
 def _drop_obsolete_early_keyword(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
     return current(*args, **kwargs)
 
 
-@_register_adapter(
+@_register_old_signature_shim(
     "errors:DecentralizedError.__init__", "", lambda args, kwargs: len(args) < 3 and not kwargs
 )
 def _adapt_error_init(init: Function, self: Exception, *text: object) -> None:
     self.args = text
 
 
-@_register_adapter("errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4)
+@_register_old_signature_shim(
+    "errors:PeerLost.__init__", "text", lambda args, kwargs: len(args) + len(kwargs) == 4
+)
 def _adapt_peer_lost_init(init: Function, self: Any, text: str, workers: tuple[int, ...], round: int) -> None:
     self.args, self.workers, self.round = (text,), workers, round
 
@@ -185,7 +187,7 @@ def _adapt_legacy_land_callback(exchange: Function, land: Function) -> tuple[Fun
     return begin, lambda x, arrived, state: land(x, arrived, sent.pop(id(state), arrived), state)
 
 
-@_register_adapter(
+@_register_old_signature_shim(
     "averaging.base:Averaging.__init__",
     "orders whole mutual push check_topology check_optimizer",
     lambda args, kwargs: (
@@ -231,14 +233,14 @@ def _cast_numeric_defaults(defaults: Sequence[Any], is_integer: Sequence[bool]) 
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
-@_register_adapter("names:RegistryEntry.__init__", "make whole", _has_argument_at(4))
+@_register_old_signature_shim("names:RegistryEntry.__init__", "make whole", _has_argument_at(4))
 def _adapt_averaging_entry_init(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:
     init(self, make, summary, _cast_numeric_defaults(defaults, whole))
 
 
-@_register_adapter("codecs:CodecEntry.__init__", "make whole", _has_argument_at(2, Callable))
+@_register_old_signature_shim("codecs:CodecEntry.__init__", "make whole", _has_argument_at(2, Callable))
 def _adapt_codec_entry_init(
     init: Function,
     self: Any,
@@ -250,19 +252,19 @@ def _adapt_codec_entry_init(
     init(self, lambda *numbers: make(False, *numbers), "", _cast_numeric_defaults(defaults, whole), gamma)
 
 
-@_register_adapter("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
+@_register_old_signature_shim("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
 def _adapt_codec_init(init: Function, self: Any, spreads: bool = False) -> None:
     init(self)
     self.spreads = spreads
 
 
-@_register_adapter("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
+@_register_old_signature_shim("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
 def _adapt_blockwise_codec_init(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
     init(self, bits)
     self.spreads = spreads
 
 
-@_register_adapter("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
+@_register_old_signature_shim("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
 def _adapt_half_codec_init(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
     init(self, dtype)
     self.spreads = spreads
@@ -274,7 +276,7 @@ _add_class_attribute(
 )
 
 
-@_register_adapter("topology:Entry.__init__", "make", _has_argument_at(3, bool))
+@_register_old_signature_shim("topology:Entry.__init__", "make", _has_argument_at(3, bool))
 def _adapt_topology_entry_init(
     init: Function, self: Any, make: Function, summary: str, exact: bool = False,
     serves: Function = lambda _: True, defaults: Any = (), drawn: bool = False,
@@ -282,7 +284,7 @@ def _adapt_topology_entry_init(
     init(self, make, summary, defaults, exact=exact, serves=serves, drawn=drawn)
 
 
-@_register_adapter("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
+@_register_old_signature_shim("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
 def _adapt_topology_init(
     init: Function, self: Any, name: str, workers: int, period: int | None, at: Function, phases: Any = (),
     hosts: Any = None, least: float = 0.0, push: bool = False,

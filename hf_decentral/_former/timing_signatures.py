@@ -9,7 +9,7 @@ from hf_decentral._former.signatures import (
     _accept_old_field_names,
     _add_class_attribute,
     _has_argument_at,
-    _register_adapter,
+    _register_old_signature_shim,
 )
 
 _accept_old_field_names("timing.cluster:Cluster", crowding="contention")
@@ -25,12 +25,12 @@ _add_class_attribute(
 )
 
 
-@_register_adapter("timing.measured:ClusterProfile.stretched", "wire")
+@_register_old_signature_shim("timing.measured:ClusterProfile.stretched", "wire")
 def _accept_old_wire_argument(current: Function, self: Any, compute: float = 1.0, wire: float = 1.0) -> Any:
     return current(self, compute, link=wire, inside=wire)
 
 
-@_register_adapter(
+@_register_old_signature_shim(
     "simulator.pairs:Replicas.__init__", "", lambda args, kwargs: len(args) == 1 and not kwargs
 )
 def _allow_replicas_init_without_arguments(init: Function, self: Any) -> None:
@@ -39,7 +39,9 @@ def _allow_replicas_init_without_arguments(init: Function, self: Any) -> None:
     """
 
 
-@_register_adapter("simulator.pairs:PairwiseGossipSimulator.__init__", "split", _has_argument_at(5, bool))
+@_register_old_signature_shim(
+    "simulator.pairs:PairwiseGossipSimulator.__init__", "split", _has_argument_at(5, bool)
+)
 def _accept_old_split_argument(
     init: Function, self: Any, cluster: Any, neighbours: Any, seed: int = 0, message_bytes: float = 0.0,
     split: bool = False, deaths: Any = None, joins: Any = None,

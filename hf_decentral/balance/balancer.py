@@ -23,12 +23,12 @@ from torch import Tensor, nn
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import (
     LossReduction,
+    MicroBatchSplitLimits,
     RowRange,
     Speeds,
-    SplitRule,
-    assign_rows,
-    combine_split_rules,
-    count_rows,
+    assign_rows_to_workers,
+    count_rows_per_worker,
+    take_strictest_split_limits,
 )
 from hf_decentral.balance.speed import ComputeTimer, RebalancePolicy, SecondsPerRow
 from hf_decentral.checkpoint.disks import Gather
@@ -65,7 +65,7 @@ class WorkerStepReport(NamedTuple):
         )
 
 
-class WeightedBatch(NamedTuple):
+class WeightedMicroBatch(NamedTuple):
     """One forward pass of this worker.
 
     Attributes:
@@ -83,7 +83,7 @@ class WeightedBatch(NamedTuple):
     is_last: bool
 
 
-class LossCallbacks(NamedTuple):
+class LossInspectionCallbacks(NamedTuple):
     """What the balancer needs to know about a script's loss.
 
     Attributes:
@@ -93,7 +93,7 @@ class LossCallbacks(NamedTuple):
     """
 
     count_labels: Callable[[Any], float | None]
-    find_split_rule: Callable[[GlobalBatchReader, GlobalBatch], SplitRule]
+    find_split_rule: Callable[[GlobalBatchReader, GlobalBatch], MicroBatchSplitLimits]
 
 
 class BatchBalancer:
@@ -112,7 +112,7 @@ class BatchBalancer:
         accelerator: Accelerator,
         handler: SyncHandler,
         gather: Gather,
-        loss: LossCallbacks,
+        loss: LossInspectionCallbacks,
         worker: int,
         fixed_speeds: Sequence[float],
     ) -> None:
@@ -120,7 +120,7 @@ class BatchBalancer:
         self._worker, self.workers = worker, len(fixed_speeds)
         self._policy = None if any(fixed_speeds) else RebalancePolicy()
         self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
-        self._rule, self._next_trial, self._trial_gap = SplitRule(), 0, 1
+        self._rule, self._next_trial, self._trial_gap = MicroBatchSplitLimits(), 0, 1
         self._timer = ComputeTimer(accelerator.device.type == "cuda")
         self._steps = 0
         self._is_incomplete = False
@@ -128,19 +128,19 @@ class BatchBalancer:
 
     def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
         """Return the ranges that this worker computes in a step of these sizes, if the shares stay."""
-        return assign_rows(sizes, self._speeds, self._rule)[self._worker]
+        return assign_rows_to_workers(sizes, self._speeds, self._rule)[self._worker]
 
     def iterate_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, models: Sequence[nn.Module]
-    ) -> Iterator[WeightedBatch]:
+    ) -> Iterator[WeightedMicroBatch]:
         """Yield this worker's inputs of a step; the caller runs forward and backward on each. Collective.
 
         Only the last synchronizes gradients. If a host was lost meanwhile, the gradients are zeroed, and the
         step begins again with that host's rows shared among the others.
         """
         while True:
-            reports = self._agree_on_shares(reader, step)
-            rows = count_rows(assign_rows(step.sizes, self._speeds, self._rule))
+            reports = self._agree_on_row_assignment(reader, step)
+            rows = count_rows_per_worker(assign_rows_to_workers(step.sizes, self._speeds, self._rule))
             with self._timer.time_step(models, rows[self._worker]):
                 for batch in self._iterate_weighted_batches(reader, step, reports):
                     with self._configure_accelerator(batch, models):
@@ -152,13 +152,15 @@ class BatchBalancer:
         self._handler.tally.rows.append(rows)
         self._steps += 1
 
-    def _agree_on_shares(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerStepReport]:
+    def _agree_on_row_assignment(
+        self, reader: GlobalBatchReader, step: GlobalBatch
+    ) -> list[WorkerStepReport]:
         """Load this worker's ranges, and return the live workers' reports once all have the same view."""
         steps = self._steps
         due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
         gathers = not self._handler.replicas_differ or (due and self._policy is not None)
         while True:
-            gathers |= self._update_split_rule_if_due(reader, step)
+            gathers |= self._retest_loss_splitting_if_due(reader, step)
             own = self._load_rows_and_build_report(reader, step)
             if not gathers:
                 return [own]
@@ -166,16 +168,19 @@ class BatchBalancer:
             reports = list(map(WorkerStepReport.from_numbers, every))
             speeds = {report.worker: report.speed for report in reports}
             if speeds != self._speeds or any(report.view != own.view for report in reports):
-                self._speeds, self._rule = speeds, combine_split_rules(report.rule for report in reports)
+                self._speeds, self._rule = (
+                    speeds,
+                    take_strictest_split_limits(report.rule for report in reports),
+                )
                 self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
-            elif (chosen := self._choose_speeds(step.sizes, reports)) != speeds:
+            elif (chosen := self._choose_worker_speeds(step.sizes, reports)) != speeds:
                 self._speeds = chosen
             else:
                 self.labels_by_worker = [sum(report.labels) for report in reports]
                 return reports
             self._timer.reset()
 
-    def _update_split_rule_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
+    def _retest_loss_splitting_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
         """Try the loss when the shares first become unequal, and after ever longer gaps; return whether due.
 
         A single batch may hide that a loss is no mean, for example if all its rows have one class.
@@ -185,7 +190,7 @@ class BatchBalancer:
             return False
         self._next_trial, self._trial_gap = self._steps + self._trial_gap, 2 * self._trial_gap
         if self._rule.reduction is not LossReduction.INDIVISIBLE:
-            self._rule = combine_split_rules([self._rule, self._loss.find_split_rule(reader, step)])
+            self._rule = take_strictest_split_limits([self._rule, self._loss.find_split_rule(reader, step)])
         return True
 
     def _load_rows_and_build_report(self, reader: GlobalBatchReader, step: GlobalBatch) -> WorkerStepReport:
@@ -203,7 +208,7 @@ class BatchBalancer:
 
     def _iterate_weighted_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerStepReport]
-    ) -> Iterator[WeightedBatch]:
+    ) -> Iterator[WeightedMicroBatch]:
         ranges, accumulation = self.get_own_row_ranges(step.sizes), len(step.batches) // self.workers
         is_local = self._handler.replicas_differ
         counted = [report.labels for report in reports if not is_local or report.worker == self._worker]
@@ -220,7 +225,7 @@ class BatchBalancer:
             first = rows.batch // accumulation * accumulation
             own = sum(labels if is_local else labels[first : first + accumulation])
             place = index == 0, index == len(ranges) - 1
-            yield WeightedBatch(step.loaded[rows], scale * weight, own, sum(labels), *place)
+            yield WeightedMicroBatch(step.loaded[rows], scale * weight, own, sum(labels), *place)
 
     def _compute_loss_weight(self, step: GlobalBatch, rows: RowRange, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""
@@ -237,7 +242,9 @@ class BatchBalancer:
         return count / (labels[rows.batch] or 1)
 
     @contextmanager
-    def _configure_accelerator(self, batch: WeightedBatch, models: Sequence[nn.Module]) -> Iterator[None]:
+    def _configure_accelerator(
+        self, batch: WeightedMicroBatch, models: Sequence[nn.Module]
+    ) -> Iterator[None]:
         """Make the Accelerator weight a batch's loss, and synchronize only after the last batch."""
         accelerator, backward = self._accelerator, self._accelerator.backward
 
@@ -263,14 +270,14 @@ class BatchBalancer:
             )
             yield
 
-    def _choose_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerStepReport]) -> Speeds:
+    def _choose_worker_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerStepReport]) -> Speeds:
         if self._policy is None:
             return self._speeds
         return self._policy.choose_speeds(
             self._steps,
             self._speeds,
             {report.worker: report.time for report in reports},
-            lambda speeds: count_rows(assign_rows(sizes, speeds, self._rule)),
+            lambda speeds: count_rows_per_worker(assign_rows_to_workers(sizes, speeds, self._rule)),
         )
 
 

@@ -21,18 +21,19 @@ from hf_decentral.seeding import use_temporary_seed
 _IGNORED_LABEL = -100
 
 
-def count_labels(inputs: Any, shifts: bool) -> float | None:
+def count_labels(inputs: Any, skip_first_label: bool) -> float | None:
     """Return the number of ``labels`` that are not -100, or None if the inputs have no such tensor.
 
     Args:
-        shifts: whether the loss leaves out each row's first label, as that of a causal language model does.
+        skip_first_label: whether the loss leaves out each row's first label, as that of a causal language
+            model does.
     """
     if not isinstance(inputs, Mapping):
         return None
     labels = inputs.get("shift_labels", inputs.get("labels"))
     if not isinstance(labels, Tensor):
         return None
-    if shifts and "shift_labels" not in inputs:
+    if skip_first_label and "shift_labels" not in inputs:
         labels = labels[..., 1:]
     return float(labels.ne(_IGNORED_LABEL).sum())
 
@@ -47,7 +48,7 @@ def has_module(models: Sequence[nn.Module], kind: type) -> bool:
     return any(isinstance(module, kind) for model in models for module in model.modules())
 
 
-def load_batch_and_two_parts(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
+def load_batch_and_its_two_parts(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
     """Return the inputs of a step's largest micro-batch and, if it can be split, of two unequal parts."""
     rows = max(step.batches, key=len)
     size, cut = len(rows), min_rows
@@ -56,16 +57,17 @@ def load_batch_and_two_parts(reader: GlobalBatchReader, step: GlobalBatch, min_r
     trial = GlobalBatch([rows, rows], {})
     reader.load_ranges(trial, ranges)
     whole, again, *parts = (trial.loaded[part] for part in ranges)
-    if parts and _is_random_and_batch_first(whole, again, size):  # such as masks drawn by the collator
+    if parts and _should_slice_collated_batch(whole, again, size):  # such as masks drawn by the collator
         parts = [{name: x[span] for name, x in whole.items()} for span in (slice(cut), slice(cut, size))]
     return [whole, *parts]
 
 
-def _is_random_and_batch_first(inputs: Any, again: Any, size: int) -> bool:
+def _should_slice_collated_batch(inputs: Any, collated_again: Any, batch_size: int) -> bool:
+    """Return whether the collator is random, so that only slices of one result can be compared with it."""
     return (
         isinstance(inputs, Mapping)
-        and all(isinstance(x, Tensor) and x.shape[:1] == (size,) for x in inputs.values())
-        and not all(torch.equal(inputs[name], again[name]) for name in inputs)
+        and all(isinstance(x, Tensor) and x.shape[:1] == (batch_size,) for x in inputs.values())
+        and not all(torch.equal(inputs[name], collated_again[name]) for name in inputs)
     )
 
 
@@ -107,7 +109,7 @@ class ClassWeightDetector(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def starts_collectives(function: Callable[[], object]) -> bool:
+def calls_any_collective(function: Callable[[], object]) -> bool:
     """Call ``function``, and return whether it used torch.distributed's default group."""
     group: Any = dist.group.WORLD
     before = group and group._get_sequence_number_for_group()

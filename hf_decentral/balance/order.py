@@ -32,7 +32,7 @@ class CannotBalanceError(Exception):
     """Raised on all workers if a run must keep equal shares; its text says why. Handled internally."""
 
 
-def iterate_sampler_rounds(loader: Any, epoch: int, gather: Gather) -> Iterator[Sequence[Rows]]:
+def iterate_sampler_batches_by_worker(loader: Any, epoch: int, gather: Gather) -> Iterator[Sequence[Rows]]:
     """Yield the rounds of a prepared loader's epoch, padded at the end as Accelerate does. Collective."""
     shard, sampler = loader.batch_sampler, loader.batch_sampler.batch_sampler
     if loader.rng_types is not None:
@@ -54,7 +54,9 @@ def iterate_sampler_rounds(loader: Any, epoch: int, gather: Gather) -> Iterator[
     else:
         raise CannotBalanceError("the workers' samplers draw different rows")
     shards = (
-        BatchSamplerShard(_DrawnBatches(copy, shard), shard.num_processes, worker, shard.split_batches)
+        BatchSamplerShard(
+            _PrefetchedBatchSampler(copy, shard), shard.num_processes, worker, shard.split_batches
+        )
         for worker, copy in enumerate(tee(chain(first, batches), shard.num_processes))
     )
     yield from zip(*shards, strict=True)
@@ -67,7 +69,7 @@ def _has_length(sampler: Any) -> bool:
         return False
 
 
-class _DrawnBatches:
+class _PrefetchedBatchSampler:
     """Batches that were drawn already, in the form of the batch sampler that ``BatchSamplerShard`` takes."""
 
     def __init__(self, batches: Iterator[Rows], shard: BatchSamplerShard) -> None:
@@ -77,7 +79,7 @@ class _DrawnBatches:
         return map(list, self._batches)  # copies, since the shard pads the last one in place
 
 
-def iterate_stream_rounds(
+def iterate_stream_batches_by_worker(
     loader: Any, make_loader: Callable[..., Iterable[Rows]], workers: int, epoch: int, gather: Gather
 ) -> Iterator[Sequence[Rows]]:
     """Yield the rounds of a stream, which every worker reads whole. Its first rows pad the last. Collective.

@@ -22,8 +22,8 @@ from hf_decentral.balance.order import (
     Rows,
     end_streams_together,
     group_items,
-    iterate_sampler_rounds,
-    iterate_stream_rounds,
+    iterate_sampler_batches_by_worker,
+    iterate_stream_batches_by_worker,
 )
 from hf_decentral.balance.shares import RowRange
 from hf_decentral.checkpoint.disks import Gather
@@ -47,7 +47,7 @@ class GlobalBatch(NamedTuple):
         return [len(rows) for rows in self.batches]
 
 
-class _RangeCollator(Dataset[GlobalBatch]):
+class _RowRangeCollator(Dataset[GlobalBatch]):
     """Loads the requested ranges of a step; a data set, so that DataLoader's processes can do it."""
 
     def __init__(self, dataset: Any, collate: Callable[[Rows], Any]) -> None:
@@ -100,7 +100,7 @@ class GlobalBatchReader:
         else:
             self._splitter = loader if self.is_stream else loader.batch_sampler
         self._check_all_workers_rows_visible()
-        self._collator = _RangeCollator(self._dataset, loader.collate_fn)
+        self._collator = _RowRangeCollator(self._dataset, loader.collate_fn)
 
     def _check_all_workers_rows_visible(self) -> None:
         splitter = self._splitter
@@ -128,9 +128,9 @@ class GlobalBatchReader:
         if self.is_stream:
             processes = loader.num_workers, loader.prefetch_factor
             make = partial(self._make_loader, self._dataset, None, *processes, loader.batch_size)
-            rounds = iterate_stream_rounds(loader, make, self._workers, epoch, self._gather)
+            rounds = iterate_stream_batches_by_worker(loader, make, self._workers, epoch, self._gather)
         else:
-            rounds = iterate_sampler_rounds(loader, epoch, self._gather)
+            rounds = iterate_sampler_batches_by_worker(loader, epoch, self._gather)
         groups = group_items(islice(rounds, skip, None), accumulation)
         steps = ([rows for own in zip(*group, strict=True) for rows in own] for group in groups)
         if self.is_stream:

@@ -24,7 +24,7 @@ class LossReduction(IntEnum):
     INDIVISIBLE = 3
 
 
-class SplitRule(NamedTuple):
+class MicroBatchSplitLimits(NamedTuple):
     """How the micro-batches of a model and loss may be split. In each field, larger is stricter.
 
     Attributes:
@@ -55,13 +55,15 @@ class RowRange(NamedTuple):
         return self.stop - self.start
 
 
-def combine_split_rules(rules: Iterable[Sequence[float]]) -> SplitRule:
+def take_strictest_split_limits(rules: Iterable[Sequence[float]]) -> MicroBatchSplitLimits:
     """Return the rule that is at least as strict as each of ``rules``."""
     reduction, min_rows, lockstep = map(max, zip(*rules, strict=True))
-    return SplitRule(LossReduction(int(reduction)), int(min_rows), bool(lockstep))
+    return MicroBatchSplitLimits(LossReduction(int(reduction)), int(min_rows), bool(lockstep))
 
 
-def assign_rows(sizes: Sequence[int], speeds: Speeds, rule: SplitRule) -> dict[int, list[RowRange]]:
+def assign_rows_to_workers(
+    sizes: Sequence[int], speeds: Speeds, rule: MicroBatchSplitLimits
+) -> dict[int, list[RowRange]]:
     """Return each worker's ranges of rows, so that the slowest finishes as early as possible.
 
     Every row is in one range, every worker gets at least one range, and no range crosses micro-batches.
@@ -70,22 +72,24 @@ def assign_rows(sizes: Sequence[int], speeds: Speeds, rule: SplitRule) -> dict[i
     Args:
         sizes: the rows of each micro-batch; there are at least as many of these as workers.
     """
-    return _assign_rows(tuple(sizes), tuple(sorted(speeds.items())), rule)
+    return _assign_rows_cached(tuple(sizes), tuple(sorted(speeds.items())), rule)
 
 
 @lru_cache(maxsize=8)
-def _assign_rows(
-    sizes: tuple[int, ...], speeds: tuple[tuple[int, float], ...], rule: SplitRule
+def _assign_rows_cached(
+    sizes: tuple[int, ...], speeds: tuple[tuple[int, float], ...], rule: MicroBatchSplitLimits
 ) -> dict[int, list[RowRange]]:
     workers, rates = zip(*speeds, strict=True)
     is_even = len(set(rates)) == 1 and len(sizes) % len(rates) == 0
     unit_rows = max(sizes) if is_even or rule.reduction is LossReduction.INDIVISIBLE else rule.min_rows
     units = [
-        unit for batch, size in enumerate(sizes) for unit in _split_range(RowRange(batch, 0, size), unit_rows)
+        unit
+        for batch, size in enumerate(sizes)
+        for unit in _split_row_range(RowRange(batch, 0, size), unit_rows)
     ]
     for minimum in range(1, len(units) // len(rates) + 1):
         counts, remaining = _apportion_by_speed(len(units), rates, minimum), iter(units)
-        ranges = [_merge_ranges(islice(remaining, count)) for count in counts]
+        ranges = [_merge_adjacent_ranges(islice(remaining, count)) for count in counts]
         passes = max(map(len, ranges))
         if not rule.lockstep or min(counts) >= passes:
             break
@@ -94,13 +98,13 @@ def _assign_rows(
     return dict(zip(workers, ranges, strict=True))
 
 
-def _split_range(rows: RowRange, unit_rows: int) -> list[RowRange]:
+def _split_row_range(rows: RowRange, unit_rows: int) -> list[RowRange]:
     """Split a range into units of ``unit_rows`` rows; the last one also takes the remainder."""
     starts = range(rows.start, max(rows.start + 1, rows.stop - unit_rows + 1), unit_rows)
     return [RowRange(rows.batch, *ends) for ends in zip(starts, [*starts[1:], rows.stop], strict=True)]
 
 
-def _merge_ranges(units: Iterable[RowRange]) -> list[RowRange]:
+def _merge_adjacent_ranges(units: Iterable[RowRange]) -> list[RowRange]:
     groups = (list(group) for _, group in groupby(units, key=lambda unit: unit.batch))
     return [group[0]._replace(stop=group[-1].stop) for group in groups]
 
@@ -120,20 +124,25 @@ def _split_into_forward_passes(ranges: list[RowRange], passes: int, unit_rows: i
     """Halve a worker's largest ranges until it has ``passes`` of them; pad if they cannot be halved."""
     while len(ranges) < passes:
         largest = max(ranges, key=lambda rows: rows.size)
-        units, at = _split_range(largest, unit_rows), ranges.index(largest)
+        units, at = _split_row_range(largest, unit_rows), ranges.index(largest)
         if len(units) == 1:
             return ranges + [largest._replace(is_padding=True)] * (passes - len(ranges))
         half = len(units) // 2
-        ranges = [*ranges[:at], *_merge_ranges(units[:half]), *_merge_ranges(units[half:]), *ranges[at + 1 :]]
+        ranges = [
+            *ranges[:at],
+            *_merge_adjacent_ranges(units[:half]),
+            *_merge_adjacent_ranges(units[half:]),
+            *ranges[at + 1 :],
+        ]
     return ranges
 
 
-def count_rows(assignment: Mapping[int, Sequence[RowRange]]) -> dict[int, int]:
+def count_rows_per_worker(assignment: Mapping[int, Sequence[RowRange]]) -> dict[int, int]:
     """Return the number of rows that each worker computes."""
     return {worker: sum(rows.size for rows in ranges) for worker, ranges in assignment.items()}
 
 
-def summarize_shares(
+def summarize_row_shares_by_host(
     steps: Sequence[Mapping[int, int]], hosts: Sequence[int]
 ) -> tuple[dict[int, float], dict[int, float]]:
     """Return each host's part of the last step's rows, and its usual rows as a multiple of an equal share.

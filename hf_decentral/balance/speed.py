@@ -22,7 +22,7 @@ _FIRST_HOLD, _LONGEST_HOLD = 4, 128  # steps from one small change to the next
 
 
 class SecondsPerRow(NamedTuple):
-    """A worker's seconds for one row, and their relative standard error. Both are 0 until they are known."""
+    """A worker's forward and backward time for one example (row), and its relative error; 0 if unknown."""
 
     seconds: float = 0.0
     error: float = 0.0

@@ -102,14 +102,20 @@ def _balance_workers(profile: ClusterProfile, global_batch: float | None, notes:
 
     If the batch size is known, workers get the whole rows that training would give them.
     """
-    from hf_decentral.balance.shares import SplitRule, assign_rows, count_rows
+    from hf_decentral.balance.shares import (
+        MicroBatchSplitLimits,
+        assign_rows_to_workers,
+        count_rows_per_worker,
+    )
     from hf_decentral.timing.balancing import balance_cluster, list_speeds
 
     balanced = balance_cluster(profile)
     if balanced is profile or global_batch is None or global_batch > _MAX_COUNTED_ROWS:
         return balanced
     sizes = [max(1, round(global_batch / profile.workers))] * profile.workers
-    rows = count_rows(assign_rows(sizes, dict(enumerate(list_speeds(profile))), SplitRule()))
+    rows = count_rows_per_worker(
+        assign_rows_to_workers(sizes, dict(enumerate(list_speeds(profile))), MicroBatchSplitLimits())
+    )
     if (balanced := balance_cluster(profile, list(rows.values()))) is profile:
         notes.append(f"a global batch of {global_batch:g} has too few rows to share by speed")
     return balanced

@@ -14,11 +14,16 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
 
-from hf_decentral.balance.balancer import BatchBalancer, LossCallbacks, WeightedBatch, replace_attributes
+from hf_decentral.balance.balancer import (
+    BatchBalancer,
+    LossInspectionCallbacks,
+    WeightedMicroBatch,
+    replace_attributes,
+)
 from hf_decentral.balance.losses import count_labels, find_min_rows_per_pass, has_module
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.balance.shares import LossReduction, SplitRule
+from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import ParameterError, SettingsError
@@ -30,7 +35,7 @@ _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 
 
 def create_batch_balancer(
-    plugin: Plugin, loader: Any, gather: Gather, loss: LossCallbacks
+    plugin: Plugin, loader: Any, gather: Gather, loss: LossInspectionCallbacks
 ) -> tuple[BatchBalancer, GlobalBatchReader]:
     """Return the balancer of a run whose models are prepared, and a reader of its loader. Collective.
 
@@ -54,7 +59,7 @@ def create_batch_balancer(
     else:
         hosts = handler.find_worker_hosts() or [0] * processes
     worker = (settings.slot or 0) * processes + accelerator.process_index
-    speeds = _expand_fixed_speeds(settings.balance, hosts)
+    speeds = _parse_fixed_worker_speeds(settings.balance, hosts)
     reader = GlobalBatchReader(loader, len(hosts), gather)
     handler.tally.worker_hosts = list(hosts)
     return BatchBalancer(accelerator, handler, gather, loss, worker, speeds), reader
@@ -71,7 +76,7 @@ def fall_back_to_equal_shares(plugin: Plugin, reason: CannotBalanceError) -> Non
     plugin.report.warn_of_equal_shares(str(reason))
 
 
-def _expand_fixed_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
+def _parse_fixed_worker_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
     """Return each worker's speed from the ``balance`` setting, or zeros if they are to be measured."""
     if balance in (SPEED, EQUAL):
         return [0.0] * len(hosts)
@@ -96,7 +101,7 @@ class BalancedLoader:
 
     def __init__(self, plugin: Plugin, loader: Any, count: Callable[[Any], float] | None = None) -> None:
         self._plugin, self.loader, self._epoch = plugin, loader, 0
-        self._loss = LossCallbacks(count or self._count_labels, self._find_split_rule)
+        self._loss = LossInspectionCallbacks(count or self._count_labels, self._find_split_rule)
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._is_equal = False
 
@@ -164,21 +169,21 @@ class BalancedLoader:
             return
         accelerator, (balancer, reader) = self._plugin.accelerator, self._started
         for batch in balancer.iterate_batches(reader, step, self._plugin.handler.models):
-            guard = _AccumulationGuard(self._plugin, batch)
+            guard = _MicroBatchLoopChecker(self._plugin, batch)
             with replace_attributes(accelerator, **guard.make_accelerator_overrides()):
                 yield send_to_device(batch.inputs, accelerator.device, non_blocking=True)
             guard.check()
 
     def _count_labels(self, inputs: Any) -> float | None:
-        return count_labels(inputs, any(map(_shifts_labels, self._plugin.handler.models)))
+        return count_labels(inputs, any(map(_has_causal_lm_loss, self._plugin.handler.models)))
 
-    def _find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> SplitRule:
+    def _find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
         models = self._plugin.handler.models
         lockstep = has_module(models, nn.SyncBatchNorm)
-        return SplitRule(LossReduction.MEAN_OVER_LABELS, find_min_rows_per_pass(models), lockstep)
+        return MicroBatchSplitLimits(LossReduction.MEAN_OVER_LABELS, find_min_rows_per_pass(models), lockstep)
 
 
-def _shifts_labels(model: nn.Module) -> bool:
+def _has_causal_lm_loss(model: nn.Module) -> bool:
     """Return whether the outermost transformers model in ``model`` is a causal language model."""
     inner: Any = next((m for m in model.modules() if hasattr(type(m), "loss_function")), None)
     if inner is None or getattr(inner.config, "is_encoder_decoder", False):
@@ -187,10 +192,10 @@ def _shifts_labels(model: nn.Module) -> bool:
     return LOSS_MAPPING.get(kind) is ForCausalLMLoss if kind else bool(inner.can_generate())
 
 
-class _AccumulationGuard:
+class _MicroBatchLoopChecker:
     """Checks that a loop treats one micro-batch as a part of a step, since workers get unequally many."""
 
-    def __init__(self, plugin: Plugin, batch: WeightedBatch) -> None:
+    def __init__(self, plugin: Plugin, batch: WeightedMicroBatch) -> None:
         self._accelerator, self._optimizers, self._batch = (
             plugin.accelerator,
             plugin.handler.optimizers,
@@ -246,11 +251,13 @@ def _refuse_collective(name: str, *args: Any, **kwargs: Any) -> NoReturn:
     )
 
 
-def balance_loader(plugin: Plugin, loader: Any, count: Callable[[Any], float] | None) -> Any:
+def make_speed_balanced_loader(
+    plugin: Plugin, loader: Any, count_labels: Callable[[Any], float] | None
+) -> Any:
     """Prepare a loader if necessary, and wrap it unless the run has one worker or asks for equal shares."""
     settings = plugin.settings
     if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):
         loader = plugin.accelerator.prepare(plugin.shard(loader))
     if is_only_worker(plugin) or (settings.balance == EQUAL and settings.is_explicitly_set("balance")):
         return loader
-    return BalancedLoader(plugin, loader, count)
+    return BalancedLoader(plugin, loader, count_labels)

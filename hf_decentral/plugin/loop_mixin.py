@@ -41,9 +41,9 @@ class LoopMixin:
             count_labels: a function that returns the number by which a batch's loss is divided. By default
                 that is its ``labels`` other than -100, or its rows if it has none.
         """
-        from hf_decentral.plugin.balance import balance_loader
+        from hf_decentral.plugin.balance import make_speed_balanced_loader
 
-        return balance_loader(self, loader, count_labels)
+        return make_speed_balanced_loader(self, loader, count_labels)
 
     def steps(
         self: Plugin, total: int, start: int | None = None, same: Mapping[str, object] | None = None

@@ -151,10 +151,10 @@ class RunReport:
         self.warn_if_unbalanced()
         if self._equal_reason or not self._tally.rows:
             return replace(run, equal_reason=self._equal_reason)
-        from hf_decentral.balance.shares import summarize_shares
+        from hf_decentral.balance.shares import summarize_row_shares_by_host
 
         units = self._tally.worker_hosts if run.unit == "host" else self._units
-        shares, loads = summarize_shares(self._tally.rows, units)
+        shares, loads = summarize_row_shares_by_host(self._tally.rows, units)
         seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
         return replace(run, shares=shares, compute_seconds=seconds)
 

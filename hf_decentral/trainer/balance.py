@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.balance.balancer import BatchBalancer, LossCallbacks, WeightedBatch
+from hf_decentral.balance.balancer import BatchBalancer, LossInspectionCallbacks, WeightedMicroBatch
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.plugin.balance import create_batch_balancer, fall_back_to_equal_shares, is_only_worker
@@ -23,7 +23,7 @@ from hf_decentral.trainer.loss_trial import TrainerLossInspector, check_trainer_
 Method = Callable[..., Any]
 
 
-class StepPlaceholder(dict[str, Tensor]):
+class MicroBatchPlaceholder(dict[str, Tensor]):
     """Stands for a micro-batch in the Trainer's loop, which counts tokens and operations from it."""
 
     step: GlobalBatch | None = None
@@ -68,7 +68,7 @@ class BalancedTrainerPatches:
         try:
             check_trainer_runs_stock_steps(trainer)
             gather = trainer._make_checked_gather("the next batches of the data")
-            loss = LossCallbacks(self._loss.count_labels, self._loss.find_split_rule)
+            loss = LossInspectionCallbacks(self._loss.count_labels, self._loss.find_split_rule)
             return create_batch_balancer(trainer.plugin, self._loader, gather, loss)
         except CannotBalanceError as reason:
             fall_back_to_equal_shares(trainer.plugin, reason)
@@ -85,7 +85,9 @@ class BalancedTrainerPatches:
             return original(iterator, number, device)
         if step is None:
             return [], None
-        batches = [StepPlaceholder({self._get_main_input_name(): torch.empty(0)}) for _ in range(number)]
+        batches = [
+            MicroBatchPlaceholder({self._get_main_input_name(): torch.empty(0)}) for _ in range(number)
+        ]
         batches[-1].step = step
         return batches, None
 
@@ -94,7 +96,7 @@ class BalancedTrainerPatches:
 
     def _training_step(self, original: Method, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Run this worker's micro-batches at a step's last placeholder, and return their weighted loss."""
-        if not isinstance(inputs, StepPlaceholder) or self._started is None:
+        if not isinstance(inputs, MicroBatchPlaceholder) or self._started is None:
             return original(model, inputs, *args, **kwargs)
         trainer, (balancer, reader) = self._trainer, self._started
         total = zero = torch.zeros((), device=trainer.args.device)
@@ -122,7 +124,7 @@ class BalancedTrainerPatches:
             trainer._tr_loss.fill_(fmean(gathered))
         return original(*args, **kwargs)
 
-    def _make_num_items(self, batch: WeightedBatch) -> Tensor | None:
+    def _make_num_items(self, batch: WeightedMicroBatch) -> Tensor | None:
         """Return the ``num_items_in_batch`` that these rows would get under DDP."""
         args, slots = self._trainer.args, self._trainer.plugin.settings.slots or 1
         # The Trainer multiplies the loss only by the processes of its own launch.

@@ -22,7 +22,7 @@ from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.errors import LeftBehind
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_unsupported_error
-from hf_decentral.trainer.balance import StepPlaceholder
+from hf_decentral.trainer.balance import MicroBatchPlaceholder
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 logger = logging.getLogger(__name__)
@@ -211,7 +211,7 @@ class ElasticTrainerPatches:
         if trainer.state.global_step + 1 == trainer.state.max_steps:
             handler.request_replica_check()  # hosts compare only inside a step
         batches, tokens = original(*args, **kwargs)
-        if batches and isinstance(batches[-1], StepPlaceholder):  # the balancer counts them
+        if batches and isinstance(batches[-1], MicroBatchPlaceholder):  # the balancer counts them
             return batches, tokens
         counts = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
         if isinstance(handler, ElasticAllReduce) and counts and trainer.args.average_tokens_across_devices:

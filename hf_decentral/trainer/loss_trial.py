@@ -18,7 +18,7 @@ from hf_decentral.balance import losses
 from hf_decentral.balance.balancer import replace_attributes
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.balance.shares import LossReduction, SplitRule
+from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits
 from hf_decentral.log import warn_once
 
 _COMMUNICATION = re.compile(
@@ -50,7 +50,7 @@ class TrainerLossInspector:
             return losses.count_labels(inputs, getattr(trainer, "_loss_shifts_labels", False))
         return float(count)
 
-    def find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> SplitRule:
+    def find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
         """Return how micro-batches may be split, and warn if that limits the shares. Collective."""
         trainer = self._trainer
         try:
@@ -60,20 +60,23 @@ class TrainerLossInspector:
             trainer.plugin.report.warn_of_equal_shares(
                 f"a trial of the loss without gradients raised {error!r}"
             )
-            return SplitRule(LossReduction.INDIVISIBLE, lockstep=True)
+            return MicroBatchSplitLimits(LossReduction.INDIVISIBLE, lockstep=True)
         if rule.reduction is LossReduction.INDIVISIBLE:
             self._warn_of_indivisible_batches(rule, is_small=max(step.sizes) < 2 * rule.min_rows)
         return rule
 
-    def _try_split_batch(self, reader: GlobalBatchReader, step: GlobalBatch) -> SplitRule:
+    def _try_split_batch(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
         trainer, model = self._trainer, self._trainer.model_wrapped
         min_rows = losses.find_min_rows_per_pass([model])
-        whole, *parts = losses.load_batch_and_two_parts(reader, step, min_rows)
+        whole, *parts = losses.load_batch_and_its_two_parts(reader, step, min_rows)
         compute_loss = self._make_trial_loss_function(whole)
         model.train()
         with losses.ClassWeightDetector() as detector:
-            communicates = losses.starts_collectives(partial(compute_loss, whole))
-        overrides = [*_list_overrides(trainer, "compute_loss"), *_list_overrides(trainer, "training_step")]
+            communicates = losses.calls_any_collective(partial(compute_loss, whole))
+        overrides = [
+            *_list_method_overrides(trainer, "compute_loss"),
+            *_list_method_overrides(trainer, "training_step"),
+        ]
         suspects = [method for method in overrides if _COMMUNICATION.search(_read_source(method))]
         communicates |= bool(suspects)  # perhaps only in other steps
         has_safe_gathers = {method.__module__ for method in suspects} == {_GATHERS_SCALARS}
@@ -85,7 +88,7 @@ class TrainerLossInspector:
                 rows, labels = (min_rows, max(step.sizes) - min_rows), list(map(self.count_labels, parts))
                 found = losses.infer_loss_reduction(values, labels, rows, _choose_loss_tolerance(trainer))
                 reduction = self._reduction = self._reduction if found is None else found
-        return SplitRule(reduction, min_rows, communicates)
+        return MicroBatchSplitLimits(reduction, min_rows, communicates)
 
     def _make_trial_loss_function(self, whole: Any) -> Callable[[Any], float]:
         """Return a function that computes a loss on a copy of the Trainer, whose metrics are discarded."""
@@ -103,7 +106,7 @@ class TrainerLossInspector:
 
         return compute_loss
 
-    def _warn_of_indivisible_batches(self, rule: SplitRule, is_small: bool) -> None:
+    def _warn_of_indivisible_batches(self, rule: MicroBatchSplitLimits, is_small: bool) -> None:
         why = "a micro-batch is too small to split" if is_small else "the loss is not a sum or mean over rows"
         report = self._trainer.plugin.report
         if rule.lockstep:
@@ -119,7 +122,7 @@ class TrainerLossInspector:
 def check_trainer_runs_stock_steps(trainer: Any) -> None:
     """Raise CannotBalanceError if the script or a subclass, such as GRPOTrainer, builds steps itself."""
     for name in ("_run_epoch", "get_batch_samples", "_prepare_inputs", "training_step"):
-        for method in _list_overrides(trainer, name):
+        for method in _list_method_overrides(trainer, name):
             source = _read_source(method)
             calls_base = name == "training_step" and ".training_step(" in source and "backward(" not in source
             if not calls_base or method is vars(trainer).get(name):
@@ -128,7 +131,7 @@ def check_trainer_runs_stock_steps(trainer: Any) -> None:
                 )
 
 
-def _list_overrides(trainer: Any, name: str) -> list[Any]:
+def _list_method_overrides(trainer: Any, name: str) -> list[Any]:
     """Return the definitions of a Trainer's method that come from neither transformers nor this package."""
     owners = [trainer, *(kind for kind in type(trainer).__mro__ if kind is not Trainer)]
     methods = [vars(owner)[name] for owner in owners if name in vars(owner)]
@@ -143,7 +146,7 @@ def _read_source(method: Any) -> str:
 
 
 def _choose_loss_tolerance(trainer: Any) -> float:
-    """Return the relative difference that rounding can cause between a loss and that of its parts."""
+    """Return by how much rounding can change a loss, relatively, when its micro-batch is split in two."""
     if trainer.accelerator.mixed_precision != "no" or any(p.itemsize < 4 for p in trainer.model.parameters()):
         return 1e-2
     return 1e-5 if trainer.args.device.type == "cpu" else 1e-3  # GPUs may multiply in TF32

@@ -6,7 +6,12 @@ from itertools import pairwise
 import pytest
 
 from hf_decentral.balance.losses import infer_loss_reduction
-from hf_decentral.balance.shares import LossReduction, SplitRule, assign_rows, count_rows
+from hf_decentral.balance.shares import (
+    LossReduction,
+    MicroBatchSplitLimits,
+    assign_rows_to_workers,
+    count_rows_per_worker,
+)
 from hf_decentral.balance.speed import RebalancePolicy, SecondsPerRowEstimator
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
@@ -18,8 +23,10 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
         workers = draw.sample(range(9), draw.randint(1, 5))
         sizes = [draw.randint(1, 9) for _ in range(draw.randint(len(workers), 12))]
         speeds = {worker: draw.choice([1.0, 1.0, 0.3, 4.0, 50.0]) for worker in workers}
-        rule = SplitRule(draw.choice(list(LossReduction)), draw.randint(1, 2), draw.random() < 0.5)
-        assignment = assign_rows(sizes, speeds, rule)
+        rule = MicroBatchSplitLimits(
+            draw.choice(list(LossReduction)), draw.randint(1, 2), draw.random() < 0.5
+        )
+        assignment = assign_rows_to_workers(sizes, speeds, rule)
         ranges = [rows for worker in sorted(workers) for rows in assignment[worker] if not rows.is_padding]
         computed = [(rows.batch, row) for rows in ranges for row in range(rows.start, rows.stop)]
         assert computed == [(batch, row) for batch, size in enumerate(sizes) for row in range(size)]
@@ -35,18 +42,18 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
 @pytest.mark.parametrize(
     ("sizes", "speeds", "rule", "expected"),
     [
-        ([8, 8], [3, 1], SplitRule(), [[8, 4], [4]]),
-        ([8, 8], [3, 1], SplitRule(lockstep=True), [[8, 4], [2, 2]]),
-        ([8, 8], [100, 1], SplitRule(), [[8, 7], [1]]),
-        ([8, 8], [100, 1], SplitRule(min_rows=2), [[8, 6], [2]]),
-        ([4] * 4, [3, 1], SplitRule(LossReduction.INDIVISIBLE), [[4, 4, 4], [4]]),
-        ([4] * 4, [3, 1], SplitRule(LossReduction.INDIVISIBLE, lockstep=True), [[4, 4], [4, 4]]),
-        ([8] * 4, [4, 2, 1, 1], SplitRule(), [[8, 8], [8], [4], [4]]),
-        ([5, 2, 3, 9], [1, 1], SplitRule(), [[5, 2], [3, 9]]),
+        ([8, 8], [3, 1], MicroBatchSplitLimits(), [[8, 4], [4]]),
+        ([8, 8], [3, 1], MicroBatchSplitLimits(lockstep=True), [[8, 4], [2, 2]]),
+        ([8, 8], [100, 1], MicroBatchSplitLimits(), [[8, 7], [1]]),
+        ([8, 8], [100, 1], MicroBatchSplitLimits(min_rows=2), [[8, 6], [2]]),
+        ([4] * 4, [3, 1], MicroBatchSplitLimits(LossReduction.INDIVISIBLE), [[4, 4, 4], [4]]),
+        ([4] * 4, [3, 1], MicroBatchSplitLimits(LossReduction.INDIVISIBLE, lockstep=True), [[4, 4], [4, 4]]),
+        ([8] * 4, [4, 2, 1, 1], MicroBatchSplitLimits(), [[8, 8], [8], [4], [4]]),
+        ([5, 2, 3, 9], [1, 1], MicroBatchSplitLimits(), [[5, 2], [3, 9]]),
     ],
 )
 def test_known_assignments(sizes, speeds, rule, expected):
-    assignment = assign_rows(sizes, dict(enumerate(speeds)), rule)
+    assignment = assign_rows_to_workers(sizes, dict(enumerate(speeds)), rule)
     assert [[rows.size for rows in ranges] for ranges in assignment.values()] == expected
 
 
@@ -57,14 +64,14 @@ def simulate(seconds, workers, sizes, steps=200, seed=0, noise=0.0, overhead=0.0
     estimators = {worker: SecondsPerRowEstimator() for worker in speeds}
 
     def count(speeds):
-        return count_rows(assign_rows(sizes, speeds, SplitRule()))
+        return count_rows_per_worker(assign_rows_to_workers(sizes, speeds, MicroBatchSplitLimits()))
 
     for step in range(steps):
         times = {worker: estimator.estimate() for worker, estimator in estimators.items()}
         if (chosen := policy.choose_speeds(step, speeds, times, count)) != speeds:
             speeds, estimators = chosen, {worker: SecondsPerRowEstimator() for worker in speeds}
         history.append(list(count(speeds).values()))
-        for worker, ranges in assign_rows(sizes, speeds, SplitRule()).items():
+        for worker, ranges in assign_rows_to_workers(sizes, speeds, MicroBatchSplitLimits()).items():
             rows = history[-1][worker]
             own = seconds(step, worker) * (rows + overhead * len(ranges)) * draw.lognormvariate(0, noise)
             estimators[worker].add_sample(own / rows)
