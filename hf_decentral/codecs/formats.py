@@ -67,7 +67,7 @@ FORMATS = {
         (39, 9),
     ),
     "int1": GradientFormat(
-        StepsToLossRatio(1.14, "1 to 1.15", "up to 1.7 % above All-Reduce's loss, in larger batches"),
+        StepsToLossRatio(1.0, "1 to 1.15", "level with look-ahead, one seed, up to 4,096 tokens a step"),
         1,
         "int4",
         (31, 9),

@@ -5,8 +5,8 @@
 - {<<: *middle, gradients: [plain, int1], lr: [4e-3, 8e-3], seed: [1, 2]}
 - {<<: *middle, look_ahead: 0.5, lr: [4e-3, 8e-3]}
 - {<<: *middle, gradients: [int1, int2], look_ahead: [0, 0.5], lr: 4e-3}
-- {<<: *middle, gradients: int1, lr: 4e-3, final_rate: 1}
 - &small {<<: *middle, batch: 2, steps: 1000, gradients: [plain, int1]}
 - {<<: *small, gradients: plain, look_ahead: 0.5}
+- {<<: *small, gradients: plain, look_ahead: 0.5, lr: 4e-3, final_rate: 1}
 - &large {<<: *middle, batch: 64, steps: 150, warmup: 40, gradients: [plain, int1], lr: [4e-3, 8e-3]}
 - {<<: *large, gradients: plain, look_ahead: 0.5}

@@ -89,7 +89,7 @@ SLOW = ("--params", "124M", "--step-seconds", "0.5")
 
 
 def test_a_faster_row_that_is_passed_over_is_explained(typed, tmp_path: Path):
-    (tmp_path / "prices.yaml").write_text("gossip: 1.0")
+    (tmp_path / "prices.yaml").write_text("gossip: 1.0\nallreduce+int1: 1.14")
     compared = ("--topology", "aer", "--averaging", "int4,int1", "--prices", str(tmp_path / "prices.yaml"))
     _, out, _ = typed(*SLOW, "--hosts", "3", "--link", "1gbit", *compared)
     assert out.startswith("recommended: All-Reduce in 1 bit")

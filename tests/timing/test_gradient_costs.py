@@ -25,7 +25,9 @@ PRICES = {"allreduce+int1": 1.03, "allreduce+int2": 1.02}
 
 
 def advised(measured, prices=PRICES):
-    return plan(measured, topologies=["allreduce"], averagings=list(QUANTIZED), prices=prices).recommendation.codec
+    return plan(
+        measured, topologies=["allreduce"], averagings=list(QUANTIZED), prices=prices
+    ).recommendation.codec
 
 
 @pytest.mark.parametrize("code", QUANTIZED)
