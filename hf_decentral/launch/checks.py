@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import permutations, zip_longest
 
-from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError
+from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError, SettingsError
 from hf_decentral.launch.addresses import NO_ROUTE
 from hf_decentral.launch.devices import describe_devices
 from hf_decentral.launch.messages import (
@@ -59,10 +59,23 @@ def find_mismatch_and_link_errors(
             problems += _find_device_mismatches(announcement, first, machine)
             problems += _find_script_and_version_mismatches(announcement, first, machine)
             problems += _find_setting_mismatches(announcement, first, machine)
+    if len(test_request.machines) == announcement.machines:
+        problems += find_balance_errors(announcement.settings.get("balance", ""), test_request.machines)
     for source, target in permutations(test_request.machines, 2):
         if links.get(source.id, {}).get(target.id, ConnectionTestResult()).problem:
             return [*problems, _make_connection_error(source, target, links)]
     return problems
+
+
+def find_balance_errors(balance: str, machines: Sequence[MachineInfo]) -> Iterator[SettingsError]:
+    """Yield an error if fixed speeds fit neither the machines nor their workers, before any script starts."""
+    numbers, workers = balance.count(",") + 1, sum(machine.processes for machine in machines)
+    if numbers not in (1, len(machines), workers):
+        yield SettingsError(
+            f"--balance {escape_control_characters(balance)} has {numbers} numbers",
+            f"expected one for each of the {len(machines)} machines, or of the {workers} workers",
+            "correct it, or leave it out to have the speeds measured",
+        )
 
 
 def _find_device_mismatches(

@@ -156,7 +156,8 @@ class RunReport:
         units = self._tally.worker_hosts if run.unit == "host" else self._units
         shares, loads = summarize_row_shares_by_host(self._tally.rows, units)
         seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
-        return replace(run, shares=shares, compute_seconds=seconds)
+        is_ddp = run.is_ddp and set(loads.values()) == {1.0}
+        return replace(run, shares=shares, compute_seconds=seconds, is_ddp=is_ddp)
 
     @property
     def hosts(self) -> int:

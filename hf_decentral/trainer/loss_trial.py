@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 from torch.utils._pytree import tree_map
-from transformers import Trainer
 
 from hf_decentral.balance import losses
 from hf_decentral.balance.balancer import replace_attributes
@@ -133,7 +132,8 @@ def check_trainer_runs_stock_steps(trainer: Any) -> None:
 
 def _list_method_overrides(trainer: Any, name: str) -> list[Any]:
     """Return the definitions of a Trainer's method that come from neither transformers nor this package."""
-    owners = [trainer, *(kind for kind in type(trainer).__mro__ if kind is not Trainer)]
+    # By its module, since under an unmodified script the name transformers.Trainer stands for ours.
+    owners = [trainer, *(kind for kind in type(trainer).__mro__ if kind.__module__ != "transformers.trainer")]
     methods = [vars(owner)[name] for owner in owners if name in vars(owner)]
     return [m for m in methods if not str(getattr(m, "func", m).__module__).startswith("hf_decentral.")]
 

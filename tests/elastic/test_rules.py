@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict
-from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -127,8 +127,9 @@ def test_a_returning_host_continues_the_shuffled_order(processes):
         return prepare_data_loader(shuffled, num_processes=processes, process_index=0)
 
     def rows(loader, start, seeds):
-        first_seed = partial(seeds.setdefault, 0)
-        return [int(batch) for _, (batch,) in iterate_step_batches(loader, range(start, 30), 1, first_seed)]
+        accelerator = SimpleNamespace(_dataloaders=[loader], gradient_accumulation_steps=1)
+        steps = iterate_step_batches(loader, range(start, 30), accelerator, seeds)
+        return [int(batch) for _, (batch,) in steps]
 
     whole = rows(used := loader(), 0, seeds := {})
     assert whole[:10] != whole[10:20]

@@ -199,7 +199,7 @@ class Interrupted(InMemoryTransport):
 
         class Late:
             round = pending.round
-            settle = pending.wait_for_transfer
+            wait_for_transfer = pending.wait_for_transfer
 
             def result(self) -> Tensor:
                 request.payload.mul_(7)  # as a sum that is not yet divided

@@ -69,12 +69,13 @@ def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
     assert (first.end(), other.end()) == (130, 130), first.output
     assert "2 workers on 2 hosts" in first.output and "int4" in first.output
     assert "no new checkpoint" not in first.output + other.output
+    assert "balance=speed" in first.output and "equal shares" not in first.output
     (name,) = {path.name for folder in two.folders for path in folder.glob("runs/first/checkpoint-*")}
     saved = int(name.removeprefix("checkpoint-"))
 
-    first, other = two.launch_all(f"{line} {saved + 3}")
+    first, other = two.launch_all(f"--balance 3,1 {line} {saved + 3}")
     assert (first.end(), other.end()) == (0, 0), first.output
-    assert first.output.count("{'loss'") == 3
+    assert first.output.count("{'loss'") == 3 and "75% : 25%" in first.output, first.output
     assert (two.folders[0] / "runs/first/model.safetensors").exists()
 
 
@@ -106,7 +107,7 @@ def test_unequal_machines_get_ranks_interfaces_settings_and_untouched_arguments(
 def test_a_firewall_that_opens_only_the_port_and_all_differences_are_named_on_both(two):
     two.firewall(0, "ct state established accept", "iif lo accept", "tcp dport 29400 accept", "drop")
     (two.folders[1] / "records.py").write_text(RECORDS + "# changed")
-    first = two.launch(0, "--machines 2 records.py --lr 1")
+    first = two.launch(0, "--machines 2 --balance 3,2,1 records.py --lr 1")
     other = two.launch(1, f"--averaging int8 {first.join_line()}0")
     for launcher in (first, other):
         assert launcher.end() == 2
@@ -117,6 +118,7 @@ def test_a_firewall_that_opens_only_the_port_and_all_differences_are_named_on_bo
             "has the script records.py with checksum",
             "has the arguments `--lr 10`",
             "has averaging=int8",
+            "--balance 3,2,1",
         ):
             assert words in launcher.output
     assert not list(two.folders[0].glob("worker*"))

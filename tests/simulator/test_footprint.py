@@ -29,7 +29,7 @@ def peak():
 problem = problems.build("quadratic", int(sys.argv[2]))
 setup = Setup(problem, algorithms.build(sys.argv[1]), "ring", 64, 1)
 plan = build_gossip_plan(make_decentralize_arguments(setup))
-told = footprint.check_memory(problem.model, make_optimizer_factory(setup.algorithm), plan)
+told = footprint.estimate_and_check_memory(problem.model, make_optimizer_factory(setup.algorithm), plan)
 before = peak()
 simulation = LockstepSimulation(setup)
 for _ in range(2):

@@ -116,15 +116,15 @@ def test_workers_get_more_cuda_queues_unless_the_user_chose(given, expected):
 GLOO_BESIDE_NCCL = """
 import os
 import torch.distributed as dist
-from hf_decentral.transport.groups import add_gloo_backend
+from hf_decentral.transport.groups import get_backend_string_with_gloo
 
 dist.init_process_group("gloo")
 dist.get_backend_config = lambda group=None: "cuda:nccl"
 real, trials = dist.new_group, []
 dist.new_group = lambda **options: trials.append(options) or real(**options)
-chosen = add_gloo_backend(), add_gloo_backend(), len(trials)
+chosen = get_backend_string_with_gloo(), get_backend_string_with_gloo(), len(trials)
 del os.environ["GLOO_SOCKET_IFNAME"]
-print("chosen:", *chosen, "unnamed:", add_gloo_backend(), len(trials))
+print("chosen:", *chosen, "unnamed:", get_backend_string_with_gloo(), len(trials))
 dist.barrier()
 """
 
