@@ -35,6 +35,7 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handler import SyncHandler
 
 _EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
+_TRIAL_GAP_FACTOR = 8
 
 
 class WorkerStepReport(NamedTuple):
@@ -120,7 +121,7 @@ class BatchBalancer:
         self._worker, self.workers = worker, len(fixed_speeds)
         self._policy = None if any(fixed_speeds) else RebalancePolicy()
         self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
-        self._rule, self._next_trial, self._trial_gap = MicroBatchSplitLimits(), 0, 1
+        self._rule, self._next_trial, self._trial_gap = MicroBatchSplitLimits(), 0, _TRIAL_GAP_FACTOR
         self._timer = ComputeTimer(accelerator.device.type == "cuda")
         self._steps = 0
         self._is_incomplete = False
@@ -188,7 +189,7 @@ class BatchBalancer:
         is_unequal = len(self._speeds) < self.workers or len(set(self._speeds.values())) > 1
         if not is_unequal or self._steps < self._next_trial:
             return False
-        self._next_trial, self._trial_gap = self._steps + self._trial_gap, 2 * self._trial_gap
+        self._next_trial, self._trial_gap = self._steps + self._trial_gap, _TRIAL_GAP_FACTOR * self._trial_gap
         if self._rule.reduction is not LossReduction.INDIVISIBLE:
             self._rule = take_strictest_split_limits([self._rule, self._loss.find_split_rule(reader, step)])
         return True

@@ -48,9 +48,14 @@ def has_module(models: Sequence[nn.Module], kind: type) -> bool:
     return any(isinstance(module, kind) for model in models for module in model.modules())
 
 
+def count_trial_rows(step: GlobalBatch, min_rows: int) -> int:
+    """Return the rows of a trial: few, as all wait for the slowest worker, but enough for unequal parts."""
+    return min(max(step.sizes), 3 * min_rows)
+
+
 def load_batch_and_its_two_parts(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
-    """Return the inputs of a step's largest micro-batch and, if it can be split, of two unequal parts."""
-    rows = max(step.batches, key=len)
+    """Return the inputs of a few of a step's rows and, if they can be split, of two parts of them."""
+    rows = max(step.batches, key=len)[: count_trial_rows(step, min_rows)]
     size, cut = len(rows), min_rows
     ranges = [RowRange(0, 0, size), RowRange(1, 0, size)]
     ranges += [RowRange(0, 0, cut), RowRange(0, cut, size)] if size >= 2 * cut else []

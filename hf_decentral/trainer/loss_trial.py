@@ -84,7 +84,10 @@ class TrainerLossInspector:
         if parts and not detector.found and (has_safe_gathers or not communicates):
             with suppress(Exception):  # a model may need batches of one size
                 values = [compute_loss(inputs) for inputs in (whole, *parts)]
-                rows, labels = (min_rows, max(step.sizes) - min_rows), list(map(self.count_labels, parts))
+                rows, labels = (
+                    (min_rows, losses.count_trial_rows(step, min_rows) - min_rows),
+                    list(map(self.count_labels, parts)),
+                )
                 found = losses.infer_loss_reduction(values, labels, rows, _choose_loss_tolerance(trainer))
                 reduction = self._reduction = self._reduction if found is None else found
         return MicroBatchSplitLimits(reduction, min_rows, communicates)
