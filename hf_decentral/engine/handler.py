@@ -135,14 +135,13 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
+        from hf_decentral.engine.look_ahead import clear_offsets, configure_look_ahead
+
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
-        vars(optimizer).pop("_stop_look_ahead", lambda: None)()  # that of an earlier run
-        if share := get_look_ahead(self.config.averaging, self.config.look_ahead):
-            from hf_decentral.engine.look_ahead import attach_look_ahead, clear_offsets
-
-            self._clear_offsets = clear_offsets
-            vars(optimizer)["_stop_look_ahead"] = attach_look_ahead(optimizer, share, self).remove
+        share = get_look_ahead(self.config.averaging, self.config.look_ahead)
+        self._step_hooks.append(configure_look_ahead(optimizer, share, self))
+        self._clear_offsets = clear_offsets
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's gradients are quantized between hosts."""

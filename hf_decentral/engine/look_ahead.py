@@ -5,16 +5,17 @@ the model holds ``x + share * (x - x_before)``, and the next gradient is taken t
 one that is evaluated and saved; the weights equal ``x`` only inside ``optimizer.step()``.
 
 The offset from ``x`` is kept in ``optimizer.state``, so that checkpoints and joining hosts get it with the
-moments. Only runs that look ahead import this module.
+moments. This module is loaded with a run's first optimizer.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import traceback
 import weakref
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from types import FrameType
 from typing import Any, Protocol
 
@@ -22,6 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 from torch.optim import LBFGS, Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.engine.hooks import (
     _is_called_from,
@@ -35,6 +37,7 @@ from hf_decentral.log import print_status, warn_once
 OFFSET = "look_ahead_offset"
 """The key in ``optimizer.state[p]`` of the weights minus the optimizer's iterate."""
 
+_ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAhead
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
 # The optimizers of these packages call a closure once, before they change a weight.
 _CALL_CLOSURE_FIRST = ("torch.", "transformers.", "hf_decentral.")
@@ -45,6 +48,7 @@ class LookAhead:
     """Step hooks that move an optimizer's parameters back to its iterate before a step, and ahead after it.
 
     Parameters without a gradient, and all parameters in a step that GradScaler skips, stay as they are.
+    An optimizer has one look-ahead, so a new one replaces the old.
 
     Args:
         share: how far to look ahead, as a share of the last step.
@@ -59,20 +63,28 @@ class LookAhead:
     ) -> None:
         if not 0 <= share <= 1:
             raise out_of_range("share", share, "a number from 0 to 1", "start with 0.5")
+        optimizer = _unwrap_optimizer(optimizer)
+        if earlier := vars(optimizer).get(_ATTACHED):
+            earlier.remove()
         self._share, self._is_active = share, is_active
+        self._optimizer, self._cleaner = weakref.ref(optimizer), _OffsetCleaner()
         self._frame: FrameType | None = None
         self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
         self._taken: Tensor | None = None
         before = optimizer.register_step_pre_hook(self._step_back)
         after = optimizer.register_step_post_hook(self._step_ahead)
-        # First, so that the user's hooks read and write the weights that the model keeps.
+        # Innermost, so that the user's hooks read and write the weights that the model keeps.
+        vars(optimizer)["register_step_pre_hook"] = partial(_register_hook_before, before.id, self._optimizer)
         optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)  # type: ignore[attr-defined]
         self._handles = [before, after]
+        vars(optimizer)[_ATTACHED] = self
 
     def remove(self) -> None:
         """Remove the hooks, and leave the weights where they are."""
         for handle in self._handles:
             handle.remove()
+        if (optimizer := self._optimizer()) is not None and vars(optimizer).get(_ATTACHED) is self:
+            del vars(optimizer)[_ATTACHED], vars(optimizer)["register_step_pre_hook"]
 
     @_disable_dynamo
     def _step_back(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
@@ -80,8 +92,12 @@ class LookAhead:
         if any(outer._encloses(frame, optimizer) for outer in _stepping):
             return None
         self._frame, self._buffers = None, {}  # left over if the last step raised
-        if not self._is_active(optimizer) or (not optimizer.state and _must_create_no_offsets(frame)):
+        if not self._is_active(optimizer):
+            self._cleaner.drop_offsets(optimizer)
             return None
+        if not optimizer.state and _must_create_no_offsets(frame):
+            return None
+        self._cleaner.is_due = True
         self._frame = frame
         _stepping.add(self)
         closure = kwargs.get("closure") or next(filter(callable, args[1:2]), None)
@@ -90,7 +106,8 @@ class LookAhead:
             return None
         _announce(self._share)
         call = None if closure is None else _evaluate_closure(closure, args, kwargs)
-        self._buffers = {p: _pop_offset(optimizer, p) for p in get_params(optimizer) if p.grad is not None}
+        stepped = dict.fromkeys(get_params(optimizer))  # a tied weight may be listed twice
+        self._buffers = {p: _pop_offset(optimizer, p) for p in stepped if p.grad is not None}
         # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
         found_inf = getattr(optimizer, "found_inf", None)
         self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
@@ -125,6 +142,32 @@ class LookAhead:
         return list(groups.values())
 
 
+class _RunLookAhead(LookAhead):
+    """A look-ahead that comes from a run's settings, and not from the script."""
+
+
+class _OffsetCleaner:
+    """Drops the offsets of an optimizer that has stopped looking ahead, or loaded them from a checkpoint.
+
+    They would take memory, and a later run that looks ahead would subtract them from much newer weights.
+    """
+
+    is_due = True
+
+    def drop_offsets(self, optimizer: Optimizer) -> None:
+        """Drop the offsets once, but not in the dummy step that comes before loading a checkpoint."""
+        if self.is_due and not _is_state_initialization_step(sys._getframe()):
+            self.is_due = False
+            for state in optimizer.state.values():
+                if isinstance(state, dict):
+                    state.pop(OFFSET, None)
+
+    @_disable_dynamo
+    def __call__(self, optimizer: Optimizer, *_: Any) -> None:
+        if _ATTACHED not in vars(inner := _unwrap_optimizer(optimizer)):
+            self.drop_offsets(inner)
+
+
 class _Handler(Protocol):
     """The part of a ``SyncHandler`` that decides in which steps an optimizer looks ahead."""
 
@@ -135,6 +178,23 @@ class _Handler(Protocol):
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool: ...
+
+
+def configure_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> RemovableHandle:
+    """Replace an earlier run's look-ahead by this run's, unless the script has attached its own.
+
+    Returns:
+        The handle of a step hook that drops offsets which nothing uses.
+    """
+    attached = vars(_unwrap_optimizer(optimizer)).get(_ATTACHED)
+    if attached is None or isinstance(attached, _RunLookAhead):
+        if share:
+            attach_look_ahead(optimizer, share, handler)
+        elif attached is not None:
+            attached.remove()
+    elif handler.config.look_ahead and share != attached._share:
+        warn_once(f"look_ahead={share:g} is not used: the script's own LookAhead has {attached._share:g}.")
+    return optimizer.register_step_pre_hook(_OffsetCleaner())
 
 
 def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> LookAhead:
@@ -163,7 +223,7 @@ def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> 
             )
         return active
 
-    return LookAhead(optimizer, share, is_active)
+    return _RunLookAhead(optimizer, share, is_active)
 
 
 def clear_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
@@ -171,8 +231,25 @@ def clear_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
 
     Replicas whose weights were made equal would otherwise part again in the next step.
     """
-    states = (optimizer.state.get(p, {}) for optimizer in optimizers for p in params)
+    states = (held.state.get(p, {}) for held in map(_unwrap_optimizer, optimizers) for p in params)
     return bool([to_local(state[OFFSET]).zero_() for state in states if OFFSET in state])
+
+
+def _unwrap_optimizer(optimizer: Any) -> Optimizer:
+    """Return the optimizer inside Accelerate's wrapper or a ZeroRedundancyOptimizer, whose state is saved."""
+    while not hasattr(optimizer, "_optimizer_step_pre_hooks") and hasattr(optimizer, "optimizer"):
+        optimizer = optimizer.optimizer
+    local = getattr(optimizer, "optim", None) if hasattr(optimizer, "consolidate_state_dict") else None
+    return local if isinstance(local, Optimizer) else optimizer
+
+
+def _register_hook_before(last: int, held: weakref.ref[Any], hook: Callable[..., Any]) -> RemovableHandle:
+    """Register a step pre-hook that runs before the one with the id ``last``."""
+    optimizer: Any = held()
+    handle: RemovableHandle = type(optimizer).register_step_pre_hook(optimizer, hook)
+    if last in optimizer._optimizer_step_pre_hooks:
+        optimizer._optimizer_step_pre_hooks.move_to_end(last)
+    return handle
 
 
 def _steps_locally(optimizer: Optimizer, models: list[nn.Module]) -> bool:
@@ -256,9 +333,17 @@ def _move_ahead(params: list[Tensor], buffers: list[Tensor], taken: Tensor | Non
     if taken is None:
         torch._foreach_lerp_(buffers, params, 1 + share)
         torch._foreach_sub_(buffers, params)
+        _zero_nonfinite(buffers)
         torch._foreach_add_(params, buffers)
         return
     gate = taken.to(params[0])
     torch._foreach_lerp_(buffers, params, [gate * (1 + share)] * len(params))
     torch._foreach_addcmul_(buffers, params, [gate] * len(params), -1)
+    _zero_nonfinite(buffers)
     torch._foreach_addcmul_(params, buffers, [gate] * len(params))
+
+
+def _zero_nonfinite(offsets: list[Tensor]) -> None:
+    """Zero the offsets of infinite weights, such as a CRF's forbidden transitions, which would become NaN."""
+    for offset in offsets:
+        offset.nan_to_num_(0, 0, 0)

@@ -10,6 +10,8 @@ from torch.optim import LBFGS, SGD, Adafactor, AdamW, Muon
 from transformers.optimization import Adafactor as TransformersAdafactor
 
 from hf_decentral import AccumAdamW
+from hf_decentral.engine.gradient_handler import AllReduceHandler
+from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.engine.look_ahead import OFFSET, LookAhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
@@ -170,6 +172,70 @@ def test_an_earlier_hook_of_the_user_has_the_last_word():
     LookAhead(optimizer, 0.5)
     train(model, optimizer, 3)
     assert not model[0].weight[0].any()
+
+
+def test_a_later_hook_of_the_user_reads_and_writes_the_point_ahead():
+    def halve(model):
+        model[0].weight.data.mul_(0.5)
+        model[2].weight.grad = None
+
+    (model, optimizer), (other, plain) = make(), make()
+    optimizer.register_step_pre_hook(lambda *_: halve(model))
+    for _ in range(3):
+        backward(other)
+        halve(other)
+        plain.step()
+    assert torch.equal(train(model, optimizer, 3), weights(other))
+    optimizer.load_state_dict(optimizer.state_dict())  # AdamW refuses a state that has only an offset
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_an_infinite_weight_stays_infinite(fused):
+    p = nn.Parameter(torch.tensor([0, 1, -torch.inf]))
+    optimizer, scaler = AdamW([p], 0.1, fused=fused), torch.amp.GradScaler("cpu")
+    LookAhead(optimizer, 0.5)
+    for factor in (1, torch.inf, 1):
+        optimizer.zero_grad()
+        scaler.scale(p.softmax(0)[0] * factor).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert p[0] < -0.2 and p[2] == -torch.inf
+
+
+def test_a_second_look_ahead_replaces_the_first():
+    model, optimizer = make(share=0.3)
+    LookAhead(optimizer, 0.5)
+    assert torch.equal(train(model, optimizer, 4), train(*make(), 4))
+
+
+@pytest.mark.parametrize(("setting", "warns"), [(None, False), (0.5, True)])
+def test_the_scripts_own_look_ahead_stays_in_every_run(setting, warns, caplog):
+    warn_once.cache_clear()
+    model, optimizer = make(share=0.3)
+    for _ in range(2):
+        handler = AllReduceHandler(SyncConfig(1, "int1", look_ahead=setting))
+        handler.prepare_optimizer(optimizer, [model])
+        train(model, optimizer, 2)
+    assert torch.equal(weights(model), train(*make(share=0.3), 4)) and ("0.3" in caplog.text) == warns
+
+
+@pytest.mark.filterwarnings("ignore:.*duplicate parameters")
+def test_a_parameter_that_is_listed_twice_keeps_its_offset():
+    def twice(params):
+        return SGD([*params, params[0]], 0.05)
+
+    torch.testing.assert_close(train(*make(twice), 4), follow_definition(twice, 0.5, 4), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("averaging", ["plain", "int1"])  # one worker does not look ahead in either
+def test_a_run_without_look_ahead_passes_no_old_offsets_on(averaging):
+    (model, optimizer), (again, fresh) = make(), make(share=0)
+    train(model, optimizer, 2)
+    handler = AllReduceHandler(SyncConfig(1, averaging))
+    handler.prepare_optimizer(fresh, [again])
+    fresh.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    train(again, fresh, 1)
+    assert [set(state) for state in fresh.state.values()] == [{"step", "exp_avg", "exp_avg_sq"}] * 2
 
 
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adafactor"])

@@ -1,5 +1,6 @@
 """The setting ``look_ahead`` in Accelerate loops, the Trainer and unmodified scripts."""
 
+import copy
 import os
 from unittest.mock import patch
 
@@ -8,6 +9,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.config.sources import resolve_settings
@@ -53,6 +55,9 @@ def check_loops(rank):
     assert measure_loop(look_ahead=0) == measure_loop(hosts=1) == measure_loop(averaging="int4") == [0] * 3
     assert measure_loop(averaging="plain", look_ahead=0.3) == [0.3] * 3
     assert measure_loop(topology="then(ring, 2, allreduce)") == [0, 0, 0.5]
+    own = loops.Run(**INT1)
+    LookAhead(own.optimizer, 0.3)
+    assert [measure_share(own.model, own.optimizer, lambda: own.train(1)) for _ in range(2)] == [0.3] * 2
     with pytest.raises(SettingsError, match=r"look_ahead=0\.5"):
         loops.Run("ring", look_ahead=0.5)
     with pytest.raises(MismatchError, match=r"0\.25"):
@@ -103,6 +108,32 @@ def check_lora_in_bf16(folder):
     return runs.weights(model)
 
 
+def check_zero_redundancy_resumes(rank):
+    def make():
+        torch.manual_seed(0)
+        model = nn.Linear(4, 2)
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.1)
+        return model, optimizer
+
+    def train(model, optimizer):
+        optimizer.zero_grad()
+        model(torch.ones(4)).square().mean().backward()
+        optimizer.step()
+        return runs.weights(model)
+
+    (model, optimizer), (again, fresh) = make(), make()
+    LookAhead(optimizer, 0.5)
+    LookAhead(fresh, 0.5)
+    start = runs.weights(model)
+    torch.testing.assert_close(train(model, optimizer) - start, 1.5 * (train(*make()) - start))
+    for target in range(2):
+        optimizer.consolidate_state_dict(target)
+        if target == rank:
+            fresh.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    again.load_state_dict(model.state_dict())
+    assert torch.equal(train(model, optimizer), train(again, fresh))
+
+
 def check_unmodified_scripts():
     def measure(model, optimizer):
         model(torch.randn(4, 4)).square().mean().backward()
@@ -126,6 +157,7 @@ def check_all(rank, folder):
     check_trainer(folder)
     check_second_training(folder)
     weights = check_lora_in_bf16(folder)
+    check_zero_redundancy_resumes(rank)
     check_unmodified_scripts()
     return weights
 
