@@ -47,6 +47,11 @@ class GlobalBatch(NamedTuple):
         return [len(rows) for rows in self.batches]
 
 
+def join_rounds(rounds: Iterable[Sequence[Rows]]) -> list[Rows]:
+    """Return a step's micro-batches, worker by worker, from rounds that hold one for each worker."""
+    return [rows for own in zip(*rounds, strict=True) for rows in own]
+
+
 class _RowRangeCollator(Dataset[GlobalBatch]):
     """Loads the requested ranges of a step; a data set, so that DataLoader's processes can do it."""
 
@@ -131,8 +136,7 @@ class GlobalBatchReader:
             rounds = iterate_stream_batches_by_worker(loader, make, self._workers, epoch, self._gather)
         else:
             rounds = iterate_sampler_batches_by_worker(loader, epoch, self._gather)
-        groups = group_items(islice(rounds, skip, None), accumulation)
-        steps = ([rows for own in zip(*group, strict=True) for rows in own] for group in groups)
+        steps = map(join_rounds, group_items(islice(rounds, skip, None), accumulation))
         if self.is_stream:
             yield from (GlobalBatch(step, {}) for step in end_streams_together(steps, self._gather))
             return

@@ -11,6 +11,7 @@ from typing import TypeVar
 from hf_decentral import averaging, codecs, topology
 from hf_decentral.codecs.formats import check_gossip_averaging
 from hf_decentral.config.hosts import assign_workers_to_hosts
+from hf_decentral.config.speeds import parse_speeds as parse_speeds
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
 from hf_decentral.names import split_outside_parentheses
 from hf_decentral.topology.base import Hosts
@@ -32,15 +33,6 @@ def parse_positive_float(text: str) -> float:
     if not (isfinite(value) and value > 0):
         raise ValueError(text)
     return value
-
-
-def parse_speeds(flag: str, text: str) -> list[float]:
-    """Parse relative speeds such as ``3,1,1``; they may differ by a factor of up to a million."""
-    with suppress(ValueError):
-        speeds = list(map(parse_positive_float, text.split(",")))
-        if max(speeds) <= 1e6 * min(speeds):
-            return speeds
-    raise out_of_range(flag, text, "comma-separated relative speeds above 0", "write for example 3,1")
 
 
 def parse_whole_numbers(flag: str, text: str, minimum: int, advice: str) -> list[int]:

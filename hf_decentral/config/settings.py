@@ -155,6 +155,10 @@ class Settings:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms().build(self.algorithm)
 
+    def has_one_worker(self, processes: int) -> bool:
+        """Return whether a launch of this many processes trains alone, also counting a lighthouse's hosts."""
+        return processes <= 1 and (self.slots or 1) == 1
+
     def is_explicitly_set(self, name: str) -> bool:
         """Return whether the user or a named algorithm has set the setting ``name``."""
         return dict(self.sources).get(name, "default") != "default"

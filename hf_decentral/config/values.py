@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import Any
 
 from hf_decentral import averaging, topology
@@ -66,12 +65,9 @@ def parse_balance(name: str, value: Any) -> str:
     text = (",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)).strip().lower()
     if text in (EQUAL, SPEED):
         return text
-    with suppress(ValueError):
-        speeds = list(map(float, text.split(",")))
-        if all(0 < speed < float("inf") for speed in speeds):
-            return ",".join(f"{speed:g}" for speed in speeds)
-    expected = f"{SPEED!r}, {EQUAL!r}, or a relative speed above 0 for each host, as in 3,1"
-    raise out_of_range(name, value, expected, "correct it, or leave it out")
+    from hf_decentral.config.speeds import format_speeds, parse_speeds
+
+    return format_speeds(parse_speeds(name, text, f"{SPEED!r}, {EQUAL!r}, or relative speeds"))
 
 
 def parse_topology(name: str, value: Any) -> str:

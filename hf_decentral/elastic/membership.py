@@ -414,7 +414,7 @@ class HostMembership:
             faults.reconnections += not news
             faults.paused_seconds += seconds
         missing = set(range(self.config.slots)) - set(self.slots)
-        is_unread = missing and not self._tally.worker_hosts
+        is_unread = missing and not self._tally.is_balanced
         logger.warning(
             "Step %d: %s. Training with %s after a pause of %.1f s.%s",
             self.status.step,

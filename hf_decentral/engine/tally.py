@@ -76,10 +76,12 @@ class StepStatistics:
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's rows in the recent steps, if batches are balanced.
-        worker_hosts: the host of each worker, while batches are balanced.
+        is_balanced: whether batches are being balanced.
+        worker_hosts: the host of each worker in ``rows``.
     """
 
     def __init__(self) -> None:
+        self.is_balanced = False
         self.worker_hosts: Sequence[int] = ()
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False

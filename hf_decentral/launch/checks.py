@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import permutations, zip_longest
 
+from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
+from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError, SettingsError
 from hf_decentral.launch.addresses import NO_ROUTE
 from hf_decentral.launch.devices import describe_devices
@@ -69,13 +71,14 @@ def find_mismatch_and_link_errors(
 
 def find_balance_errors(balance: str, machines: Sequence[MachineInfo]) -> Iterator[SettingsError]:
     """Yield an error if fixed speeds fit neither the machines nor their workers, before any script starts."""
-    numbers, workers = balance.count(",") + 1, sum(machine.processes for machine in machines)
-    if numbers not in (1, len(machines), workers):
-        yield SettingsError(
-            f"--balance {escape_control_characters(balance)} has {numbers} numbers",
-            f"expected one for each of the {len(machines)} machines, or of the {workers} workers",
-            "correct it, or leave it out to have the speeds measured",
-        )
+    if balance in ("", EQUAL, SPEED):
+        return
+    hosts = [k for k, machine in enumerate(machines) for _ in range(machine.processes)]
+    try:
+        advice = "correct it, or leave it out to have the speeds measured"
+        assign_speeds_to_workers("--balance", parse_speeds("--balance", balance), hosts, advice)
+    except SettingsError as error:
+        yield error
 
 
 def _find_device_mismatches(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any, NoReturn
@@ -21,13 +22,15 @@ from hf_decentral.balance.balancer import (
     replace_attributes,
 )
 from hf_decentral.balance.losses import count_labels, find_min_rows_per_pass, has_module
-from hf_decentral.balance.order import CannotBalanceError
-from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits
+from hf_decentral.balance.order import CannotBalanceError, group_items
+from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
+from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits, summarize_row_shares_by_host
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.config.values import EQUAL, SPEED
-from hf_decentral.errors import ParameterError, SettingsError
+from hf_decentral.errors import ParameterError
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.figures import RunSummary
 
 Plugin = Any  # the DecentralizedPlugin, which imports this module
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "save_state")
@@ -61,18 +64,18 @@ def create_batch_balancer(
     worker = (settings.slot or 0) * processes + accelerator.process_index
     speeds = _parse_fixed_worker_speeds(settings.balance, hosts)
     reader = GlobalBatchReader(loader, len(hosts), gather)
-    handler.tally.worker_hosts = list(hosts)
+    handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
     return BatchBalancer(accelerator, handler, gather, loss, worker, speeds), reader
 
 
 def is_only_worker(plugin: Plugin) -> bool:
     """Return whether this process trains alone, also counting the other hosts of a lighthouse."""
-    return bool(plugin.processes * (plugin.settings.slots or 1) == 1)
+    return bool(plugin.settings.has_one_worker(plugin.processes))
 
 
 def fall_back_to_equal_shares(plugin: Plugin, reason: CannotBalanceError) -> None:
     """Record that the run reads its loader as DDP does, and tell the user why."""
-    plugin.handler.tally.worker_hosts = ()
+    plugin.handler.tally.is_balanced = False
     plugin.report.warn_of_equal_shares(str(reason))
 
 
@@ -80,16 +83,16 @@ def _parse_fixed_worker_speeds(balance: str, hosts: Sequence[int]) -> list[float
     """Return each worker's speed from the ``balance`` setting, or zeros if they are to be measured."""
     if balance in (SPEED, EQUAL):
         return [0.0] * len(hosts)
-    speeds, names = list(map(float, balance.split(","))), sorted(set(hosts))
-    if len(speeds) == len(hosts):
-        return speeds
-    if len(speeds) == len(names):
-        return [speeds[names.index(host)] for host in hosts]
-    raise SettingsError(
-        f"balance={balance!r} has {len(speeds)} numbers",
-        f"expected one for each of the {len(names)} hosts, or of the {len(hosts)} workers",
-        "correct it, or give balance=speed to have the speeds measured",
-    )
+    advice = "correct it, or give balance=speed to have the speeds measured"
+    return assign_speeds_to_workers("balance", parse_speeds("balance", balance), hosts, advice)
+
+
+def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Sequence[int]) -> RunSummary:
+    """Add each host's share of the rows to a summary, and scale its time to that of an equal share."""
+    shares, loads = summarize_row_shares_by_host(rows, units)
+    seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
+    is_ddp = run.is_ddp and set(loads.values()) == {1.0}
+    return replace(run, shares=shares, compute_seconds=seconds, is_ddp=is_ddp)
 
 
 class BalancedLoader:
@@ -103,7 +106,7 @@ class BalancedLoader:
         self._plugin, self.loader, self._epoch = plugin, loader, 0
         self._loss = LossInspectionCallbacks(count or self._count_labels, self._find_split_rule)
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
-        self._is_equal = False
+        self._is_equal = self._shifts_labels = False
 
     def __len__(self) -> int:
         return len(self.loader)
@@ -133,18 +136,20 @@ class BalancedLoader:
             skip: the micro-batches of each worker that earlier steps have read.
             seed_epoch: a function that seeds the shuffling of an epoch.
         """
-        first, skip = divmod(skip, len(self))
         accumulation = self._plugin.accelerator.gradient_accumulation_steps
-        rounds: list[list[Any]] = []
+        for rounds in group_items(self._iterate_rounds(skip, seed_epoch, accumulation == 1), accumulation):
+            if len(rounds) == accumulation:  # fewer only if the shares have become equal
+                batches = join_rounds(part.batches for part in rounds)
+                yield self._iterate_micro_batches(GlobalBatch(batches, rounds[-1].loaded))
+
+    def _iterate_rounds(
+        self, skip: int, seed_epoch: Callable[[int], object], prefetch: bool
+    ) -> Iterator[GlobalBatch]:
+        """Yield one micro-batch for each worker at a time over all epochs, since a step may span two."""
+        first, skip = divmod(skip, len(self))
         for epoch in count(first):
             seed_epoch(epoch)
-            # One micro-batch for each worker at a time, since a step may span two epochs.
-            for part in self._iterate_epoch(epoch, skip * (epoch == first), 1, accumulation == 1):
-                rounds.append(part.batches)
-                if len(rounds) == accumulation:
-                    batches = [rows for own in zip(*rounds, strict=True) for rows in own]
-                    yield self._iterate_micro_batches(GlobalBatch(batches, part.loaded))
-                    rounds = []
+            yield from self._iterate_epoch(epoch, skip * (epoch == first), 1, prefetch)
             if self._is_equal:
                 return
 
@@ -152,6 +157,7 @@ class BalancedLoader:
         self, epoch: int, skip: int, accumulation: int, prefetch: bool = True
     ) -> Iterator[GlobalBatch]:
         plugin = self._plugin
+        self._shifts_labels = any(map(_has_causal_lm_loss, plugin.handler.models))
         try:
             if not self._is_equal:
                 self._started = self._started or create_batch_balancer(
@@ -175,7 +181,7 @@ class BalancedLoader:
             guard.check()
 
     def _count_labels(self, inputs: Any) -> float | None:
-        return count_labels(inputs, any(map(_has_causal_lm_loss, self._plugin.handler.models)))
+        return count_labels(inputs, self._shifts_labels)
 
     def _find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
         models = self._plugin.handler.models

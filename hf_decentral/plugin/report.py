@@ -142,22 +142,19 @@ class RunReport:
 
     def warn_if_unbalanced(self) -> None:
         """Warn if several workers train a loop on which the ``balance`` setting has no effect."""
-        is_alone = len(self._units) <= 1 and (self._settings.slots or 1) == 1
-        if self._settings.balance != EQUAL and not self._tally.worker_hosts and not is_alone:
+        is_alone = self._settings.has_one_worker(len(self._units))
+        if self._settings.balance != EQUAL and not self._tally.is_balanced and not is_alone:
             self.warn_of_equal_shares("this loop does not call plugin.balance(loader)")
 
     def _add_shares(self, run: RunSummary) -> RunSummary:
-        """Add each host's share of the rows to a summary, and scale its time to that of an equal share."""
+        """Add each host's share of the rows to a summary, or the reason why the shares are equal."""
         self.warn_if_unbalanced()
         if self._equal_reason or not self._tally.rows:
             return replace(run, equal_reason=self._equal_reason)
-        from hf_decentral.balance.shares import summarize_row_shares_by_host
+        from hf_decentral.plugin.balance import add_row_shares
 
         units = self._tally.worker_hosts if run.unit == "host" else self._units
-        shares, loads = summarize_row_shares_by_host(self._tally.rows, units)
-        seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
-        is_ddp = run.is_ddp and set(loads.values()) == {1.0}
-        return replace(run, shares=shares, compute_seconds=seconds, is_ddp=is_ddp)
+        return add_row_shares(run, self._tally.rows, units)
 
     @property
     def hosts(self) -> int:

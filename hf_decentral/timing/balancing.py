@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from statistics import fmean
 
+from hf_decentral.config.speeds import assign_speeds_to_workers
 from hf_decentral.config.values import SPEED
-from hf_decentral.errors import out_of_range
 from hf_decentral.timing.measured import ClusterProfile
 
 MIN_GAIN = 1.03
@@ -27,13 +27,8 @@ def set_speeds(profile: ClusterProfile, speeds: Sequence[float]) -> ClusterProfi
     Raises:
         SettingsError: the speeds fit neither the workers nor the hosts.
     """
-    hosts = sorted(set(profile.hosts))
-    if len(speeds) not in (len(hosts), profile.workers):
-        expected = f"one number for each of the {len(hosts)} hosts, or of the {profile.workers} workers"
-        given = ",".join(f"{speed:g}" for speed in speeds)
-        raise out_of_range("--speeds", given, expected, "correct it, or --hosts and --workers-per-host")
-    if len(speeds) != profile.workers:
-        speeds = [speeds[hosts.index(host)] for host in profile.hosts]
+    advice = "correct it, or --hosts and --workers-per-host"
+    speeds = assign_speeds_to_workers("--speeds", speeds, profile.hosts, advice)
     fastest = max(speeds)
     slow = {worker: fastest / speed for worker, speed in enumerate(speeds) if speed < fastest}
     return replace(profile, cluster=replace(profile.cluster, slow=slow))

@@ -2,6 +2,7 @@
 
 import logging
 from functools import partial
+from importlib.util import find_spec
 from logging.handlers import BufferingHandler
 
 import pytest
@@ -256,9 +257,9 @@ def run_scenarios(rank, folder):
     an_endless_sampler_is_read_in_step(rank, folder)
     measured_speeds(rank, folder)
     equal_speeds_are_bitwise_stock(rank, folder)
-    a_real_model_under_trl(rank, folder)
+    if find_spec("trl"):
+        a_real_model_under_trl(rank, folder)
 
 
 def test_balanced_trainers(tmp_path):
-    pytest.importorskip("trl")
     processes.run(2, run_scenarios, str(tmp_path), timeout=280)

@@ -1,0 +1,30 @@
+"""Training, ``launch`` and ``plan`` read fixed speeds alike."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from hf_decentral.config.flag_values import parse_speeds
+from hf_decentral.config.speeds import assign_speeds_to_workers
+from hf_decentral.config.values import parse_balance
+from hf_decentral.errors import SettingsError
+from hf_decentral.launch.checks import find_balance_errors
+
+
+@pytest.mark.parametrize("parse", [parse_balance, parse_speeds])
+@pytest.mark.parametrize("text", ["3,0", "3,nan", "inf", "3,", "fast", "1e300,1e-300", "2000000,1"])
+def test_speeds_out_of_range_are_refused(parse, text):
+    with pytest.raises(SettingsError, match=text):
+        parse("balance", text)
+
+
+def test_speeds_are_given_for_workers_or_for_hosts():
+    assert assign_speeds_to_workers("balance", [3, 1], [5, 2, 5], "") == [1, 3, 1]
+    assert assign_speeds_to_workers("balance", [3, 2, 1], [5, 2, 5], "") == [3, 2, 1]
+
+
+def test_one_speed_for_two_machines_is_refused_before_the_scripts_start():
+    machine = SimpleNamespace(processes=2)
+    assert not list(find_balance_errors("7", [machine]))
+    (error,) = find_balance_errors("7", [machine] * 2)
+    assert isinstance(error, SettingsError) and "7" in str(error)
