@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from statistics import mean
 from typing import Any
@@ -95,39 +95,42 @@ class InMemoryTransport:
         elements]``.
         """
         payload, into, rows = request.payload, request.into, request.round.rows
+        payloads = payload.unbind()  # once: indexing a small tensor costs as much as adding it
         if request.codec is not None and into is not None:
             decoded: dict[int, int] = {}  # a group that shares row and codec decodes once
             for i, (row, out) in enumerate(zip(rows, into, strict=True)):
-                codec = request.codec.against(payload[i], i)
+                codec = request.codec.against(payloads[i], i)
                 first = decoded.setdefault(id(row), i) if codec is request.codec else i
                 if first == i:
-                    sum_decoded_messages([payload[j] for j, _ in row], [w for _, w in row], codec, out)
+                    sum_decoded_messages([payloads[j] for j, _ in row], [w for _, w in row], codec, out)
                 else:
                     out.copy_(into[first])
             return into
         if buffer is None:
             return payload if into is None or into is payload else into.copy_(payload)
-        sums, scratch = buffer[:-1], buffer[-1]
+        sums, (*outs, scratch) = buffer[:-1], buffer.unbind()
         done: dict[int, int] = {}  # a row object shared by a group is summed once
         for i, row in enumerate(rows):
             if id(row) in done:
-                sums[i].copy_(sums[done[id(row)]])
+                outs[i].copy_(outs[done[id(row)]])
             else:
-                self._sum_payloads_for_worker(payload, row, sums[i], scratch)
+                self._sum_payloads_for_worker(payloads, row, outs[i], scratch)
                 done[id(row)] = i
         return sums if into is None else into.copy_(sums)
 
-    def _sum_payloads_for_worker(self, payload: Tensor, row: Row, out: Tensor, scratch: Tensor) -> None:
+    def _sum_payloads_for_worker(
+        self, payloads: Sequence[Tensor], row: Row, out: Tensor, scratch: Tensor
+    ) -> None:
         """Write one worker's weighted sum of payloads to ``out``; ``row`` lists its ``(sender, weight)``
         pairs. It rounds as the real transport does, and leaves the payloads unchanged.
         """
         weights = [weight for _, weight in row]
         if out.dtype in HALF_DTYPES:
-            self._combine([payload[j] for j, _ in row], weights, out)
+            self._combine([payloads[j] for j, _ in row], weights, out)
             return
         uniform = len(set(weights)) == 1
         for k, (j, weight) in enumerate(row):
-            term = payload[j] if uniform else torch.mul(payload[j], weight, out=scratch)
+            term = payloads[j] if uniform else torch.mul(payloads[j], weight, out=scratch)
             out.add_(term) if k else out.copy_(term)
         if uniform:
             out.mul_(weights[0])
