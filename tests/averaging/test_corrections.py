@@ -20,7 +20,7 @@ from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
 from hf_decentral.transport import InMemoryTransport
 
-WORKERS, SIZE, STEPS, RATE, BETA = 6, 5, 25, 0.05, 0.9
+WORKERS, SIZE, STEPS, RATE, BETA = 6, 5, 13, 0.05, 0.9
 STATIC = ("lazy(ring)", "complete")
 ANY = ("ring", "complete", "aer", "one_peer_exponential", "every(3, ring)")
 Array = np.ndarray

@@ -18,10 +18,11 @@ from tests.engine.launches import shared_transport
 from tests.processes import run
 
 ROWS = ("al_dsgd", "d2", "dc_s3gd", "decentlam", "gradient_tracking", "qg_dadam", "qg_dsgdm")
-WORKERS, STEPS = 4, 5
+WORKERS = 4
 TINY = 1e-5  # megabytes: one parameter a bucket
 CHANGING = ("one_peer_exponential", "every(2, ring)", "then(complete, 3, ring)", "aer")
 STATIC = ("ring", "lazy(ring)", "complete")
+STEPS = dict.fromkeys(STATIC, 3) | dict.fromkeys(CHANGING, 5) | {"one_peer_exponential": 4}
 CASES = [
     (method, topology, momentum)
     for method in ROWS
@@ -73,7 +74,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
             for case in (case for case in CASES if case[1] == topology):
                 params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
                 optimizer = made(params, *case, bucket_mb=TINY, hosts=range(WORKERS), transport=transport)
-                train_one(params, optimizer, 0, STEPS, worker)
+                train_one(params, optimizer, 0, STEPS[topology], worker)
                 assert len(gossip(optimizer).buckets()) == 3
                 results[case] = [p.detach().clone() for p in params]
                 gossip(optimizer).stop_gossip()
@@ -88,7 +89,7 @@ def test_four_processes_equal_the_simulator() -> None:
         optimizer = made(
             params, method, topology, momentum, bucket_mb=TINY, transport=InMemoryTransport(WORKERS)
         )
-        train_stacked(params, optimizer, 0, STEPS)
+        train_stacked(params, optimizer, 0, STEPS[topology])
         moved = 0.0
         for w in range(WORKERS):
             for p, q, start in zip(params, there[w][k], parameters(torch.float64), strict=True):

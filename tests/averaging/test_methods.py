@@ -127,7 +127,7 @@ def test_the_mean_is_kept_and_equal_workers_stay_equal(name: str, topology: str)
     same = torch.full_like(x, value)
     mean = x.mean(0)
     states = (prepared(name, torch.zeros_like(x), rounds, x), prepared(name, same, rounds))
-    for step in range(8):
+    for step in range(4 if rounds.period == 1 else 8):
         for values, state in zip((x, same), states, strict=True):
             land(name, values, rounds, state, step)
     assert torch.allclose(mean_of(name, x, states[0]), mean, atol=1e-12, rtol=0)
@@ -165,10 +165,14 @@ def test_workers_come_together(name: str, topology: str) -> None:
     x = torch.randn(WORKERS, 300, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     mean, start = x.mean(0), float((x - x.mean(0)).norm())
     state = prepared(name, torch.zeros_like(x), rounds, x)
+    floor, below = FLOORS.get(name, 1e-6) * start, 0
     for step in range(ROUNDS.get(name, 40)):
         land(name, x, rounds, state, step)
+        below = below + 1 if (x - x.mean(0)).norm() < floor else 0
+        if below == 6:  # it has stayed there for two periods of any topology here
+            break
     assert torch.allclose(mean_of(name, x, state), mean, atol=1e-11, rtol=0)
-    assert float((x - x.mean(0)).norm()) < FLOORS.get(name, 1e-6) * start
+    assert float((x - x.mean(0)).norm()) < floor
 
 
 def test_the_noise_of_quantimed_is_unbiased_and_independent_between_workers_and_rounds() -> None:

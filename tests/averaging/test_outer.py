@@ -16,6 +16,7 @@ from hf_decentral.rounds import Round
 from hf_decentral.topology import Topology, build, without
 from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
+from tests.engine.launches import shared_transport
 from tests.processes import run
 
 WORKERS, SIZE, RATE, H = 6, 8, 0.05, 4  # eight numbers fill a bucket: fragments are equal parts of it
@@ -251,12 +252,14 @@ METHODS: dict[str, dict[str, Any]] = {
 
 def one_worker(worker: int) -> dict[str, list[Tensor]]:
     values = {}
-    for name, how in METHODS.items():
-        params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
-        optimizer = torch.optim.SGD(params, lr=RATE)
-        decentralize(optimizer, averaging=name, **{"order": "atc", **how})
-        train_one(params, optimizer, 20, worker)
-        values[name] = [p.detach().clone() for p in params]
+    with shared_transport() as transport:
+        for name, how in METHODS.items():
+            params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
+            optimizer = torch.optim.SGD(params, lr=RATE)
+            decentralize(optimizer, averaging=name, transport=transport, **{"order": "atc", **how})
+            train_one(params, optimizer, 3 * H, worker)
+            values[name] = [p.detach().clone() for p in params]
+            gossip(optimizer).stop_gossip()
     return values
 
 
@@ -268,15 +271,14 @@ def test_four_processes_equal_the_simulator() -> None:
         params = [torch.nn.Parameter(p.expand(4, *p.shape).clone()) for p in parameters(torch.float64)]
         optimizer = torch.optim.SGD(params, lr=RATE)
         decentralize(optimizer, averaging=name, transport=InMemoryTransport(4), **{"order": "atc", **how})
-        train_stacked(params, optimizer, 20, 4)
+        train_stacked(params, optimizer, 3 * H, 4)
         for w in range(4):
             for p, q in zip(params, there[w][name], strict=True):
                 torch.testing.assert_close(p[w], q, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("name", METHODS)
-@pytest.mark.parametrize("stop", [1, 4, 5, 6, 9])
-def test_resume_gives_the_same_bits(name: str, stop: int) -> None:
+def test_resume_gives_the_same_bits(name: str) -> None:
     def made() -> tuple[Tensor, torch.optim.Optimizer]:
         x = torch.nn.Parameter(torch.from_numpy(np.tile(START, (WORKERS, 1))))
         optimizer = torch.optim.SGD([x], lr=RATE, momentum=0.0 if name == "amsgrad" else 0.9)
@@ -289,18 +291,22 @@ def test_resume_gives_the_same_bits(name: str, stop: int) -> None:
             optimizer.step()
         return x.detach().numpy().copy()
 
-    whole = trained(*made(), 14)
     x, optimizer = made()
-    trained(x, optimizer, stop)
-    saved = io.BytesIO()
-    torch.save({"x": x.detach(), "optimizer": optimizer.state_dict()}, saved)
-    saved.seek(0)
-    loaded = torch.load(saved, weights_only=False)
-    again, resumed = made()
-    with torch.no_grad():
-        again.copy_(loaded["x"])
-    resumed.load_state_dict(loaded["optimizer"])
-    assert np.array_equal(trained(again, resumed, 14 - stop), whole)
+    files = {}
+    for step in range(1, 15):
+        whole = trained(x, optimizer, 1)
+        if step in (1, 4, 5, 6, 9):
+            files[step] = io.BytesIO()
+            torch.save({"x": x.detach(), "optimizer": optimizer.state_dict()}, files[step])
+    assert np.array_equal(trained(*made(), 14), whole)  # saving changes nothing
+    for stop, saved in files.items():
+        saved.seek(0)
+        loaded = torch.load(saved, weights_only=False)
+        again, resumed = made()
+        with torch.no_grad():
+            again.copy_(loaded["x"])
+        resumed.load_state_dict(loaded["optimizer"])
+        assert np.array_equal(trained(again, resumed, 14 - stop), whole), stop
 
 
 def test_push_sum_is_united_for_good() -> None:

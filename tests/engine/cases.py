@@ -14,6 +14,7 @@ from hf_decentral import AccumAdamW
 from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
+from hf_decentral.topology import build
 from hf_decentral.topology.base import Topology
 
 SHAPES = ((7, 5), (5,), (3, 2, 4), ())
@@ -32,6 +33,10 @@ def ring(workers: int) -> Topology:
     return Topology.from_rounds("ring", [Round(tuple(rows))])
 
 
+_build_topology = cache(build)
+
+
+@cache
 def works(
     averaging: str,
     topology: str,
@@ -41,7 +46,7 @@ def works(
 ) -> bool:
     """Whether a method may be used like this."""
     try:
-        plan = make_gossip_plan(topology, order, averaging, workers, None, 4.0)
+        plan = make_gossip_plan(_build_topology(topology, workers), order, averaging, workers, None, 4.0)
         plan.check_optimizer(kind([torch.ones(1)]))
     except SettingsError:
         return False

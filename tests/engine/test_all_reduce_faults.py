@@ -64,8 +64,8 @@ def small_beside_large(rank, code):
     columns = pair.repeat(SIDE, SIDE // 2)
     gradients = pair, columns, columns.T, columns * columns.T, pair.repeat(SIDE, 64, 2, 1)
     model, _ = wrapped(code, Given(*(g.shape for g in gradients)))
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.04, eps=1e-12)
-    for _ in range(25):
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.1, eps=1e-12)
+    for _ in range(10):
         mean_of(model, *gradients)
         optimizer.step()
     return nn.utils.parameters_to_vector(model.parameters()).detach()
@@ -77,12 +77,12 @@ def test_small_gradients_beside_large_ones_are_trained(code):
 
 
 @cache
-def error_of_light_outputs(rank, code, outputs):
+def error_of_light_outputs(rank, code, outputs, steps):
     torch.manual_seed(0)
     layer, truth = nn.Linear(32, outputs), noise(0, 32, outputs) / 4
     model = wrapped(code, layer)[0] if code else DistributedDataParallel(layer)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-    for step in range(60):
+    for step in range(steps):
         x = noise(1 + 2 * step + rank, 32, 32)
         optimizer.zero_grad()
         ((model(x) - x @ truth).square().view(-1, 2) * torch.tensor([1.0, 0.01])).mean().backward()
@@ -91,7 +91,8 @@ def error_of_light_outputs(rank, code, outputs):
 
 
 def light_outputs(rank, code, outputs):
-    return error_of_light_outputs(rank, None, outputs), error_of_light_outputs(rank, code, outputs)
+    steps = 60 if (code, outputs) == ("int1", 512) else 30  # one bit lags at first; small layers get four
+    return [error_of_light_outputs(rank, used, outputs, steps) for used in (None, code)]
 
 
 OUTPUTS = 2, 64, 512

@@ -1,5 +1,6 @@
 """The device operations and bytes of a step of GPT-2 124M, on meta tensors and torch's fake process group."""
 
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
@@ -21,11 +22,16 @@ def at_once(self, work):
     return lambda timeout=None: result
 
 
+@cache
+def get_model():
+    with torch.device("meta"):
+        return GPT2LMHeadModel(GPT2Config())
+
+
 def counted(rank, code):
     BackgroundThread.submit = at_once
     dist.all_to_all_single = lambda out, sent, **_: SimpleNamespace(wait=out.zero_)  # one operation
-    with torch.device("meta"):
-        model = GPT2LMHeadModel(GPT2Config())
+    model = get_model()
     buffer = torch.empty(model.num_parameters(), device="meta")
     bucket = SimpleNamespace(buffer=lambda: buffer, parameters=model.parameters, index=int, is_last=lambda: 1)
     results = {}

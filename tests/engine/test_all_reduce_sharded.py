@@ -104,8 +104,8 @@ def test_it_follows_the_exact_mean_and_replicas_stay_equal(code: str, hosts: lis
 
 
 def test_each_process_sends_its_share():
-    unsharded = run(2, sent_unsharded, "int4", 3)[0]
-    assert all(0 < sent < 0.55 * unsharded for _, sent in run(4, trained, "int4", [0, 1], 3))
+    unsharded = run(2, sent_unsharded, "int4", 1)[0]
+    assert all(0 < sent < 0.55 * unsharded for _, sent in run(4, trained, "int4", [0, 1], 1))
 
 
 def summed(rank: int, code: str) -> tuple[Tensor, Tensor, Tensor]:

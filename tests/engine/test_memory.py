@@ -15,20 +15,20 @@ CODECS = ["bf16", "fp16", "int8", "int4"]
 
 
 def allocated(worker: int, topology: str, averaging: str = "plain") -> tuple[int, float]:
-    """Bytes that five exchanges allocate once buffers stand, and the parameters held besides."""
+    """Bytes that two exchanges allocate once buffers stand, and the parameters held besides."""
     x = torch.nn.Parameter(torch.zeros(SIZE))
     optimizer = decentralize(torch.optim.SGD([x], lr=0.1), topology, averaging=averaging)
     for _ in range(3):
         x.grad = torch.ones(SIZE)
         optimizer.step()
     handle = gossip(optimizer)
-    return allocations.of_exchanges(handle), allocations.held(handle) / x.nbytes
+    return allocations.of_exchanges(handle, 2), allocations.held(handle) / x.nbytes
 
 
 @pytest.mark.parametrize(("topology", "buffers"), BUFFERS.items())
 def test_an_exchange_allocates_nothing_and_keeps_one_buffer_a_neighbour(topology: str, buffers: int) -> None:
     for fresh, held in run_among(BUFFERS, 4, allocated, topology):
-        assert fresh < SIZE // 100, "bytes allocated in five exchanges"
+        assert fresh < SIZE // 250, "bytes allocated in two exchanges"
         assert held <= buffers * 1.05
 
 
@@ -36,4 +36,4 @@ def test_an_exchange_allocates_nothing_and_keeps_one_buffer_a_neighbour(topology
 def test_encoding_and_decoding_allocate_nothing(averaging: str) -> None:
     cases = [("one_peer_exponential", codec) for codec in CODECS]
     for fresh, _ in run_among(cases, 2, allocated, "one_peer_exponential", averaging):
-        assert fresh < SIZE // 100, "bytes allocated in five exchanges"
+        assert fresh < SIZE // 250, "bytes allocated in two exchanges"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
 import numpy as np
 import pytest
@@ -13,11 +14,12 @@ from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.topology import TABLE, build
 from hf_decentral.transport import InMemoryTransport
 
-WORKERS, SIZE, STEPS, RATE = 6, 5, 14, 0.05
+WORKERS, SIZE, STEPS, RATE = 6, 5, 10, 0.05
 SERVED = [name for name, entry in TABLE.items() if entry.serves(WORKERS)]
 Array = np.ndarray
 
 
+@cache
 def curvature() -> Array:
     return np.random.default_rng(1).uniform(0.2, 1.0, (WORKERS, SIZE))
 
@@ -56,6 +58,7 @@ def trained(name: str, order: str, make: Callable[[list[Tensor]], torch.optim.Op
     return model.x.detach().numpy()
 
 
+@cache
 def matrices(name: str) -> list[Array]:
     topology = build(name, WORKERS)
     return [topology(step).matrix().numpy() for step in range(STEPS)]

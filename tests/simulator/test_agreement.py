@@ -19,6 +19,8 @@ from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.lockstep import LockstepSimulation, build_gossip_plan, make_decentralize_arguments
 from hf_decentral.simulator.results import SimulationSettings, make_optimizer_factory
 from hf_decentral.simulator.shards import split_samples_among_workers
+from hf_decentral.transport import Transport
+from tests.engine.launches import shared_transport
 from tests.processes import run
 
 WORKERS, STEPS, PERIOD = 4, 7, 3
@@ -39,6 +41,7 @@ def poisoned() -> Problem:
     return replace(given, train=(inputs, given.train[1]))
 
 
+@cache
 def setup(name: str, topology: str, whole: bool = True) -> SimulationSettings:
     algorithm = algorithms.build(name)
     rare = algorithm.with_period(
@@ -46,6 +49,11 @@ def setup(name: str, topology: str, whole: bool = True) -> SimulationSettings:
     )  # so that rounds come in a few steps
     given = problem() if whole else poisoned()
     return SimulationSettings(given, rare, topology, WORKERS, 3, seed=2, skew=0.3, skip=not whole)
+
+
+def count_steps(name: str) -> int:
+    """Two rounds and a step where rounds are rare; otherwise more than any optimizer accumulates."""
+    return STEPS if algorithms.build(name).period > 1 else 5
 
 
 @cache
@@ -60,19 +68,28 @@ def fitting(topology: str) -> list[str]:
 
 
 def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
+    with shared_transport() as transport:
+        return train_each(worker, topology, whole, transport)
+
+
+def train_each(worker: int, topology: str, whole: bool, transport: Transport) -> dict[str, Any]:
     """What a process holds at the end, for each algorithm."""
     values: dict[str, Any] = {}
+    common = setup("dpsgd", topology, whole)
+    shards = split_samples_among_workers(common.problem, WORKERS, common.skew, common.seed)
+    batches = [shards.draw_batch(step, common.batch)[worker] for step in range(STEPS)]
     for name in fitting(topology):
         chosen = setup(name, topology, whole)
         given, model = chosen.problem, copy.deepcopy(chosen.problem.model)
-        shards = split_samples_among_workers(given, WORKERS, chosen.skew, chosen.seed)
+        before = transport.sent_bytes
         optimizer = decentralize(
             make_optimizer_factory(chosen.algorithm)(model),
             model=model,
+            transport=transport,
+            hosts=[0] * WORKERS,
             **make_decentralize_arguments(chosen),
         )
-        for step in range(STEPS):
-            samples = shards.draw_batch(step, chosen.batch)[worker]
+        for samples in batches[: count_steps(name)]:
             optimizer.zero_grad()
             loss = given.loss(model(given.train[0][samples]), given.train[1][samples])
             loss.backward()
@@ -81,8 +98,9 @@ def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
         gossip(optimizer).finish_exchange()
         values[name] = (
             {k: p.detach().clone() for k, p in model.named_parameters()},
-            gossip(optimizer).sent_bytes,
+            gossip(optimizer).sent_bytes - before,
         )
+        gossip(optimizer).stop_gossip()
     return values
 
 
@@ -97,7 +115,7 @@ def test_processes_end_where_the_simulator_does(topology: str, whole: bool):
     wrong: list[tuple[object, ...]] = []
     for name in fitting(topology):
         simulation = LockstepSimulation(setup(name, topology, whole))
-        for _ in range(STEPS):
+        for _ in range(count_steps(name)):
             simulation.step()
         assert (simulation.skipped == 0) == whole
         simulation.handle.finish_exchange()

@@ -106,7 +106,7 @@ def test_skewed_shards_pull_the_workers_apart():
 
 @pytest.mark.parametrize("name", sorted(set(algorithms.names())))
 def test_every_algorithm_learns(name: str):
-    steps = 40 if algorithms.build(name).period > 4 else 16  # several rounds, and more than one of the rarest
+    steps = max(8, 2 * algorithms.build(name).period + 1)  # at least two rounds
     problem = problems.build("logistic", 12, separation=4.0, samples=800, valid=500)
     run = simulate(problem, name, "ring", 4, steps=steps, record=steps, batch=8)
     assert run.loss < 0.97 * run.points[0].loss

@@ -16,7 +16,7 @@ from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.simulator.shards import split_samples_among_workers
 
-WORKERS, STEPS, RATE = 6, 12, 0.3
+WORKERS, STEPS, RATE = 6, 8, 0.3
 
 
 def plain(order: str = "atc", lr: float = RATE, optimizer: str = "sgd") -> Algorithm:

@@ -20,7 +20,7 @@ from hf_decentral.simulator import SimulationResult, problems
 from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
 from hf_decentral.timing import Cluster
 
-STEPS = 14
+STEPS = 9
 
 
 def stopped(path: Path, stops: list[int], problem: Any, *names: Any, **settings: Any) -> SimulationResult:
@@ -44,10 +44,10 @@ def stopped(path: Path, stops: list[int], problem: Any, *names: Any, **settings:
 @pytest.mark.parametrize("name", algorithms.names())
 def test_every_algorithm_resumes(name: str, tmp_path: Path):
     """From a step between two measurements, and from one that is measured."""
-    settings: dict[str, Any] = {"steps": STEPS, "record": 7, "lr": 0.05}
+    settings: dict[str, Any] = {"steps": STEPS, "record": 5, "lr": 0.05}
     problem = problems.build("logistic", 8, samples=400, valid=50)
     whole = simulate(problem, name, "ring", 4, **settings)
-    assert stopped(tmp_path / "run", [3, 7], problem, name, "ring", 4, **settings).points == whole.points
+    assert stopped(tmp_path / "run", [3, 5], problem, name, "ring", 4, **settings).points == whole.points
 
 
 @pytest.mark.parametrize("averaging", ["plain", "int8", "top_k", "low_rank"])

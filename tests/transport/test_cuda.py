@@ -1,6 +1,7 @@
 """The CUDA branches of gossip and of the quantized All-Reduce, on stand-in streams."""
 
 from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -18,6 +19,7 @@ from hf_decentral.engine import step as gossip_step
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import ProcessTransport, background, collectives
+from tests.cases import each
 from tests.processes import run
 from tests.streams import COLLECTIVE_SECONDS, Gpu, Stream, stand_in_gpu
 
@@ -155,11 +157,6 @@ def everything(rank):
     }
 
 
-@pytest.fixture(scope="module")
-def workers():
-    return run(4, everything, timeout=280)
-
-
 def billions(rank):
     return {
         "billion": billion("one_peer_exponential"),
@@ -167,14 +164,7 @@ def billions(rank):
     }
 
 
-@pytest.fixture(scope="module")
-def pair():
-    """With one peer a round, a worker's operations do not depend on the number of workers."""
-    return run(2, billions, timeout=280)
-
-
-@pytest.mark.parametrize("case", CASES)
-def test_streams_give_the_bits_of_threads_without_a_race_or_a_host_wait(workers, case):
+def check_streams_give_the_bits_of_threads_without_a_race_or_a_host_wait(workers, case):
     for results in workers:
         seen = results[case]
         assert torch.equal(results[case, "cuda"], results[case, "cpu"])
@@ -182,51 +172,77 @@ def test_streams_give_the_bits_of_threads_without_a_race_or_a_host_wait(workers,
         assert seen.seconds > 0 and seen.waited == pytest.approx(seen.seconds)
 
 
-def test_missing_synchronization_is_caught(workers):
+def check_missing_synchronization_is_caught(workers):
     assert workers[0]["gossip ignores events"].races
     assert workers[0]["stages start early"].races
     assert workers[0]["no record_stream"].early_frees
 
 
-@pytest.mark.parametrize(("case", "hops"), [("All-Reduce", 2), ("All-Reduce, two workers a host", 4)])
-def test_all_reduce_is_pipelined(workers, case, hops):
+def check_all_reduce_is_pipelined(workers, case, hops):
     seen = workers[0][case]
     pieces = seen.counts["collective"] / hops
     assert pieces >= 4
     assert seen.seconds == pytest.approx((pieces + hops - 1) * COLLECTIVE_SECONDS)
 
 
-def test_on_one_stream_it_would_not_be(workers):
+def check_on_one_stream_it_would_not_be(workers):
     seen = workers[0]["one stream"]
     assert seen.seconds == pytest.approx(seen.counts["collective"] * COLLECTIVE_SECONDS)
 
 
-def test_gossip_overlaps_with_a_long_step(workers):
+def check_gossip_overlaps_with_a_long_step(workers):
     seen = workers[0]["long step"]
     assert seen.counts["collective"] and seen.seconds == pytest.approx(1000.0, abs=1e-6)
     assert seen.waited == 0
 
 
-def test_gossip_of_a_billion_bfloat16_weights_takes_at_most_200_operations(pair):
+def check_gossip_of_a_billion_bfloat16_weights_takes_at_most_200_operations(pair):
     seen = pair[0]["billion"]
     assert seen.counts["collective"] and seen.counts.total() <= 200, seen.counts
     assert not seen.host_waits
 
 
-def test_quantized_gossip_takes_at_most_50_operations_a_bucket(pair):
+def check_quantized_gossip_takes_at_most_50_operations_a_bucket(pair):
     seen = pair[0]["billion, int4"]
     buckets = seen.counts["collective"]
     assert 0 < buckets <= 8 and seen.counts.total() <= 50 * buckets, seen.counts
     assert not seen.host_waits
 
 
-def test_blocking_collectives_do_not_queue_up_against_the_deadline(workers):
+def check_blocking_collectives_do_not_queue_up_against_the_deadline(workers):
     assert workers[0]["blocking"] == 2
 
 
-def test_cpu_tensors_need_no_stream_beside_nccl(workers):
+def check_cpu_tensors_need_no_stream_beside_nccl(workers):
     assert torch.equal(workers[0]["offloaded"], workers[0]["quantized gossip", "cpu"])
 
 
-def test_cuda_tensors_over_gloo_are_refused_on_every_worker(workers):
+def check_cuda_tensors_over_gloo_are_refused_on_every_worker(workers):
     assert all("--ddp_backend gloo" in results["gloo"] for results in workers)
+
+
+def test_streams_of_four_workers():
+    """One test for all checks: lanes that shared them would each repeat the launch."""
+    workers = run(4, everything, timeout=280)
+    checks = [
+        *(
+            partial(check_streams_give_the_bits_of_threads_without_a_race_or_a_host_wait, case=c)
+            for c in CASES
+        ),
+        check_missing_synchronization_is_caught,
+        partial(check_all_reduce_is_pipelined, case="All-Reduce", hops=2),
+        partial(check_all_reduce_is_pipelined, case="All-Reduce, two workers a host", hops=4),
+        check_on_one_stream_it_would_not_be,
+        check_gossip_overlaps_with_a_long_step,
+        check_blocking_collectives_do_not_queue_up_against_the_deadline,
+        check_cpu_tensors_need_no_stream_beside_nccl,
+        check_cuda_tensors_over_gloo_are_refused_on_every_worker,
+    ]
+    each(checks, lambda check: check(workers))
+
+
+def test_operations_of_gossip_on_a_billion_weights():
+    """With one peer a round, a worker's operations do not depend on the number of workers."""
+    pair = run(2, billions, timeout=280)
+    check_gossip_of_a_billion_bfloat16_weights_takes_at_most_200_operations(pair)
+    check_quantized_gossip_takes_at_most_50_operations_a_bucket(pair)

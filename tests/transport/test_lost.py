@@ -91,7 +91,7 @@ def many_rounds(worker: int, topology: str, transport: ProcessTransport) -> floa
     optimizer = decentralize(torch.optim.SGD([x], lr=0.0), topology, transport=transport)
     with torch.no_grad():
         x.fill_(worker)
-    for _ in range(47):
+    for _ in range(47 if topology == "ring" else 19):  # a ring mixes slowest
         x.grad = torch.zeros(64)
         optimizer.step()
     gossip(optimizer).combine_weights()
