@@ -10,6 +10,7 @@ Needs the extra ``hf-decentral[metrics]``; its libraries are imported when a sco
 
 from __future__ import annotations
 
+import io
 import logging
 import math
 import os
@@ -308,6 +309,14 @@ def _read_wordnet(location: Path) -> Any:
     class Reader(WordNetCorpusReader):  # type: ignore[misc]
         def map_wn(self, version: str = "wordnet") -> None:
             """Skip the version mapping: only other languages need it, and it loads a second WordNet."""
+
+        def open(self, file: str) -> Any:
+            """Open a file of WordNet. An index is decoded at once, since nltk's streams read lines slowly."""
+            stream = super().open(file)
+            if file not in ("index.adj", "index.adv", "index.noun", "index.verb"):
+                return stream
+            with stream:
+                return io.StringIO(stream.read())
 
     # nltk reads below its search path only: add what was named here, and nothing else.
     if not any(location.is_relative_to(Path(str(folder)).expanduser().resolve()) for folder in data.path):
