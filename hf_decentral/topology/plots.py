@@ -26,7 +26,9 @@ def plot_rounds(topology: Topology, path: Path) -> None:
     columns = min(4, len(rounds))
     lines = math.ceil(len(rounds) / columns)
     figure = pictures.create_figure(3 * columns, 3.2 * lines)
-    panels = figure.subplots(lines, columns, squeeze=False).flat
+    figure.set_layout_engine("none")  # fixed margins fit these panels, and save drawing them twice
+    margins = {"left": 0, "right": 1, "bottom": 0, "top": 1 - 0.17 / lines, "wspace": 0, "hspace": 0.12}
+    panels = figure.subplots(lines, columns, squeeze=False, gridspec_kw=margins).flat
     for step, axes in enumerate(panels):
         axes.set_axis_off()
         if step < len(rounds):
