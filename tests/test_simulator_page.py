@@ -10,6 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
+from hf_decentral.simulator import plots
 from tests.simulator.test_problems import DIGITS
 
 TEXT = (Path(__file__).resolve().parent.parent / "docs" / "simulator.md").read_text(encoding="utf-8")
@@ -25,8 +26,10 @@ def test_its_python_runs(code: str) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=range(len(COMMANDS)))
-def test_its_commands_run(command: str, tmp_path: Path) -> None:
-    """With few steps and one seed: what is said of flags is tested here, what comes out elsewhere."""
+def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With few steps, one seed and one x axis: the flags are tested here, what comes out elsewhere."""
+    axis = "time" if "--compute" in command else "bytes" if "--link" in command else "steps"
+    monkeypatch.setattr(plots, "X_AXES", [each for each in plots.X_AXES if each.name == axis])
     words = shlex.split(command)[1:]
     if words[0] == "simulate":
         few = ["--steps", "2", "--seeds", "1", "--workers", "4", "--output-dir", str(tmp_path)]
@@ -35,3 +38,4 @@ def test_its_commands_run(command: str, tmp_path: Path) -> None:
         words += few
     result = CliRunner().invoke(build_app(), words)
     assert result.exit_code == 0, result.output
+    assert words[0] != "simulate" or (tmp_path / f"loss_{axis}.png").is_file()

@@ -67,7 +67,7 @@ def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
 
 def test_on_loopback_with_everything(tmp_path: Path):
     words = [*VERB, "--hosts", "2", "--workers_per_host", "1", "--model", "gpt2-nano", "--block_size", "8"]
-    words += ["--steps", "1", "--blocks", "1", "--variants", "ddp_tuned,ring,decent_dp:aer"]
+    words += ["--warmup", "0", "--steps", "1", "--blocks", "1", "--variants", "ddp_tuned,ring,decent_dp:aer"]
     words += ["--plot", str(tmp_path / "step.png"), "--profile", str(tmp_path / "traces")]
     result, _ = measured(words, tmp_path / "step.json")
     none, tuned, ring = result["cases"]

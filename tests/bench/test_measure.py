@@ -15,7 +15,7 @@ from tests.processes import run
 
 PARAMETER_BYTES = 100_000
 SETTINGS = BenchmarkSettings(
-    step_seconds=4e-3, parameter_bytes=PARAMETER_BYTES, steps=2, slow_worker="1=3",
+    step_seconds=4e-3, parameter_bytes=PARAMETER_BYTES, steps=2, warmup=1, slow_worker="1=3",
     variants="ddp,ddp_tuned,ring,decent_dp:ring",
 )  # fmt: skip
 BLOCKS = 2

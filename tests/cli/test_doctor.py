@@ -24,9 +24,18 @@ def clean() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith(("DECENTRAL_", "GLOO_"))}
 
 
+# The exchange among two workers, as on two GPUs. test_a_healthy_launch has the usual four.
+SMALL_DOCTOR = """
+from hf_decentral.bench import doctor
+from hf_decentral.cli import main
+doctor._WORKERS = 2
+main()
+"""
+
+
 def run_doctor(*words: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [PYTHON, "-m", "hf_decentral.cli", "doctor", *words],
+        [PYTHON, "-c", SMALL_DOCTOR, "doctor", *words],
         env={**clean(), "COLUMNS": "200", **environment},
         capture_output=True,
         text=True,
@@ -49,7 +58,7 @@ def test_a_healthy_machine(tmp_path: Path):
     assert rows["exchange"]["status"] == "ok"
     assert all(case in rows["exchange"]["found"] for case in ("gossip", "All-Reduce int4", "All-Reduce int1"))
     assert all(check["fix"] for check in rows.values() if check["status"] != "ok")
-    assert all(case in rows["exchange"]["found"] for case in ("4 processes", "shared hosts", "FSDP2"))
+    assert all(case in rows["exchange"]["found"] for case in ("2 processes", "shared hosts", "FSDP2"))
 
 
 @pytest.mark.parametrize(
@@ -69,11 +78,11 @@ def test_the_settings_say_what_an_unmodified_script_gets(environment, start):
     assert ("topology=aer (default)" in found) == ("DECENTRAL_TOPOLOGY" not in environment)
 
 
-def launched_doctor(path: Path, **environment: str) -> dict[str, dict[str, str]]:
+def launched_doctor(program: list[str], path: Path, **environment: str) -> dict[str, dict[str, str]]:
     [config] = [path for path in CONFIGS if path.stem == "cpu_one_host"]
     launcher = [PYTHON, "-m", "accelerate.commands.launch", "--config_file", str(config)]
     subprocess.run(
-        [*launcher, "-m", "hf_decentral.cli", "doctor", "--json", str(path)],
+        [*launcher, *program, "doctor", "--json", str(path)],
         env={**clean(), "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1", **environment},
         capture_output=True,
         timeout=280,
@@ -82,7 +91,11 @@ def launched_doctor(path: Path, **environment: str) -> dict[str, dict[str, str]]
 
 
 def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path: Path):
-    rows = launched_doctor(tmp_path / "x.json", DECENTRAL_TOPOLOGY="rign")
+    script = tmp_path / "small_doctor.py"  # the start-up hook must not take it for a training script
+    script.write_text(SMALL_DOCTOR)
+    rows = launched_doctor(
+        [str(script)], tmp_path / "x.json", DECENTRAL_TOPOLOGY="rign", HF_DECENTRAL_AUTORUN="0"
+    )
     assert rows["world"]["status"] == "fail"
     assert "started 2 processes, Accelerate sees 1" in rows["world"]["found"]
     assert "ACCELERATE_USE_CPU" in rows["world"]["fix"]
@@ -92,9 +105,10 @@ def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path
 
 
 def test_a_healthy_launch(tmp_path: Path):
-    rows = launched_doctor(tmp_path / "x.json", ACCELERATE_USE_CPU="true")
+    rows = launched_doctor(["-m", "hf_decentral.cli"], tmp_path / "x.json", ACCELERATE_USE_CPU="true")
     assert rows["world"]["found"] == "the launcher started 2 processes, Accelerate sees 2"
     assert rows["world"]["status"] == rows["exchange"]["status"] == "ok"
+    assert all(case in rows["exchange"]["found"] for case in ("4 processes", "shared hosts", "FSDP2"))
     assert "cpu_one_host.yaml" in rows["settings"]["found"]
 
 

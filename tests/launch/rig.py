@@ -68,10 +68,11 @@ class Machines:
     """Network namespaces inside a ``with`` block. No packet can leave them, and no name server is asked.
 
     Args:
+        rate: of each machine's link. The launcher's bandwidth test fills it, which costs CPU time.
         python: what starts the launchers; by default one that has its imports behind it.
     """
 
-    def __init__(self, folder: Path, count: int = 2, rate: str = "1gbit", python: str = warm.PYTHON):
+    def __init__(self, folder: Path, count: int = 2, rate: str = "200mbit", python: str = warm.PYTHON):
         self.network, self.python, self._root = NamespaceHosts([rate] * count), python, folder
         self.folders = [folder / name for name in NAMES[:count]]
         self._started: list[Started] = []

@@ -101,7 +101,7 @@ def test_a_plan_is_read_like_other_configuration_files(tmp_path: Path) -> None:
     ("words", "key"),
     [
         (("--variants", "local", "ddp", "ring", "--apart", "--model", "gpt2-nano"), "ratio_to_ddp"),
-        (("--variants", "ddp,ring", "--memory", "--memory_mb", "128"), "memory_above_local"),
+        (("--variants", "ddp,ring", "--memory", "--memory_mb", "80"), "memory_above_local"),
     ],
     ids=["time", "memory"],
 )

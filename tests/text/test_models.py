@@ -162,9 +162,10 @@ def test_what_is_saved_loads_with_its_tokenizer(
     assert loaded.generation_config.decoder_start_token_id == vocabulary.bos_token_id
 
 
-def test_it_learns_to_copy(vocabulary: Any) -> None:
+def test_it_learns_to_copy(vocabulary: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A model that learns nothing, or that sees its own labels, fails here: it copies by generating."""
     torch.manual_seed(0)
+    monkeypatch.setitem(SIZES, "tiny", SIZES["tiny"]._replace(layers=1, feed_forward=128))
     model = build_transformer("tiny", vocabulary, dropout=0.0, max_positions=8)
     optimizer = torch.optim.Adam(model.parameters(), lr=1e-3, fused=True)
     ends = torch.ones(32, 1, dtype=torch.int64)
