@@ -24,7 +24,7 @@ from hf_decentral.checkpoint.folder import (
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine.handler import SyncHandler, describe_workers
-from hf_decentral.engine.parameters import all_finite
+from hf_decentral.engine.parameters import all_finite, to_local
 from hf_decentral.errors import CheckpointError
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
@@ -151,7 +151,8 @@ def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -
 def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
     """Return a checkpoint's run metadata; warn of non-finite or unexpectedly unequal weights. Collective."""
     models = snapshot.get_models(plugin.accelerator)
-    own = all_finite([p for model in models for p in model.parameters() if p.requires_grad])
+    # Each process checks its own shards; a DTensor would take a collective for every parameter.
+    own = all_finite([to_local(p) for model in models for p in model.parameters() if p.requires_grad])
     broken = [worker for worker, finite in enumerate(gather(own)) if not finite]
     if broken and plugin.accelerator.is_main_process:
         logger.warning(
