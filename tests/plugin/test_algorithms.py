@@ -15,7 +15,7 @@ from hf_decentral.topology import build as build_topology
 from tests.plugin.loops import accelerator, data, model
 from tests.processes import run
 
-WORKERS = 4  # so an epoch has four steps
+WORKERS = 4  # so an epoch has two steps
 REAL = [name for name, algorithm in TABLE.items() if not algorithm.alone]
 
 
@@ -27,13 +27,13 @@ def trained(worker: int) -> dict[str, tuple[list[float], float, float]]:
         gc.collect()  # releases the process groups of earlier algorithms, whose threads poll
         # At least two periods, but one for the rarest rounds, which come after 16 steps.
         period = 4 if name == "dreamddp" else TABLE[name].period  # its averaging has the period
-        epochs = 2 if period == 1 else 3 if period <= 5 else 5
+        epochs = 3 if period == 1 else period + 1 if period <= 5 else 9
         accelerate = accelerator()
         topology = "ring" if build(name).takes_any_topology else None
         plugin = DecentralizedPlugin(topology, algorithm=name).attach(accelerate)
         net = model()
         optimizer = plugin.optimizer(net, lr=0.01)
-        loader = torch.utils.data.DataLoader(data(), batch_size=4)
+        loader = torch.utils.data.DataLoader(data(), batch_size=8)
         net, optimizer, loader = accelerate.prepare(net, optimizer, loader)
         losses = []
         for _ in range(epochs):
@@ -52,7 +52,7 @@ def trained(worker: int) -> dict[str, tuple[list[float], float, float]]:
 def test_each_trains_on_real_processes() -> None:
     for result in run(WORKERS, trained, timeout=240):
         for name, (losses, distance, sent) in result.items():
-            assert sum(losses[-4:]) < sum(losses[:4]), name
+            assert sum(losses[-2:]) < sum(losses[:2]), name
             assert math.isfinite(distance), name
             assert sent > 0, name
 

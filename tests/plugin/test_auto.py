@@ -175,10 +175,17 @@ def _again(rank: int, folder: str, stop: int, before: int, averaging: str) -> tu
     return loaded, r.state()
 
 
+@pytest.fixture(scope="module")
+def uninterrupted(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[Path, list[Any]]]:
+    """Return the checkpoints and last states of two workers, by the averaging that they chose."""
+    folders = {averaging: tmp_path_factory.mktemp(averaging) for averaging in ("int4", "plain")}
+    ends = run_cases(2, _through, {name: (str(folder), name) for name, folder in folders.items()})
+    return {name: (folder, ends[name]) for name, folder in folders.items()}
+
+
 @pytest.mark.parametrize("averaging", ["int4", "plain"])
-def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path, averaging: str) -> None:
-    folder = str(tmp_path)
-    whole = run(2, _through, folder, averaging)
+def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(uninterrupted, averaging: str) -> None:
+    folder, whole = uninterrupted[averaging]
     resumes = [
         (4, 2),
         (4, TRIAL_STEPS + 1),
@@ -186,9 +193,9 @@ def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path,
         (TRIAL_STEPS + 5, 3),
         (TRIAL_STEPS + 5, TRIAL_STEPS + 2),
     ]
-    cases = {resume: (folder, *resume, averaging) for resume in resumes}
+    cases = {resume: (str(folder), *resume, averaging) for resume in resumes}
     for (stop, before), again in run_cases(2, _again, cases).items():
-        manifest = json.loads((tmp_path / str(stop) / "decentral.json").read_text())
+        manifest = json.loads((folder / str(stop) / "decentral.json").read_text())
         chosen = stop >= TRIAL_STEPS
         assert manifest["topology"] == ("ring" if chosen else "auto")
         assert manifest["averaging"] == (averaging if chosen else "plain")
@@ -198,11 +205,9 @@ def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path,
 
 
 @pytest.fixture(scope="module")
-def checkpoints(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def checkpoints(uninterrupted) -> Path:
     """Those of two workers that chose int4, by the steps before them."""
-    folder = tmp_path_factory.mktemp("two")
-    run(2, _through, str(folder), "int4")
-    return folder
+    return uninterrupted["int4"][0]
 
 
 def _late(rank: int, folder: str) -> tuple[str, str, int]:

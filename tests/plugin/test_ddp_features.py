@@ -8,7 +8,6 @@ import pytest
 import torch
 from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch import nn
-from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import ParameterError
@@ -40,6 +39,8 @@ def train(rank, how, net, steps=6, join=None, zero=False, **ddp):
     accelerator = Accelerator(cpu=True, kwargs_handlers=[DistributedDataParallelKwargs(**ddp)])
     plugin = how and DecentralizedPlugin(**how).attach(accelerator)
     if zero:  # Accelerate cannot prepare it
+        from torch.distributed.optim import ZeroRedundancyOptimizer  # too slow for every collection
+
         model = accelerator.prepare(net)
         optimizer = ZeroRedundancyOptimizer(net.parameters(), torch.optim.SGD, lr=0.02)
     else:

@@ -121,6 +121,11 @@ def gossips(how):
     return how["topology"] == "ring"
 
 
+def count_short_run(how):
+    """Return the fewest steps in which DDP rebuilds its buckets, and a switch takes place."""
+    return 3 if how["topology"] == SWITCH else 2
+
+
 def repairs(how):
     """Plain All-Reduce without a lighthouse is left to torch."""
     return not gossips(how) and how != HANDLERS["allreduce"]
@@ -140,13 +145,14 @@ def exact_resume_without_a_shared_disk(rank, how):
 
 def trainer_resume_and_rotation_without_a_shared_disk(rank, how):
     saves = {**how, "hosts": "1,1", "save_strategy": "steps", "save_steps": 1, "save_total_limit": 2}
-    first = runs.trainer("each", **saves, max_steps=4, save_on_each_node=True)
-    first.evaluate()  # prepares the model without DDP
+    last = 4 if how["averaging"] == CODE else 3  # a switch has residuals from step 3 on
+    first = runs.trainer("each", **saves, max_steps=last, save_on_each_node=True)
+    first.evaluate(runs.Rows(4))  # prepares the model without DDP
     first.train()
     assert torch.equal(*first.plugin.gather(weights(first.model)))
-    assert sorted(os.listdir("each")) == ["checkpoint-3", "checkpoint-4"]
-    again = runs.trainer("each", **saves, max_steps=4, save_on_each_node=True)
-    again.train("each/checkpoint-3")
+    assert sorted(os.listdir("each")) == [f"checkpoint-{last - 1}", f"checkpoint-{last}"]
+    again = runs.trainer("each", **saves, max_steps=last, save_on_each_node=True)
+    again.train(f"each/checkpoint-{last - 1}")
     assert torch.equal(weights(again.model), weights(first.model))
     if how["averaging"] == CODE:
         assert all(first.state.log_history[1][name] > 0 for name in ("waited_seconds", "sent_bytes"))
@@ -264,9 +270,12 @@ def assert_no_leak(train):
         usage.append((psutil.Process().num_threads(), psutil.Process().num_fds()))
     assert [model() is None for model in models[:3]] == [True] * 3
     for _ in range(200):  # threads end in their own time
-        if psutil.Process().num_threads() > usage[1][0]:
-            time.sleep(0.05)
-    assert psutil.Process().num_threads() <= usage[1][0] and usage[3][1] <= usage[1][1], usage
+        if psutil.Process().num_threads() <= usage[1][0]:
+            break
+        time.sleep(0.05)
+    else:
+        pytest.fail(f"threads are left: {usage}")
+    assert usage[3][1] <= usage[1][1], usage
 
 
 def repeated_loops(rank, how):
@@ -275,7 +284,7 @@ def repeated_loops(rank, how):
     def train():
         loop.accelerator.free_memory()
         loop.prepare()
-        loop.train(range(3))
+        loop.train(range(count_short_run(how)))
         return loop.model
 
     assert_no_leak(train)
@@ -285,7 +294,8 @@ def repeated_loops(rank, how):
 
 
 def repeated_trials(rank, how):
-    args = DecentralizedTrainingArguments(**runs.settings("trials", **how, hosts="1,1", max_steps=3))
+    settings = runs.settings("trials", **how, hosts="1,1", max_steps=count_short_run(how))
+    args = DecentralizedTrainingArguments(**settings)
     trainer = DecentralizedTrainer(model_init=lambda: runs.model(), args=args, train_dataset=runs.Rows())
 
     def train():
@@ -303,7 +313,8 @@ def repeated_trials(rank, how):
 
 def a_second_training_continues(rank, how):
     constant = {"hosts": "1,1", "lr_scheduler_type": "constant", "train_dataset": [runs.Rows()[rank]] * 4}
-    once, twice = (runs.trainer("twice", **how, **constant, max_steps=steps) for steps in (6, 3))
+    half = count_short_run(how)
+    once, twice = (runs.trainer("twice", **how, **constant, max_steps=steps) for steps in (2 * half, half))
     for trainer in (once, twice, twice):
         trainer.train()
     assert twice.plugin.sent_bytes == once.plugin.sent_bytes > 0
@@ -311,12 +322,13 @@ def a_second_training_continues(rank, how):
         assert torch.equal(weights(twice.model), weights(once.model))
     if how == HANDLERS["quantized"]:
         twice.model.load_state_dict(runs.model().state_dict())
-        twice.optimizer, twice.args.max_steps = None, 6  # a new optimizer starts without residuals
+        twice.optimizer, twice.args.max_steps = None, 2 * half  # a new optimizer starts without residuals
         twice.train()
         assert torch.equal(weights(twice.model), weights(once.model))
         assert twice.plugin.sent_bytes == 2 * once.plugin.sent_bytes
         twice.model.resize_token_embeddings(2 * runs.VOCABULARY, mean_resizing=False)
         twice.optimizer.state.clear()
+        twice.args.max_steps = half
         twice.train()
         assert torch.equal(*twice.plugin.gather(weights(twice.model)))
         spike_norms_are_kept(runs.trainer("norms", **how | {"averaging": "int1"}, **constant, max_steps=2))

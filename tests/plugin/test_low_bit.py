@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from unittest.mock import patch
 
 import pytest
@@ -10,8 +11,6 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.bench import variants
-from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from tests.plugin import loops
@@ -36,6 +35,11 @@ def test_the_log_says_what_gossip_sends_before_the_switch():
     )
 
 
+def load(module):
+    """Import late what the workers of the tests below would each import for nothing."""
+    return import_module(f"hf_decentral.{module}")
+
+
 @pytest.mark.parametrize(
     "call",
     [
@@ -43,8 +47,12 @@ def test_the_log_says_what_gossip_sends_before_the_switch():
         lambda: resolve_settings({"algorithm": "dadam", "averaging": "int2"}, {}),
         lambda: resolve_settings({"topology": "auto", "write_cluster": "c.json", "averaging": "int1"}, {}),
         lambda: decentralize(torch.optim.SGD(nn.Linear(2, 2).parameters()), "ring", averaging="int1"),
-        lambda: variants.parse_variant("aer+int1"),
-        lambda: ReproduceCommand("gpt2", variants="allreduce+int1,aer+int2").build_experiment(),
+        lambda: load("bench.variants").parse_variant("aer+int1"),
+        lambda: (
+            load("cli.reproduce")
+            .ReproduceCommand("gpt2", variants="allreduce+int1,aer+int2")
+            .build_experiment()
+        ),
     ],
 )
 def test_gossip_refuses_them(call):
@@ -108,7 +116,8 @@ def test_accelerate_resumes_exactly_and_with_other_bits_or_workers(tmp_path, top
 def trained_twice(rank, folder, sharded):
     results, hosts = [], "2,2" if sharded else "1,1"
     for checkpoint in (None, f"{folder}/0/checkpoint-2"):
-        how = {"topology": "allreduce", "averaging": "int1", "hosts": hosts, "save_strategy": "steps"}
+        how = {"topology": "allreduce", "averaging": "int1", "hosts": hosts}
+        how["save_strategy"] = "no" if checkpoint else "steps"
         make = sharded_trainer if sharded else runs.trainer
         trainer = make(f"{folder}/{len(results)}", save_steps=2, max_steps=3, **how)
         trainer.train(resume_from_checkpoint=checkpoint)

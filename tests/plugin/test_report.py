@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import atexit
+import ctypes
 import logging
 import os
-import subprocess
 import sys
 import time
 from logging.handlers import BufferingHandler
@@ -37,7 +37,6 @@ from hf_decentral.transport.link_test import LinkBandwidth
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.trainer import runs
-from tests.warm import ROOT
 
 INT4 = {"topology": "allreduce", "averaging": "int4"}
 GRADIENT_BYTES = 4 * 256 * 256
@@ -263,28 +262,19 @@ def test_a_checkpoint_is_written_once_and_averaged_once_unless_a_callback_sees_i
     assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 1]  # one checkpoint in two counted steps
 
 
-# torch warns once per process, and forks of the warm server hide its C++ log: so a new interpreter forks.
-TRAINER_OUTPUTS = """
-import os, sys
-from tests.elastic.hosts import as_under_torchrun
-from tests.trainer import runs
-
-for name, search in (("chosen", True), ("default", None)):
-    if not os.fork():
-        os.dup2(os.open(f"{sys.argv[1]}/{name}", os.O_WRONLY | os.O_CREAT), 2)
-        as_under_torchrun()
-        trainer = runs.trainer(sys.argv[1], topology="allreduce", ddp_find_unused_parameters=search)
-        trainer.train()
-        os._exit(0)
-    assert os.wait()[1] == 0
-"""
+def _train_with_warnings_of_torch(rank, folder, search):
+    # The warm server hides the C++ log, whose level torch reads only when it is imported.
+    (library,) = Path(torch.__file__).parent.glob("lib/libc10.*")
+    ctypes.c_int.in_dll(ctypes.CDLL(str(library)), "FLAGS_caffe2_log_level").value = 1
+    runs.trainer(folder, topology="allreduce", ddp_find_unused_parameters=search, max_steps=3).train()
 
 
 @pytest.mark.processes
-def test_torch_warns_of_unused_parameters_only_if_the_user_chose_the_search(tmp_path):
-    subprocess.run([sys.executable, "-c", TRAINER_OUTPUTS, tmp_path], check=True, cwd=ROOT)
-    chosen, default = ((tmp_path / name).read_text() for name in ("chosen", "default"))
-    assert "find_unused_parameters=True" in chosen and "find_unused_parameters" not in default
+def test_torch_warns_of_unused_parameters_only_if_the_user_chose_the_search(tmp_path, capfd):
+    run(1, _train_with_warnings_of_torch, str(tmp_path), True)  # torch warns once per process
+    assert "find_unused_parameters=True" in capfd.readouterr().err
+    run(1, _train_with_warnings_of_torch, str(tmp_path), None)
+    assert "find_unused_parameters" not in capfd.readouterr().err
 
 
 def _loops_without_a_shared_disk(rank, root):

@@ -17,7 +17,7 @@ from torch.distributed.tensor import DTensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import DecentralizedPlugin
-from tests.processes import outcomes, run, run_cases
+from tests.processes import outcomes, run
 from tests.sharding import take_processors_for_accelerators
 
 pytestmark = pytest.mark.processes
@@ -92,29 +92,62 @@ class Loop:
 
 def trained(rank: int, devices: int, folder: str) -> dict[str, Any]:
     loop = Loop(rank, devices)
-    loop.train(6)
+    loop.train(3)
     result = {"own": loop.weights(), "distance": loop.plugin.distance(), "workers": loop.plugin.workers}
     with loop.plugin.averaged(loop.model):
         result["mean"] = loop.weights()
     state = loop.accelerator.get_state_dict(loop.model)
     result["names"] = sorted(state)
     loop.accelerator.save_state(f"{folder}/{devices}")
-    loop.train(3)
+    loop.train(2)
     result["later"] = loop.weights()
     loop.accelerator.load_state(f"{folder}/{devices}")
-    loop.step = 6
-    loop.train(3)
+    loop.step = 3
+    loop.train(2)
     result["again"] = loop.weights()
     return result
 
 
-def trained_and_resumed_sharded(rank: int, folder: str) -> dict[str, Any]:
-    return trained(rank, 2, folder) | {"of whole workers": resumed_sharded(rank, f"{folder}/1")}
+def _before_sharding(rank: int, folder: str) -> dict[str, Any]:
+    return {"gossip": trained(rank, 1, folder), "allreduce": trained_plainly(rank, 1, f"{folder}/whole")}
 
 
-def test_workers_of_two_processes_train_as_whole_ones_and_resume_from_each_other(tmp_path: Path):
-    whole = run(2, trained, 1, str(tmp_path))
-    sharded = run(4, trained_and_resumed_sharded, str(tmp_path))
+def _sharded(rank: int, folder: str) -> dict[str, Any]:
+    width = 128  # small shards are not quantized
+    return {
+        "gossip": trained(rank, 2, folder) | {"of whole workers": resumed_sharded(rank, f"{folder}/1")},
+        "allreduce": saved_and_resumed_sharded(rank, folder),
+        "exact": reduced(rank, "plain", 2, f"{folder}/exact", width),
+        "coded": reduced(rank, "int8", 2, f"{folder}/coded", width),
+        "together": reduced(rank, "int8", 1, "", width),
+    }
+
+
+def _after_sharding(rank: int, folder: str) -> dict[str, Any]:
+    return {
+        "gossip": resumed_otherwise(rank, f"{folder}/2"),
+        "allreduce": resumed_reducing(rank, 1, "int8", f"{folder}/plain"),
+    }
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("sharded")
+
+
+@pytest.fixture(scope="module")
+def results(folder: Path) -> dict[tuple[str, str], list[Any]]:
+    """Return each rank's result, by launch and scenario. DTensor's first operations in a process are slow."""
+    launches = {"before": (2, _before_sharding), "sharded": (4, _sharded), "after": (2, _after_sharding)}
+    results = {}
+    for launch, (processes, function) in launches.items():
+        ranks = run(processes, function, str(folder), timeout=400)
+        results |= {(launch, name): [own[name] for own in ranks] for name in ranks[0]}
+    return results
+
+
+def test_workers_of_two_processes_train_as_whole_ones_and_resume_from_each_other(results, folder: Path):
+    whole, sharded = results["before", "gossip"], results["sharded", "gossip"]
     for rank, result in enumerate(sharded):
         expected = whole[rank // 2]
         for name in ("own", "mean", "later"):
@@ -124,13 +157,13 @@ def test_workers_of_two_processes_train_as_whole_ones_and_resume_from_each_other
         assert result["workers"] == 2
     assert sharded[0]["names"] == whole[0]["names"]
     assert not torch.equal(sharded[0]["own"], sharded[2]["own"])
-    model, saved = GPT2LMHeadModel(CONFIG), load_file(tmp_path / "2" / "model.safetensors")
-    assert saved.keys() == load_file(tmp_path / "1" / "model.safetensors").keys()  # tied weights once
+    model, saved = GPT2LMHeadModel(CONFIG), load_file(folder / "2" / "model.safetensors")
+    assert saved.keys() == load_file(folder / "1" / "model.safetensors").keys()  # tied weights once
     model.load_state_dict(saved, strict=False)
     values = torch.cat([p.detach().flatten() for p in model.parameters()])
     torch.testing.assert_close(values, sharded[0]["mean"], rtol=0, atol=1e-6)
     # Another mesh goes on from the consensus.
-    for own in run(2, resumed_otherwise, str(tmp_path / "2")):
+    for own in results["after", "gossip"]:
         torch.testing.assert_close(own, sharded[0]["mean"], rtol=0, atol=1e-6)
     for result in sharded:
         torch.testing.assert_close(result["of whole workers"], whole[0]["mean"], rtol=0, atol=1e-6)
@@ -151,30 +184,24 @@ def resumed_sharded(rank: int, folder: str) -> torch.Tensor:
 def reduced(rank: int, averaging: str, hosts: int, folder: str, width: int) -> dict[str, Any]:
     how = {"hosts": hosts, "workers_per_host": 4 // hosts}
     loop = Loop(rank, 2, "allreduce", width, averaging=averaging, **({} if averaging == "plain" else how))
-    loop.train(6)
+    loop.train(2)
     result = {"own": loop.weights(), "bytes": loop.plugin.sent_bytes, "workers": loop.plugin.workers}
     if not folder:
         return result
     loop.accelerator.save_state(folder)
-    loop.train(2)
+    loop.train(1)
     result["later"] = loop.weights()
     loop.accelerator.load_state(folder)
-    loop.step = 6
-    loop.train(2)
+    loop.step = 2
+    loop.train(1)
     result["again"] = loop.weights()
     return result
 
 
-def test_gradients_travel_in_codes_between_workers(tmp_path: Path):
-    width = 128  # small shards are not quantized
-    cases = {
-        "exact": ("plain", 2, str(tmp_path / "plain"), width),
-        "coded": ("int8", 2, str(tmp_path / "saved"), width),
-        "together": ("int8", 1, "", width),
-    }
-    (exact, *_), coded, together = run_cases(4, reduced, cases).values()
+def test_gradients_travel_in_codes_between_workers(results):
+    (exact, *_), coded, together = (results["sharded", name] for name in ("exact", "coded", "together"))
     assert torch.equal(exact["again"], exact["later"]) and exact["workers"] == 2
-    assert exact["bytes"] == 6 * 4 * len(exact["own"]) / 2  # a process of two sends half of the gradients
+    assert exact["bytes"] == 2 * 4 * len(exact["own"]) / 2  # a process of two sends half of the gradients
     for result in coded:
         assert torch.equal(result["own"], coded[0]["own"])
         assert (
@@ -199,19 +226,18 @@ def saved_and_resumed_sharded(rank: int, folder: str) -> list[torch.Tensor]:
     return [saved, *(resumed_reducing(rank, 2, "int8", f"{folder}/{name}") for name in ("plain", "whole"))]
 
 
-def test_all_reduce_goes_on_from_what_others_saved(tmp_path: Path):
-    whole = run(2, trained_plainly, 1, str(tmp_path / "whole"))[0]
-    sharded = run(4, saved_and_resumed_sharded, str(tmp_path))
+def test_all_reduce_goes_on_from_what_others_saved(results):
+    whole, sharded = results["before", "allreduce"][0], results["sharded", "allreduce"]
     saved = sharded[0][0]
     for _, of_sharded, of_whole in sharded:
         assert torch.equal(of_sharded, saved) and torch.equal(of_whole, whole)
-    for own in run(2, resumed_reducing, 1, "int8", str(tmp_path / "plain")):
+    for own in results["after", "allreduce"]:
         assert torch.equal(own, saved)
 
 
 def trained_plainly(rank: int, devices: int, folder: str) -> torch.Tensor:
     loop = Loop(rank, devices, "allreduce", layers=1)
-    loop.train(2)
+    loop.train(1)
     loop.accelerator.save_state(folder)
     return loop.weights()
 

@@ -167,9 +167,10 @@ def test_a_misplaced_setting_in_the_launch_file_is_an_error(tmp_path):
 
 
 SETS_VARIABLES = """
-import argparse, os, sys
+import argparse, gc, os, sys
 import settings_of_mine
 
+gc.disable()  # this and the quick exit save a third of the time
 parser = argparse.ArgumentParser()
 parser.add_argument("--topology")
 parser.parse_args()
@@ -178,7 +179,8 @@ from transformers import TrainingArguments
 from huggingface_hub import constants
 
 print(constants.HF_HOME, TrainingArguments.__name__, TrainingArguments("out").topology)
-print(os.environ.get("DECENTRAL_TOPOLOGY"))
+print(os.environ.get("DECENTRAL_TOPOLOGY"), flush=True)
+os._exit(0)
 """
 
 

@@ -20,7 +20,7 @@ from tests.trainer.runs import Replicas, settings, trainer, weights
 
 pytestmark = pytest.mark.processes
 
-STEPS = TRIAL_STEPS + 7
+STEPS = TRIAL_STEPS + 5
 
 
 def _seen(rank: int, folder: str, resume: Any, choice: str) -> dict[str, Any]:
@@ -29,7 +29,8 @@ def _seen(rank: int, folder: str, resume: Any, choice: str) -> dict[str, Any]:
         auto.choose = lambda measured, **among: Recommendation(choice, "int4", "as the test wants it", 1.5)
     result = trainer(
         folder, callbacks=[replicas], topology="auto", optim="accumadam", max_steps=STEPS, dropout=0.1,
-        save_strategy="steps", save_steps=4, logging_steps=1, eval_strategy="steps", eval_steps=5,
+        save_strategy="no" if resume else "steps", save_steps=4, logging_steps=1, eval_strategy="steps",
+        eval_steps=5,
     )  # fmt: skip
     result.train(resume_from_checkpoint=resume)
     auto.choose = real

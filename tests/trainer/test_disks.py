@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import shutil
@@ -24,9 +25,9 @@ MODES = {
     "plain": {"topology": "allreduce"},
     "int4": {"topology": "allreduce", "averaging": "int4"},
     "gossip": {"topology": "ring"},
-    "switch": {"topology": "then(ring, 3, allreduce)"},
+    "switch": {"topology": "then(ring, 2, allreduce)"},
 }
-SAVES = {"save_strategy": "steps", "save_steps": 1, "max_steps": 4, "dropout": 0.1}
+SAVES = {"save_strategy": "steps", "save_steps": 1, "max_steps": 3, "dropout": 0.1}
 
 
 class Terminate(TrainerCallback):
@@ -36,6 +37,7 @@ class Terminate(TrainerCallback):
 
 
 def trained(folder, resume=None, **settings):
+    gc.collect()  # releases the process groups of earlier trainings, whose threads poll
     trainer = runs.trainer(folder, **SAVES | settings)
     trainer.train(resume)
     dist.barrier()
@@ -48,16 +50,16 @@ def same(first, second):
 
 def resume_and_rotation(rank, mode):
     how = MODES[mode]
-    whole = trained(mode, save_total_limit=3, **how)
-    assert sorted(os.listdir(mode)) == ["checkpoint-2", "checkpoint-3", "checkpoint-4"]
+    whole = trained(mode, save_total_limit=2, **how)
+    assert sorted(os.listdir(mode)) == ["checkpoint-2", "checkpoint-3"]
     dist.barrier()
     if rank == 2:  # this disk's host was lost one checkpoint earlier
-        shutil.rmtree(f"{mode}/checkpoint-4")
+        shutil.rmtree(f"{mode}/checkpoint-3")
     dist.barrier()
     with pytest.raises(CheckpointError):  # as a script that calls get_last_checkpoint() on each host
         trained(mode, f"{mode}/{max(os.listdir(mode))}", **how)
     with pytest.raises(CheckpointError, match="Workers 0, 1 resume"):
-        trained(mode, f"{mode}/checkpoint-3" if rank < 2 else None, **how)
+        trained(mode, f"{mode}/checkpoint-2" if rank < 2 else None, **how)
     assert same(trained(mode, True, **how), whole)
     whole.save_model()
     dist.barrier()
@@ -67,9 +69,9 @@ def resume_and_rotation(rank, mode):
 def best_model(rank, mode):
     best = {"eval_strategy": "steps", "eval_steps": 1, "load_best_model_at_end": True, "save_total_limit": 1}
     worst = {"metric_for_best_model": "loss", "greater_is_better": True}  # so that it is not the last one
-    trainer = trained(f"best-{mode}", **best, **worst, **MODES[mode])
+    trainer = trained(f"best-{mode}", max_steps=2, **best, **worst, **MODES[mode])
     (kept,) = Path(f"best-{mode}").iterdir()
-    assert kept.name != "checkpoint-4"
+    assert kept.name == "checkpoint-1"
     assert torch.equal(runs.weights(trainer.model), runs.weights(GPT2LMHeadModel.from_pretrained(kept)))
     assert len({tuple(w.tolist()) for w in trainer.plugin.gather(runs.weights(trainer.model))}) == 1
 

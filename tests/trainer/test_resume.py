@@ -66,7 +66,8 @@ RESUMES = {
 
 def test_three_workers_resume_bit_for_bit(tmp_path: Path) -> None:
     def train(folder: str, resume: Any) -> dict[str, list[Any]]:
-        cases = {name: (str(tmp_path / name / folder), resume, RESUMES[name]) for name in RESUMES}
+        saves = {"save_strategy": "no"} if resume else {}
+        cases = {name: (str(tmp_path / name / folder), resume, RESUMES[name] | saves) for name in RESUMES}
         return run_cases(3, _seen, cases)
 
     whole = train("whole", None)
@@ -81,12 +82,11 @@ def test_three_workers_resume_bit_for_bit(tmp_path: Path) -> None:
 
 
 def test_other_numbers_of_workers_resume_from_the_consensus(tmp_path: Path) -> None:
-    whole = run(3, _seen, str(tmp_path), None, {})
-    shutil.rmtree(tmp_path / "checkpoint-6")
+    whole = run(3, _seen, str(tmp_path), None, {"max_steps": 3})
     mean = torch.stack([seen[2] for seen in whole]).mean(0)
     for workers in (2, 5):
         shutil.copytree(tmp_path / "checkpoint-3", tmp_path / f"of {workers}" / "checkpoint-3")
-        for seen in run(workers, _seen, str(tmp_path / f"of {workers}"), True, {}):
+        for seen in run(workers, _seen, str(tmp_path / f"of {workers}"), True, {"max_steps": 5}):
             torch.testing.assert_close(seen[0], mean, atol=2e-2, rtol=0)  # after one step at 1e-2
             assert torch.isfinite(seen[-1]).all()
 
@@ -97,18 +97,18 @@ def _two_disks(rank: int, folder: str) -> tuple[list[Tensor], list[Tensor], list
     socket.gethostname = lambda: host
     os.environ.update(LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2")
     mine = Path(folder) / host
-    often = {"save_steps": 1, "save_on_each_node": True, "max_steps": 6, "topology": "ring"}
+    often = {"save_steps": 1, "save_on_each_node": True, "max_steps": 4, "topology": "ring"}
     whole = _seen(rank, str(mine), None, often)
-    shutil.rmtree(mine / "checkpoint-6", ignore_errors=True)
+    shutil.rmtree(mine / "checkpoint-4", ignore_errors=True)
     dist.barrier()
-    again = _seen(rank, str(mine), str(mine / "checkpoint-4"), often)
-    return whole, again, sorted(path.name for path in (mine / "checkpoint-5").glob("decentral*"))
+    again = _seen(rank, str(mine), str(mine / "checkpoint-2"), often)
+    return whole, again, sorted(path.name for path in (mine / "checkpoint-3").glob("decentral*"))
 
 
 def test_hosts_that_share_no_disk(tmp_path: Path) -> None:
     """C1: no name of a folder is waited for that another host was to write."""
     for rank, (whole, again, names) in enumerate(run(4, _two_disks, str(tmp_path))):
-        assert len(whole) == 7 and all(torch.equal(a, b) for a, b in zip(whole[4:], again, strict=True))
+        assert len(whole) == 5 and all(torch.equal(a, b) for a, b in zip(whole[2:], again, strict=True))
         own = [f"decentral_worker_{k}.pt" for k in (rank // 2 * 2, rank // 2 * 2 + 1)]
         assert names == ["decentral.json", *own]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -43,21 +44,44 @@ def weights(model: torch.nn.Module) -> Tensor:
 
 
 def trained(rank: int, folder: str, resume: bool, how: dict[str, Any]) -> dict[str, Any]:
-    run = trainer(folder, save_strategy="steps", save_steps=3, **how)
-    run.train(resume_from_checkpoint=f"{folder}/checkpoint-3" if resume else None)
+    run = trainer(folder, save_strategy="no" if resume else "steps", save_steps=2, **how)
+    run.train(resume_from_checkpoint=f"{folder}/checkpoint-2" if resume else None)
     loss = run.evaluate()["eval_loss"]
     run.save_model(f"{folder}/final")
     return {"weights": weights(run.model), "loss": loss, "logs": run.state.log_history}
 
 
-def trained_and_resumed(folder: Path, how: dict[str, Any]) -> list[list[dict[str, Any]]]:
-    return list(
-        run_cases(4, trained, {resume: (str(folder), resume, how) for resume in (False, True)}).values()
-    )
+def _call(rank: int, function: Callable[..., Any], *args: Any) -> Any:
+    return function(rank, *args)
 
 
-def test_it_trains_resumes_and_saves_the_consensus(tmp_path: Path):
-    results, again = trained_and_resumed(tmp_path, {})
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("sharded")
+
+
+@pytest.fixture(scope="module")
+def whole_workers(folder: Path) -> tuple[Tensor, float]:
+    return run(2, began, 1, f"{folder}/1")[0]
+
+
+@pytest.fixture(scope="module")
+def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list[Any]]:
+    """Return each rank's result by scenario. One launch: DTensor's first operations in a process are slow."""
+    int4 = {"topology": "allreduce", "averaging": "int4"}
+    cases: dict[str, tuple[Any, ...]] = {}
+    for name, how in {"gossip": {"max_steps": 4}, "int4": {**int4, "hosts": "2,2", "max_steps": 3}}.items():
+        cases[name] = trained, f"{folder}/{name}", False, how
+        cases[f"{name} again"] = trained, f"{folder}/{name}", True, how
+    cases["first"] = began, 2, f"{folder}/2"
+    for devices in (2, 1):
+        cases[f"from {devices}"] = began, 2, f"{folder}/{devices}/again", f"{folder}/{devices}/checkpoint-3"
+    cases["two disks"] = _on_two_disks, str(folder), int4  # last, since it changes the working folder
+    return run_cases(4, _call, cases, timeout=400)
+
+
+def test_it_trains_resumes_and_saves_the_consensus(sharded, folder: Path):
+    results, again = sharded["gossip"], sharded["gossip again"]
     for result, other in zip(results, again, strict=True):
         assert torch.equal(result["weights"], results[0]["weights"])  # the consensus, after train()
         assert torch.equal(other["weights"], result["weights"])
@@ -65,51 +89,46 @@ def test_it_trains_resumes_and_saves_the_consensus(tmp_path: Path):
     losses = [line["loss"] for line in results[0]["logs"] if "loss" in line]
     assert losses[-1] < losses[0]
     assert all(line["consensus_distance"] > 0 for line in results[0]["logs"] if "loss" in line)
-    saved = load_file(tmp_path / "final" / "model.safetensors")
+    saved = load_file(folder / "gossip" / "final" / "model.safetensors")
     model = runs.model()
     model.load_state_dict(saved, strict=False)
     assert torch.equal(runs.weights(model), results[0]["weights"])
 
 
-def began(
-    rank: int, devices: int, folder: str, steps: int, resume: str | None = None
-) -> tuple[Tensor, float]:
+def began(rank: int, devices: int, folder: str, resume: str | None = None) -> tuple[Tensor, float | None]:
     only_model = {"save_strategy": "steps", "save_steps": 3, "save_only_model": True}
-    run = trainer(folder, devices, max_steps=steps, **only_model)
+    run = trainer(folder, devices, max_steps=3, **only_model)
     run.train(resume_from_checkpoint=resume)
-    return weights(run.model), run.evaluate()["eval_loss"]
+    return weights(run.model), None if resume else run.evaluate()["eval_loss"]
 
 
-def test_two_devices_train_as_one_and_resume_from_each_other(tmp_path: Path):
-    one, two = str(tmp_path / "1"), str(tmp_path / "2")
-    whole, loss = run(2, began, 1, one, 3)[0]
-    resumed = {folder: (2, f"{folder}/again", 3, f"{folder}/checkpoint-3") for folder in (two, one)}
-    sharded = run_cases(4, began, {"first": (2, two, 3), **resumed})
+def test_two_devices_train_as_one_and_resume_from_each_other(sharded, whole_workers, folder: Path):
+    whole, loss = whole_workers
     shared, same = sharded["first"][0]
     # Though rows have different numbers of tokens.
     torch.testing.assert_close(shared, whole, rtol=0, atol=1e-4)
     assert same == pytest.approx(loss, abs=1e-4)
-    assert torch.equal(sharded[two][0][0], shared) and torch.equal(sharded[one][0][0], whole)
-    assert torch.equal(run(2, began, 1, f"{two}/again", 3, f"{two}/checkpoint-3")[0][0], shared)
+    assert torch.equal(sharded["from 2"][0][0], shared) and torch.equal(sharded["from 1"][0][0], whole)
+    assert torch.equal(run(2, began, 1, f"{folder}/2/again", f"{folder}/2/checkpoint-3")[0][0], shared)
 
 
-def test_quantized_gradients_resume_bit_for_bit(tmp_path: Path):
-    how = {"topology": "allreduce", "averaging": "int4", "hosts": "2,2"}
-    whole, again = trained_and_resumed(tmp_path, how)
+def test_quantized_gradients_resume_bit_for_bit(sharded):
+    whole, again = sharded["int4"], sharded["int4 again"]
     for result, other in zip(whole, again, strict=True):
         assert torch.equal(result["weights"], whole[0]["weights"])
         assert torch.equal(other["weights"], result["weights"])
 
 
-def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> None:
+def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> list[Tensor]:
     Path(root, str(rank // 2)).mkdir(exist_ok=True)
     os.chdir(Path(root, str(rank // 2)))
     os.environ.update(LOCAL_RANK=str(rank % 2), GROUP_RANK=str(rank // 2))
     whole, again = (trainer("out", save_strategy="steps", save_steps=2, max_steps=3, **how) for _ in range(2))
     whole.train()
     again.train("out/checkpoint-2")
-    assert torch.equal(weights(again.model), weights(whole.model))
+    return [weights(whole.model), weights(again.model)]
 
 
-def test_hosts_that_share_no_disk_resume_bit_for_bit(tmp_path: Path):
-    run(4, _on_two_disks, str(tmp_path), {"topology": "allreduce", "averaging": "int4"})
+def test_hosts_that_share_no_disk_resume_bit_for_bit(sharded):
+    for whole, again in sharded["two disks"]:
+        assert torch.equal(again, whole)

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from tests.processes import run, run_cases
+from tests.processes import run_cases
 from tests.trainer.runs import LENGTH, VOCABULARY, Replicas, trainer, weights
 
 pytestmark = pytest.mark.processes
@@ -38,7 +38,7 @@ def _seen(folder: str, resume: Any, changed: dict[str, Any]) -> list[Tensor]:
     replicas = Replicas()
     result = trainer(
         folder, train_dataset=_stream(2), callbacks=[replicas], topology="ring", optim="dsgd",
-        save_strategy="steps", **changed,
+        save_strategy="no" if resume else "steps", **changed,
     )  # fmt: skip
     result.train(resume_from_checkpoint=resume)
     return [*replicas.seen, weights(result.model)]
@@ -59,24 +59,31 @@ def _stopped(rank: int, folder: str, changed: dict[str, Any]) -> list[list[Tenso
     return [whole, ended, _seen(folder, True, changed)]
 
 
-@pytest.mark.parametrize(
-    "changed",
-    [
-        {"max_steps": 8, "save_steps": 3, "dataloader_num_workers": 2},
-        {"max_steps": 9, "save_steps": 7, "accelerator_config": {"dispatch_batches": False}},
-        {"max_steps": 8, "save_steps": 5, "accelerator_config": {"dispatch_batches": False}},
-        {
-            "max_steps": 6,
-            "save_steps": 4,
-            "gradient_accumulation_steps": 2,
-            "accelerator_config": {"dispatch_batches": False},
-        },
-    ],
-    ids=["two loader processes", "second epoch", "between two epochs", "a rest of no whole step"],
-)
-def test_a_run_on_a_stream_resumes_bit_for_bit(tmp_path: Path, changed: dict[str, Any]) -> None:
+OWN_BATCHES = {"accelerator_config": {"dispatch_batches": False}}
+STOPS = {
+    "two loader processes": {"max_steps": 8, "save_steps": 3, "dataloader_num_workers": 2},
+    "second epoch": {"max_steps": 9, "save_steps": 7, **OWN_BATCHES},
+    "between two epochs": {"max_steps": 8, "save_steps": 5, **OWN_BATCHES},
+    "a rest of no whole step": {
+        "max_steps": 6,
+        "save_steps": 4,
+        "gradient_accumulation_steps": 2,
+        **OWN_BATCHES,
+    },
+}
+
+
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
+    folder = tmp_path_factory.mktemp("streams")
+    return run_cases(2, _stopped, {name: (str(folder / name), changed) for name, changed in STOPS.items()})
+
+
+@pytest.mark.parametrize("name", STOPS)
+def test_a_run_on_a_stream_resumes_bit_for_bit(stopped: dict[str, list[Any]], name: str) -> None:
     """An epoch has 5 batches for each of the two workers; one that had ended takes no further step (J3)."""
-    for whole, ended, again in run(2, _stopped, str(tmp_path), changed):
+    changed = STOPS[name]
+    for whole, ended, again in stopped[name]:
         assert len(whole) == changed["max_steps"] + 1
         assert len(ended) == 1 and torch.equal(ended[0], whole[-1])
         assert len(again) == len(whole) - changed["save_steps"]

@@ -93,7 +93,7 @@ def _assert_apart_then_equal(name: str, results: list[dict[str, Any]]) -> None:
 
 def test_workers_differ_while_they_train_and_end_as_the_consensus(tmp_path: Path) -> None:
     cases = {
-        optim: (str(tmp_path / optim), {"optim": optim, "topology": "ring"})
+        optim: (str(tmp_path / optim), {"optim": optim, "topology": "ring", "max_steps": 4})
         for optim in ("accumadam", "adamw_torch", "dsgd", "dmuon")
     }
     for optim, results in run_cases(3, _trained, cases).items():
@@ -166,7 +166,7 @@ def test_one_worker_that_saves_alone_in_training_is_reported(tmp_path: Path) -> 
 def test_an_algorithm_by_name(tmp_path: Path) -> None:
     """Its optimizer, order and rounds are taken where nothing else is asked for."""
     cases = {
-        name: (str(tmp_path / name), {"algorithm": name, "period": period, "max_steps": 7})
+        name: (str(tmp_path / name), {"algorithm": name, "period": period, "max_steps": 5})
         for name, period in (("slowmo", 2), ("osgp", None), ("oldsgd", 2))
     }
     for name, results in run_cases(3, _trained, cases).items():
