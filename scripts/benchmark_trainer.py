@@ -2,15 +2,22 @@
 
     accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/benchmark_trainer.py
     torchrun --nproc-per-node 4 scripts/benchmark_trainer.py --variants stock allreduce aer --blocks 9
+    python scripts/benchmark_trainer.py --link 1gbit --model openai-community/gpt2 --variants alone stock
 
-Each block trains the same small GPT-2 for a few steps, and records the slowest worker's median step time.
-The variant `stock` is transformers' Trainer; any other is the topology of a DecentralizedTrainer.
+Each block trains the same model on random tokens, and records the slowest worker's median step time.
+
+    stock               transformers' Trainer under DDP
+    alone               transformers' Trainer on each worker, without any communication
+    allreduce+int4      a DecentralizedTrainer, as TOPOLOGY[+AVERAGING]; allreduce+bf16 is torch's bf16 hook
 """
 
 from __future__ import annotations
 
+import os
+import sys
 import tempfile
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median, quantiles
@@ -23,6 +30,7 @@ from rich.console import Console
 from rich.table import Table
 from tqdm import tqdm
 from transformers import (
+    AutoModelForCausalLM,
     GPT2Config,
     GPT2LMHeadModel,
     HfArgumentParser,
@@ -32,6 +40,9 @@ from transformers import (
     set_seed,
 )
 
+from hf_decentral.bench.launch import exit_on_signals, run_workers
+from hf_decentral.errors import no_traceback, out_of_range
+from hf_decentral.experiments.launchers import emulate_hosts
 from hf_decentral.files import write_json
 from hf_decentral.plugin.devices import use_cpu
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
@@ -42,15 +53,20 @@ from hf_decentral.transport import messages
 class Arguments:
     variants: list[str] = field(
         default_factory=lambda: ["stock", "allreduce", "aer"],
-        metadata={"help": "stock, allreduce, or names of topologies; the first is the baseline"},
+        metadata={"help": "stock, alone, or TOPOLOGY[+AVERAGING]; the first is the baseline"},
     )
     blocks: int = field(default=7, metadata={"help": "blocks of each variant"})
-    steps: int = field(default=12, metadata={"help": "steps in a block; the first three are not counted"})
+    steps: int = field(default=12, metadata={"help": "steps in a block"})
+    warmup: int = field(default=3, metadata={"help": "first steps of a block, which are not counted"})
+    model: str | None = field(default=None, metadata={"help": "a pretrained model instead of a small GPT-2"})
+    optim: str = "adamw_torch"
     n_layer: int = 4
     n_embd: int = 256
     block_size: int = 64
     batch_size: int = 4
     apart: bool = field(default=False, metadata={"help": "treat every worker as a separate host"})
+    link: str | None = field(default=None, metadata={"help": "emulate hosts with this rate, such as 1gbit"})
+    hosts: int = field(default=2, metadata={"help": "the number of hosts that --link emulates"})
     json: str | None = field(default=None, metadata={"help": "write the result to this JSON file"})
 
 
@@ -71,42 +87,61 @@ class StepTimer(TrainerCallback):
         self.seconds.append(time.perf_counter() - self._began)
 
 
-def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder: str) -> float:
-    """Train one block, and return the median step time of the slowest worker in seconds."""
+def build_model(args: Arguments) -> Any:
+    """Return the same model in every block."""
     set_seed(0)
+    if args.model:
+        return AutoModelForCausalLM.from_pretrained(args.model)
     size = {"n_positions": args.block_size, "n_embd": args.n_embd, "n_layer": args.n_layer}
     model = GPT2LMHeadModel(GPT2Config(vocab_size=2048, n_head=max(1, args.n_embd // 64), **size))
     model.loss_type = "ForCausalLM"
+    return model
+
+
+def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder: str) -> float:
+    """Train one block, and return the median step time of the slowest worker in seconds."""
+    model = build_model(args)
     common = {
         "output_dir": folder, "max_steps": args.steps, "report_to": "none", "disable_tqdm": True,
         "per_device_train_batch_size": args.batch_size, "save_strategy": "no", "logging_strategy": "no",
-        "optim": "adamw_torch", "use_cpu": use_cpu(), "log_level": "error",
+        "optim": args.optim, "use_cpu": use_cpu(), "log_level": "error",
     }  # fmt: skip
     timer = StepTimer()
-    if variant == "stock":
+    if variant in ("stock", "alone"):
         trainer = Trainer(model, TrainingArguments(**common), train_dataset=data, callbacks=[timer])
+        if variant == "alone":
+            trainer.accelerator.prepare_model = lambda model, **_: model  # not wrapped in DDP
     else:
         hosts = ",".join("1" * PartialState().num_processes) if args.apart else None
-        ours = DecentralizedTrainingArguments(**common, topology=variant, hosts=hosts)
+        topology, _, averaging = variant.partition("+")
+        ours = DecentralizedTrainingArguments(
+            **common, topology=topology, averaging=averaging or "plain", hosts=hosts
+        )
         trainer = DecentralizedTrainer(model, ours, train_dataset=data, callbacks=[timer])
     trainer.train()
-    return float(max(messages.gather(median(timer.seconds[3:]))))
+    return float(max(messages.gather(median(timer.seconds[args.warmup :]))))
 
 
 def main() -> None:
     (args,) = HfArgumentParser(Arguments).parse_args_into_dataclasses()
+    if args.steps <= args.warmup:
+        raise out_of_range("steps", args.steps, f"more than the {args.warmup} of --warmup", "raise --steps")
+    if args.link and "RANK" not in os.environ:
+        with exit_on_signals(), ExitStack() as stack:
+            hosts = emulate_hosts(stack, args.link, args.hosts)
+            run_workers(hosts, 1, [sys.executable, *sys.argv])
+        return
     PartialState(cpu=use_cpu())
     generator = torch.Generator().manual_seed(0)
     ids = torch.randint(0, 2048, (512, args.block_size), generator=generator)
     data = [{"input_ids": row, "labels": row} for row in ids]
     measured: dict[str, list[float]] = {variant: [] for variant in args.variants}
     folder = tempfile.mkdtemp()
-    for _ in tqdm(range(args.blocks + 1), desc="rounds of blocks", disable=dist.get_rank() != 0):
+    for _ in tqdm(range(args.blocks), desc="rounds of blocks", disable=dist.get_rank() != 0):
         for variant in args.variants:
             measured[variant].append(time_block(variant, args, data, folder))
     if dist.get_rank() == 0:
-        # The first round is a warm-up.
-        print_table(args, {variant: seconds[1:] for variant, seconds in measured.items()})
+        print_table(args, measured)
     dist.destroy_process_group()
 
 
@@ -128,4 +163,5 @@ def print_table(args: Arguments, measured: dict[str, list[float]]) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    with no_traceback():
+        main()

@@ -91,6 +91,14 @@ def get_gradient_format_title(name: str) -> str:
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 
 
+def count_hops_between_hosts(hosts: int) -> int:
+    """Return how many times in a row a quantized gradient crosses the network.
+
+    It goes to the host that sums it, and back. Two hosts exchange their gradients directly, in as many bytes.
+    """
+    return min(hosts - 1, 2)
+
+
 def get_look_ahead(averaging: str, given: float | None) -> float:
     """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
     return FORMATS.get(averaging, FORMATS[PLAIN]).look_ahead if given is None else given

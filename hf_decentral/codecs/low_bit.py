@@ -72,6 +72,10 @@ class LowBitQuantizer:
         tiles.addcmul_(levels.mul_(rows), columns)
         return tiles if weight == 1 else tiles.mul_(weight)
 
+    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
+        """Return the mean of the tiles in two messages, bitwise equal on every device."""
+        return self.decode(first).add_(self.decode(second)).mul_(0.5)
+
     def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the row and column quantization scales in a message,
         ``[tiles, height + width]``.

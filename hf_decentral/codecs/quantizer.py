@@ -8,7 +8,7 @@ compiled or not, and replicas stay equal.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -53,17 +53,25 @@ def _quantize(tiles: Tensor, scales: Tensor, packed: bool) -> Tensor:
     return words
 
 
-def _dequantize(integers: Tensor, scales: Tensor, packed: bool) -> Tensor:
-    """Rebuild float gradient tiles ``[N, height, width]`` from quantized integers and their row and column
-    scales; ``packed`` means two 4-bit integers per value.
+def _dequantize(messages: Sequence[tuple[Tensor, Tensor]], packed: bool) -> Tensor:
+    """Return the sum ``[N, height, width]`` of gradient tiles, each given as quantized integers and their row
+    and column scales; ``packed`` means two 4-bit integers per value.
     """
+    total, *others = (_dequantize_halves(*message, packed) for message in messages)
+    for halves in others:
+        total = [x.add_(y) for x, y in zip(total, halves, strict=True)]
+    return torch.cat(total, 1) if packed else total[0]
+
+
+def _dequantize_halves(integers: Tensor, scales: Tensor, packed: bool) -> list[Tensor]:
+    """Return the upper and lower halves of dequantized tiles, or the whole tiles if not ``packed``."""
     _, half, width = integers.shape
     rows, columns = scales[:, :-width, None], scales[:, None, -width:]
     if not packed:
-        return integers.mul(columns).mul_(rows)
+        return [integers.mul(columns).mul_(rows)]
     high = integers.mul(1 / 16).round_()
     low = integers.sub(high, alpha=16)
-    return torch.cat([low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])], 1)
+    return [low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])]
 
 
 _EAGER: tuple[Callable[..., Tensor], ...] = _find_absmax, _compute_scales, _quantize, _dequantize
@@ -102,11 +110,19 @@ class Quantizer:
         """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
         ``weight``.
         """
+        return self._dequantize([self._unpack_integers_and_scales(message, weight)], self._bits == 4)
+
+    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
+        """Return the mean of the tiles in two messages, rounded once, so that every device agrees."""
+        messages = [self._unpack_integers_and_scales(message, 0.5) for message in (first, second)]
+        return self._dequantize(messages, self._bits == 4)
+
+    def _unpack_integers_and_scales(self, message: Tensor, weight: float) -> tuple[Tensor, Tensor]:
         scales = self.view_scales(message).float()
         if weight != 1:
             scales[:, : self._height].mul_(weight)
         words = message[:, scales.shape[1] * torch.bfloat16.itemsize :].view(len(message), -1, self._width)
-        return self._dequantize(words.float(), scales, self._bits == 4)
+        return words.float(), scales
 
     def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the row and column quantization scales in a message,
@@ -114,9 +130,11 @@ class Quantizer:
         """
         return message.view(torch.bfloat16)[:, : self._height + self._width]
 
-    def compile_kernels(self, counts: Iterable[int], device: torch.device) -> bool:
+    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
         """Compile the quantization kernels with ``torch.compile`` for batches of each size in ``counts``.
         Return False, and stay eager, if compiling fails or the results differ from eager torch.
+
+        With ``for_means``, :meth:`decode_mean` is compiled instead of :meth:`decode`.
 
         Encoding and decoding never trigger a recompilation, since they may run concurrently with the backward
         pass. Inputs that no compiled kernel matches run eagerly.
@@ -127,7 +145,7 @@ class Quantizer:
             self._set_kernels(torch.compile(function, dynamic=True) for function in _EAGER)
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 for count in counts:
-                    self._check_kernels_match_eager(count, device)
+                    self._check_kernels_match_eager(count, device, for_means)
         except Exception as error:  # a missing or broken compiler fails in many ways
             reason = str(error).strip().partition("\n")[0]
             logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
@@ -140,7 +158,7 @@ class Quantizer:
     def _set_kernels(self, functions: Iterable[Callable[..., Tensor]]) -> None:
         self._find_absmax, self._compute_scales, self._quantize, self._dequantize = functions
 
-    def _check_kernels_match_eager(self, num_tiles: int, device: torch.device) -> None:
+    def _check_kernels_match_eager(self, num_tiles: int, device: torch.device, for_means: bool) -> None:
         """Check the compiled kernels on ``num_tiles`` random tiles: decoding must equal eager torch bit for
         bit, and decoded values plus residual must give the input.
         """
@@ -150,9 +168,13 @@ class Quantizer:
         )
         residual = torch.zeros_like(tiles)
         message = self.encode(tiles, residual)
-        third = self.decode(message, 1 / 3)
-        same = torch.equal(third, Quantizer(self._bits, self._height, self._width).decode(message, 1 / 3))
-        if not (same and residual.add_(third, alpha=3).sub_(tiles).abs_().max() < 1e-5):
+        eager = Quantizer(self._bits, self._height, self._width)
+        if for_means:
+            pair = message, message.flip(0)
+            same = torch.equal(self.decode_mean(*pair), eager.decode_mean(*pair))
+        else:
+            same = torch.equal(self.decode(message, 1 / 3), eager.decode(message, 1 / 3))
+        if not (same and residual.add_(eager.decode(message)).sub_(tiles).abs_().max() < 1e-5):
             raise ArithmeticError("the compiled kernels disagree with eager torch")
 
 
@@ -166,6 +188,9 @@ class TileQuantizer(Protocol):
 
     def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
         """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
+
+    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
+        """Return the mean of the tiles in two messages, bitwise equal on every device."""
 
     def view_scales(self, message: Tensor) -> Tensor:
         """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held

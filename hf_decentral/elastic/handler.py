@@ -33,7 +33,7 @@ from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "7"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "8"  # raise it when messages between hosts change, the quantized ones included
 
 
 class ElasticHandler(SyncHandler):

@@ -71,11 +71,10 @@ class QuantizedAllReduce:
     Communication in one backward pass:
 
     1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
-    2. The gradients are split into fixed chunks. When a chunk is complete,
-    ``QuantizedReducer.iter_all_reduce_collectives`` for it is
-       submitted to the ``CollectivePipeline``, and backward continues.
-    3. Each chunk takes two all-to-alls between hosts, and two more inside hosts of several workers; see
-       ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
+    2. The gradients are split into fixed chunks. When a chunk is complete, its collectives are submitted to
+       the ``CollectivePipeline``, and backward continues.
+    3. Each chunk takes one or two all-to-alls between hosts, and two more inside hosts of several workers;
+       see ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
     4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
 
     Args:

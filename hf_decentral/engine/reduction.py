@@ -12,6 +12,9 @@ Gradients are split into chunks, and every host owns one shard of each chunk. Fo
 The two inner hops are skipped if each host has one worker. Both quantizations keep their rounding error as a
 residual, and add it to the next step's gradient (error feedback). All workers decode the same bytes, so their
 gradients are bitwise equal.
+
+Two hosts skip SCATTER: each sends its whole quantized chunk in GATHER, and both decode the mean of the two
+messages. That takes the same bytes, but one latency instead of two, and a gradient is quantized only once.
 """
 
 from __future__ import annotations
@@ -26,8 +29,8 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs import tiles as tiling
-from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.quantizer import Quantizer, make_quantizer
+from hf_decentral.codecs.formats import QUANTIZED, count_hops_between_hosts
+from hf_decentral.codecs.quantizer import Quantizer, TileQuantizer, make_quantizer
 from hf_decentral.codecs.tiles import GradientChunk, Shapes
 from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
 from hf_decentral.transport.collectives import (
@@ -94,6 +97,7 @@ class QuantizedReducer:
                 "choose averaging='int4', or train on the CPU",
             )
         self._position, self._workers = position, position.hosts * position.workers_per_host
+        self._one_hop = count_hops_between_hosts(position.hosts) == 1
         size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
         self.chunks = tiling.split_gradients_into_chunks(
             shapes, size, self._workers, bits if position.hosts > 1 else None
@@ -102,8 +106,8 @@ class QuantizedReducer:
         self._quantizers = {
             p: _get_quantizer(p.bits, p.rank, *p.shape[1:], device) for p in self.chunks if p.bits
         }
-        # [hosts, tiles, height, width]. The own shard and the last one swap places, so that all shards that
-        # are sent away form one tensor.
+        # [hosts, tiles, height, width]. Where shards are scattered, the own one and the last one swap places,
+        # so that all shards that are sent away form one tensor.
         self._residuals = {
             p: self.checksum.new_zeros(position.hosts, p.shape[0] // self._workers, *p.shape[1:])
             for p in self._quantizers
@@ -138,8 +142,9 @@ class QuantizedReducer:
             hosts, shard = self._residuals[chunk].shape[:2]
             if isinstance(quantizer, Quantizer):
                 _log_compilation_notice()
+                counts = (hosts * shard,) if self._one_hop else ((hosts - 1) * shard, shard)
                 fused &= _compile_quantizer(
-                    quantizer, (chunk.shape[0], (hosts - 1) * shard, shard), self.checksum.device
+                    quantizer, (chunk.shape[0], *counts), self.checksum.device, self._one_hop
                 )
         return fused
 
@@ -154,7 +159,10 @@ class QuantizedReducer:
             tiles = _sum_over_senders(
                 (yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), workers_per_host
             )
-        if quantizer is None:
+        if self._one_hop:
+            message = self._quantize_with_residuals(chunk, tiles, slice(None)) if quantizer else tiles
+            del tiles  # a chunk in flight holds only its messages
+        elif quantizer is None:
             message = _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER, tiles)), hosts)
         else:
             own, message = self._quantize_outgoing_shards(chunk, tiles)
@@ -167,10 +175,17 @@ class QuantizedReducer:
         if workers_per_host > 1:
             message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
         self.checksum.add_((quantizer.view_scales(message) if quantizer else message).sum())
-        weight = 1 / self._workers
-        chunk.unpack_from_tiles(
-            quantizer.decode(message, weight) if quantizer else message * weight, gradients
-        )
+        chunk.unpack_from_tiles(self._decode_mean_over_workers(quantizer, message), gradients)
+
+    def _decode_mean_over_workers(self, quantizer: TileQuantizer | None, gathered: Tensor) -> Tensor:
+        """Return a chunk's mean tiles from the gathered messages: the shards' sums, or both hosts' chunks."""
+        if not self._one_hop:
+            weight = 1 / self._workers
+            return quantizer.decode(gathered, weight) if quantizer else gathered * weight
+        inside = self._position.workers_per_host
+        first, second = (x.flatten(0, 1) for x in torch.unflatten(gathered, 0, (inside, 2, -1)).unbind(1))
+        mean = quantizer.decode_mean(first, second) if quantizer else first.add(second).mul_(0.5)
+        return mean if inside == 1 else mean.mul_(1 / inside)
 
     def _quantize_outgoing_shards(self, chunk: GradientChunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
         """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
@@ -279,6 +294,8 @@ class QuantizedReducer:
         return tiles
 
     def _swap_own_and_last_shard(self, shards: Tensor) -> Tensor:
+        if self._one_hop:
+            return shards
         order, host = list(range(len(shards))), self._position.host
         order[host], order[-1] = order[-1], order[host]
         return shards[order]

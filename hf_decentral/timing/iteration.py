@@ -17,6 +17,7 @@ from functools import cached_property
 
 import numpy as np
 
+from hf_decentral.codecs.formats import count_hops_between_hosts
 from hf_decentral.errors import out_of_range
 from hf_decentral.timing.clock import Clock, StepTransfers
 from hf_decentral.timing.cluster import Cluster, Vector
@@ -243,7 +244,7 @@ def estimate_quantized_all_reduce_costs(
     """Return the latency, per-byte time and traffic of a quantized All-Reduce on this cluster.
 
     The gradients are split into shards. Each shard is sent to the worker that sums it, and the sums are sent
-    back.
+    back. Two hosts exchange their whole gradients instead.
 
     If all hosts have equally many workers, each host first reduces its gradients uncompressed and shares the
     result at the end. Each worker then sends only its own shard between hosts.
@@ -261,7 +262,7 @@ def estimate_quantized_all_reduce_costs(
     ).estimate_all_reduce_costs()
     exact = NetworkCostModel(replace(cluster, hosts=(0,) * inside), inside).estimate_all_reduce_costs()
     crossing = sizes.max() / inside  # workers that share a host's link, each with its whole payload
-    direct = 2 * cluster.latency if workers > inside else 0.0  # to the owner and back, not around a ring
+    direct = count_hops_between_hosts(workers // inside) * cluster.latency  # not around a ring
     seconds = CollectiveCosts(
         np.arange(workers),
         np.zeros(1, dtype=np.int64),

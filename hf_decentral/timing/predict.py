@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED, count_hops_between_hosts
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.bucket import MAX_BUCKETS
@@ -222,6 +222,8 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
     inside = sizes[0] if len(set(sizes)) == 1 else 1
     # A worker decodes all sums, and the other hosts' gradients for its own shard.
     decoded = 1 + 1 / inside - 1 / profile.workers
+    if count_hops_between_hosts(profile.workers // inside) == 1:
+        decoded = 2  # both hosts' gradients
     cost = CompressionCost(once.payload, once.before_seconds / inside, decoded * once.after_seconds)
     width = get_parameter_dtype(profile).itemsize
     chunk_bytes = width * choose_chunk_size(round(profile.work.parameter_bytes / width))

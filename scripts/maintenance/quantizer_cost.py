@@ -1,40 +1,64 @@
 """Processor time of the quantized All-Reduce's own work, on one thread: the figures of docs/results.md.
 
-python scripts/maintenance/quantizer_cost.py
+python scripts/maintenance/quantizer_cost.py [HOSTS]
 """
 
 from __future__ import annotations
 
+import sys
 import time
 import timeit
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing._internal.distributed.fake_pg import FakeStore
+from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.codecs.quantizer import Quantizer
+from hf_decentral.engine.reduction import QuantizedReducer
+from hf_decentral.transport.collectives import Steps, WorkerPosition
 
 
 def seconds(work: Callable[[], object]) -> float:
     return min(timeit.repeat(work, timer=time.process_time, repeat=20, number=1))
 
 
+def run_without_network(collectives: Steps, hosts: int) -> None:
+    """Run one worker's side of a reduction, and answer each collective with the worker's own message."""
+    with suppress(StopIteration):
+        request = next(collectives)
+        while True:
+            copies = hosts if request.hop.is_gather else 1
+            request = collectives.send(torch.cat([request.tensor] * copies))
+
+
 @torch.no_grad()
-def show_coding(count: int, height: int, width: int) -> None:
-    """Print the time to encode and to decode, relative to one ``add_`` of as many numbers."""
-    tiles, other, residual = (torch.randn(count, height, width) for _ in range(3))
-    quantizer = Quantizer(4, height, width)
-    for mode in ("eager", "compiled"):
-        if mode == "compiled" and not quantizer.compile_kernels([count], tiles.device):
-            return
-        unit = seconds(partial(other.add_, tiles))
-        encode = seconds(partial(quantizer.encode, tiles, residual)) / unit
-        decode = seconds(partial(quantizer.decode, quantizer.encode(tiles, residual))) / unit
-        print(f"{tiles.numel():,} numbers, {mode}: encode {encode:.1f} x add_, decode {decode:.1f} x")
+def print_step_costs(hosts: int) -> None:
+    """Print a worker's time for all gradients of GPT-2 124M, relative to one ``add_`` of as many elements."""
+    with torch.device("meta"):
+        shapes = {name: p.shape for name, p in list(GPT2LMHeadModel(GPT2Config()).named_parameters())[::-1]}
+    sizes = [shape.numel() for shape in shapes.values()]
+    noise = torch.randn(sum(sizes))
+    flat = noise.clone()
+    gradients = dict(zip(shapes, flat.split(sizes), strict=True))
+
+    def reduce_all(reducer: QuantizedReducer) -> None:
+        for chunk in reducer.chunks:
+            run_without_network(reducer.iter_all_reduce_collectives(chunk, gradients), hosts)
+
+    def measure(work: Callable[[], object]) -> float:
+        return min(timeit.repeat(work, partial(flat.copy_, noise), time.process_time, repeat=3, number=1))
+
+    unit = measure(partial(flat.add_, noise))
+    for bits, mode in ((4, "eager"), (4, "compiled"), (1, "eager")):
+        reducer = QuantizedReducer(shapes, bits, WorkerPosition(0, hosts), flat.device)
+        if mode == "eager" or reducer.compile_quantizers():
+            taken = measure(partial(reduce_all, reducer))
+            print(f"{hosts} hosts, int{bits} {mode}: {taken:.2f} s, {taken / unit:.1f} x add_")
 
 
 def small_bucket(hosts: int) -> float:
@@ -55,4 +79,4 @@ if __name__ == "__main__":
     torch.empty(7 << 20)
     few, many = small_bucket(4), small_bucket(64)
     print(f"a small bucket: {1e3 * few:.2f} ms on 4 hosts, {many / few:.2f} x that on 64")
-    show_coding(12, 256, 384)  # about a piece of GPT-2 124M on a CPU
+    print_step_costs(int(sys.argv[1]) if sys.argv[1:] else 2)
