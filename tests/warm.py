@@ -254,7 +254,10 @@ def _preload() -> None:
     importlib.metadata.metadata = cache(importlib.metadata.metadata)
     imports: Any = importlib.import_module("accelerate.utils.imports")
     imports._is_package_available = cache(imports._is_package_available)
-    inspect.stack()  # maps all modules to their files, which torchrun would spend a second on
+    # torchrun names its rendezvous events with inspect.stack(), which searches all modules for each frame.
+    rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
+    rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
+    inspect.stack()  # maps all modules to their files once, for other callers
 
 
 def _paths(environment: dict[str, str]) -> list[str]:

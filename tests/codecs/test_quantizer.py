@@ -26,6 +26,11 @@ def round_trip(codec):
     return codec.decode(codec.encode(tiles(), residual)), residual
 
 
+@torch.no_grad()
+def decode_mean_of_two(codec):
+    return codec.decode_mean(*(codec.encode(x, torch.zeros_like(x)) for x in (tiles(), tiles().flip(0))))
+
+
 @pytest.mark.parametrize(("bits", "error"), [(4, 0.3), (8, 0.03)])
 def test_every_row_and_column_keeps_its_precision_and_zeros_stay(bits, error):
     x, (decoded, residual) = tiles(), round_trip(Quantizer(bits, 40, 24))
@@ -43,12 +48,12 @@ def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits(monkey
     monkeypatch.setattr("torch._inductor.config.cpp.simdlen", 256)
     monkeypatch.setattr("torch._inductor.config.compile_threads", 1)  # no pool of new interpreters
     codec = Quantizer(4, 40, 24)
-    eager = round_trip(codec)
-    assert codec.compile_kernels([50], CPU)
+    eager = round_trip(codec), decode_mean_of_two(codec)
+    assert codec.compile_kernels([50], CPU) and codec.compile_kernels([50], CPU, for_means=True)
 
     def profiled():
         with torch.autograd.profiler.profile() as profile:
-            result = round_trip(codec)
+            result = round_trip(codec), decode_mean_of_two(codec)
         return result, {event.name for event in profile.function_events}
 
     with ThreadPoolExecutor(1) as thread:
@@ -57,11 +62,12 @@ def test_compiled_kernels_run_on_another_thread_and_return_the_eager_bits(monkey
     torch.testing.assert_close(compiled, eager, rtol=0, atol=0)
 
 
-def test_a_compiler_that_computes_something_else_is_not_used(monkeypatch, caplog):
+@pytest.mark.parametrize("for_means", [False, True])
+def test_a_compiler_that_computes_something_else_is_not_used(monkeypatch, caplog, for_means):
     monkeypatch.setattr(quantizer, "_without_compiler", set())
     monkeypatch.setattr(torch, "compile", lambda function, **_: lambda *args: 2 * function(*args))
     codec = Quantizer(4, 40, 24)
     eager = round_trip(codec)
-    assert not codec.compile_kernels([5], CPU) and not codec.compile_kernels([5], CPU)
+    assert not codec.compile_kernels([5], CPU, for_means) and not codec.compile_kernels([5], CPU)
     assert caplog.text.count("without torch.compile") == 1
     torch.testing.assert_close(round_trip(codec), eager, rtol=0, atol=0)

@@ -44,6 +44,34 @@ def test_it_follows_the_float64_oracle(code):
         torch.testing.assert_close(gradients[0].double(), torch.cat(expected) / 3, rtol=1e-6, atol=0)
 
 
+@pytest.mark.parametrize("code", ["int4", "int8"])
+def test_two_hosts_follow_the_float64_oracle_of_one_hop(code):
+    simulated = SimulatedAllReduce(code, [("w", torch.empty(2, 64, 32))])
+    assert simulated.workers[0].chunks[0].shape == (2, 32, 32)
+    residuals = torch.zeros(4, 32, 32, dtype=torch.float64)  # two tiles of each worker
+    for step in range(4):
+        gradients = noise(step, 2, 64, 32)
+        residuals += gradients.view_as(residuals)
+        sent = torch.stack([rounded(tile, QUANTIZED[code]) for tile in residuals])
+        residuals -= sent
+        simulated.reduce_({"w": gradients})
+        assert torch.equal(gradients[1], sent.view(2, 64, 32).mean(0).float())
+        kept = torch.cat([worker.copy_residuals()["w"] for worker in simulated.workers])
+        torch.testing.assert_close(kept.double(), residuals.flatten(), rtol=0, atol=1e-5)
+
+
+@pytest.mark.parametrize("bits", [1, 4])
+def test_two_hosts_send_each_chunk_once(bits):
+    reducer = QuantizedReducer({"w": (256, 256), "b": (8,)}, bits, WorkerPosition(1, 2), torch.device("cpu"))
+    gradients = {"w": noise(0, 256 * 256), "b": noise(1, 8)}
+    for chunk in reducer.chunks:
+        collectives = reducer.iter_all_reduce_collectives(chunk, gradients)
+        request = next(collectives)
+        assert request.hop.is_gather and 8 * request.tensor.nbytes == chunk.message_bits
+        with pytest.raises(StopIteration):
+            collectives.send(torch.cat([request.tensor] * 2))
+
+
 def shapes_of(seed):
     draw = random.Random(seed)
     sides = [[1, 2, 7, 64, 129, 300]] * 2 + [[0, 1, 3, 3]] * 2

@@ -295,10 +295,10 @@ def test_gradients_are_quantized_only_between_hosts():
     assert uneven.arrival_times(np.zeros(3), 0.125 * P) == pytest.approx([2 * 2 * 2 / 3 * 0.125] * 3)
 
 
-@pytest.mark.parametrize("hosts", [2, 4, 64])
-def test_quantized_gradients_pay_two_latencies_on_any_number_of_hosts(hosts):
+@pytest.mark.parametrize(("hosts", "hops"), [(2, 1), (3, 2), (64, 2)])
+def test_quantized_gradients_pay_at_most_two_latencies(hosts, hops):
     costs = estimate_quantized_all_reduce_costs(Cluster("0.1", link="8mbit", latency=0.05), hosts, 0.125)
-    assert costs.arrival_times(np.zeros(hosts), 0) == pytest.approx([0.1] * hosts)
+    assert costs.arrival_times(np.zeros(hosts), 0) == pytest.approx([0.05 * hops] * hosts)
 
 
 # Sizes of layers, inputs by outputs in float32; 512 by 512 are 1 MiB to the byte.
