@@ -117,7 +117,7 @@ def _capitalize_and_punctuate(part: str) -> str:
     return begun if begun.endswith("?") else f"{begun.rstrip('.')}."
 
 
-def unknown_name(kind: str, given: object, known: Iterable[str]) -> SettingsError:
+def unknown_name_error(kind: str, given: object, known: Iterable[str]) -> SettingsError:
     """Return the error for an unknown name. It lists the known names and suggests the closest one.
 
     Args:
@@ -135,13 +135,13 @@ def unknown_name(kind: str, given: object, known: Iterable[str]) -> SettingsErro
     return SettingsError(f"unknown {kind} {given!r}", f"known are {shown}", advice)
 
 
-def out_of_range(name: str, given: object, expected: str, advice: str) -> SettingsError:
+def out_of_range_error(name: str, given: object, expected: str, advice: str) -> SettingsError:
     """Return the error for an invalid value of setting ``name``; ``expected`` describes the valid ones."""
     return SettingsError(f"{name}={given!r} was given", f"expected {expected}", advice)
 
 
 @contextmanager
-def no_traceback() -> Iterator[None]:
+def exit_without_traceback() -> Iterator[None]:
     """Turn a `DecentralizedError` into an exit with its message and the worker's rank, without a traceback.
 
     If several workers raise the same message, one prints it and the others refer to that worker. Other

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, NamedTuple, TypeVar
 
-from hf_decentral.errors import unknown_name
+from hf_decentral.errors import unknown_name_error
 
 R = TypeVar("R")
 
@@ -30,7 +30,7 @@ class NameRegistry(dict[str, R]):
         self._kind = kind
 
     def __missing__(self, name: str) -> R:
-        raise unknown_name(self._kind, name, self)
+        raise unknown_name_error(self._kind, name, self)
 
     def names(self) -> list[str]:
         """Return all names in alphabetical order."""

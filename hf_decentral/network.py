@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 import psutil
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 LIGHTHOUSE_PORT = 29510
@@ -31,7 +31,9 @@ def split_host_port(address: str, setting_name: str = "lighthouse") -> tuple[str
             return url.hostname, LIGHTHOUSE_PORT if url.port is None else url.port
     except ValueError:
         pass
-    raise out_of_range(setting_name, address, "HOST:PORT", f"write for example 10.0.0.1:{LIGHTHOUSE_PORT}")
+    raise out_of_range_error(
+        setting_name, address, "HOST:PORT", f"write for example 10.0.0.1:{LIGHTHOUSE_PORT}"
+    )
 
 
 def join_host_port(host: str, port: int) -> str:

@@ -83,7 +83,7 @@ def label_line_ends(axes: Any, lines: Iterable[Any], size: float = 9) -> None:
         axes.annotate(line.get_label(), (x, y), arrowprops=leader, parse_math=False, **where, **style)
 
 
-def save(figure: Any, path: Path, kind: str | None = None) -> None:
+def save_figure(figure: Any, path: Path, kind: str | None = None) -> None:
     """Save a figure, creating its folder if needed.
 
     Args:

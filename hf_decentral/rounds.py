@@ -153,12 +153,12 @@ class Round:
             rounds.append(Round(tuple(rows)))
         return tuple(rounds)
 
-    def senders(self, worker: int) -> tuple[int, ...]:
+    def get_in_neighbours(self, worker: int) -> tuple[int, ...]:
         """Return the other workers that ``worker`` receives from, in ascending order."""
         return tuple(j for j, _ in self.rows[worker] if j != worker)
 
     @cached_property
-    def _receivers(self) -> tuple[tuple[int, ...], ...]:
+    def _out_neighbours_by_worker(self) -> tuple[tuple[int, ...], ...]:
         receivers: list[list[int]] = [[] for _ in self.rows]
         for i, row in enumerate(self.rows):
             for j, _ in row:
@@ -166,9 +166,9 @@ class Round:
                     receivers[j].append(i)
         return tuple(map(tuple, receivers))
 
-    def receivers(self, worker: int) -> tuple[int, ...]:
+    def get_out_neighbours(self, worker: int) -> tuple[int, ...]:
         """Return the other workers that ``worker`` sends to, in ascending order."""
-        return self._receivers[worker]
+        return self._out_neighbours_by_worker[worker]
 
     def matrix(self, dtype: torch.dtype | None = None) -> Tensor:
         """Return the dense ``[W, W]`` mixing matrix, by default in float64; row ``i`` is worker ``i``'s."""

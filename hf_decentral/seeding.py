@@ -16,38 +16,38 @@ T = TypeVar("T")
 @contextmanager
 def use_temporary_seed(seed: int) -> Iterator[None]:
     """Seed the global generators of Python, NumPy and torch on the CPU, and restore them afterwards."""
-    states = _get_global_states()
+    states = _get_global_rng_states()
     random.seed(seed)
     np.random.seed(seed % 2**32)
     torch.default_generator.manual_seed(seed)
     try:
         yield
     finally:
-        _set_global_states(states)
+        _set_global_rng_states(states)
 
 
 def iterate_with_own_seed(items: Iterable[T], seed: int) -> Iterator[T]:
     """Iterate over ``items``, which alone draw from global generators that began with ``seed``."""
     with use_temporary_seed(seed):
-        iterator, own = iter(items), _get_global_states()
+        iterator, own = iter(items), _get_global_rng_states()
     while True:
-        outside = _get_global_states()
-        _set_global_states(own)
+        outside = _get_global_rng_states()
+        _set_global_rng_states(own)
         try:
             item = next(iterator)
         except StopIteration:
             return
         finally:
-            own = _get_global_states()
-            _set_global_states(outside)
+            own = _get_global_rng_states()
+            _set_global_rng_states(outside)
         yield item
 
 
-def _get_global_states() -> tuple[Any, ...]:
+def _get_global_rng_states() -> tuple[Any, ...]:
     return random.getstate(), np.random.get_state(), torch.get_rng_state()
 
 
-def _set_global_states(states: tuple[Any, ...]) -> None:
+def _set_global_rng_states(states: tuple[Any, ...]) -> None:
     random.setstate(states[0])
     np.random.set_state(states[1])
     torch.set_rng_state(states[2])

@@ -141,7 +141,7 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
 # ---- the hook ----
 
 
-def mark_running_under_run_module() -> None:
+def mark_worker_as_already_wrapped() -> None:
     """Record in the environment that this worker already runs under ``hf_decentral.run``, so that the
     start-up hook restarts neither it nor its helper processes.
     """

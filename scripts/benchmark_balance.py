@@ -42,8 +42,8 @@ from transformers import (
     set_seed,
 )
 
-from hf_decentral.config.flag_values import parse_speeds, parse_worker_number_pairs
-from hf_decentral.errors import no_traceback, out_of_range
+from hf_decentral.config.flag_values import parse_per_worker_values, parse_speeds
+from hf_decentral.errors import exit_without_traceback, out_of_range_error
 from hf_decentral.files import write_json
 from hf_decentral.text import TextData, load_text
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
@@ -85,7 +85,7 @@ class Arguments:
     def get_row_seconds(self, host: int, step: int) -> float:
         """Return the seconds that a host needs for the forward and backward pass of one row."""
         speeds = parse_speeds("--speeds", self.speeds)
-        changed = parse_worker_number_pairs("--change", self.change, "0=2") if 2 * step >= self.steps else {}
+        changed = parse_per_worker_values("--change", self.change, "0=2") if 2 * step >= self.steps else {}
         return self.row_seconds * max(speeds) / changed.get(host, speeds[host])
 
 
@@ -292,15 +292,19 @@ def evaluate_run(model: nn.Module, host: EmulatedHost, data: TextData, args: Arg
 
 def compare_variants(args: Arguments) -> list[dict[str, Any]]:
     """Run all variants, and return on the fastest host how each compares with the first. Collective."""
-    hosts, changed = dist.get_world_size(), parse_worker_number_pairs("--change", args.change, "0=2")
+    hosts, changed = dist.get_world_size(), parse_per_worker_values("--change", args.change, "0=2")
     if len(parse_speeds("--speeds", args.speeds)) != hosts:
-        raise out_of_range("--speeds", args.speeds, f"{hosts} numbers", "give one for each process")
+        raise out_of_range_error("--speeds", args.speeds, f"{hosts} numbers", "give one for each process")
     if not all(0 <= host < hosts and speed > 0 for host, speed in changed.items()):
-        raise out_of_range("--change", args.change, f"a host below {hosts} and a speed above 0", "write 0=2")
+        raise out_of_range_error(
+            "--change", args.change, f"a host below {hosts} and a speed above 0", "write 0=2"
+        )
     if (args.decay or args.embedding_scale) and any(
         v.startswith(("alone", "hivemind")) for v in args.variants
     ):
-        raise out_of_range("--variants", args.variants, "only Trainers", "drop --decay and --embedding_scale")
+        raise out_of_range_error(
+            "--variants", args.variants, "only Trainers", "drop --decay and --embedding_scale"
+        )
     with PartialState().main_process_first():
         data = load_text(args.dataset, f"bpe:{args.vocab_size}")
     results = []
@@ -332,5 +336,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         main()

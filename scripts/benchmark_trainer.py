@@ -41,10 +41,10 @@ from transformers import (
 )
 
 from hf_decentral.bench.launch import exit_on_signals, run_workers
-from hf_decentral.errors import no_traceback, out_of_range
+from hf_decentral.errors import exit_without_traceback, out_of_range_error
 from hf_decentral.experiments.launchers import emulate_hosts
 from hf_decentral.files import write_json
-from hf_decentral.plugin.devices import use_cpu
+from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.transport import messages
 
@@ -104,7 +104,7 @@ def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder
     common = {
         "output_dir": folder, "max_steps": args.steps, "report_to": "none", "disable_tqdm": True,
         "per_device_train_batch_size": args.batch_size, "save_strategy": "no", "logging_strategy": "no",
-        "optim": args.optim, "use_cpu": use_cpu(), "log_level": "error",
+        "optim": args.optim, "use_cpu": should_use_cpu(), "log_level": "error",
     }  # fmt: skip
     timer = StepTimer()
     if variant in ("stock", "alone"):
@@ -125,13 +125,15 @@ def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder
 def main() -> None:
     (args,) = HfArgumentParser(Arguments).parse_args_into_dataclasses()
     if args.steps <= args.warmup:
-        raise out_of_range("steps", args.steps, f"more than the {args.warmup} of --warmup", "raise --steps")
+        raise out_of_range_error(
+            "steps", args.steps, f"more than the {args.warmup} of --warmup", "raise --steps"
+        )
     if args.link and "RANK" not in os.environ:
         with exit_on_signals(), ExitStack() as stack:
             hosts = emulate_hosts(stack, args.link, args.hosts)
             run_workers(hosts, 1, [sys.executable, *sys.argv])
         return
-    PartialState(cpu=use_cpu())
+    PartialState(cpu=should_use_cpu())
     generator = torch.Generator().manual_seed(0)
     ids = torch.randint(0, 2048, (512, args.block_size), generator=generator)
     data = [{"input_ids": row, "labels": row} for row in ids]
@@ -163,5 +165,5 @@ def print_table(args: Arguments, measured: dict[str, list[float]]) -> None:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         main()

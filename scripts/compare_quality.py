@@ -41,15 +41,15 @@ from tqdm import tqdm
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.formats import QUANTIZED, get_look_ahead
+from hf_decentral.codecs.formats import QUANTIZED, resolve_look_ahead_setting
 from hf_decentral.codecs.tiles import compute_bits_per_element
 from hf_decentral.config.strategy import split_topology_and_switch_step
 from hf_decentral.engine import averaged, decentralize, gossip
-from hf_decentral.engine.consensus import average_moments
+from hf_decentral.engine.consensus import average_optimizer_state
 from hf_decentral.engine.look_ahead import OFFSET, LookAhead
 from hf_decentral.engine.reduction import SimulatedAllReduce
 from hf_decentral.engine.switch_handler import build_gossip_phase
-from hf_decentral.errors import SettingsError, no_traceback
+from hf_decentral.errors import SettingsError, exit_without_traceback
 from hf_decentral.experiments.compare import time_to_loss
 from hf_decentral.files import read_yaml_or_json
 from hf_decentral.optimizers.accum_adam import AccumAdamW
@@ -108,7 +108,11 @@ class Run:
     look_ahead: float | None = None  # None: the default of `gradients`, as in training
 
     def __post_init__(self) -> None:
-        share = 0 if self.all_reduce_start is None else get_look_ahead(self.gradients, self.look_ahead)
+        share = (
+            0
+            if self.all_reduce_start is None
+            else resolve_look_ahead_setting(self.gradients, self.look_ahead)
+        )
         object.__setattr__(self, "look_ahead", float(share))
 
     @property
@@ -303,7 +307,7 @@ def step_optimizer(run: Run, step: int, optimizer: torch.optim.Optimizer, stack:
     optimizer.zero_grad()
     if step + 1 == run.all_reduce_start:
         gossip(optimizer).average_parameters(stack)
-        average_moments(optimizer, gossip(optimizer).transport)
+        average_optimizer_state(optimizer, gossip(optimizer).transport)
 
 
 @torch.no_grad()
@@ -482,5 +486,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         main()

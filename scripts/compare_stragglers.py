@@ -15,7 +15,7 @@ from functools import cache, partial
 from itertools import product
 from statistics import median
 
-from hf_decentral.errors import DecentralizedError, no_traceback
+from hf_decentral.errors import DecentralizedError, exit_without_traceback
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import AsyncSimulation
@@ -92,5 +92,5 @@ def main(argv: list[str] | None = None) -> None:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         main()

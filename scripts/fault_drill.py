@@ -17,7 +17,7 @@ from hf_decentral.bench.drill.cluster import preload_libraries
 from hf_decentral.bench.drill.plan import KINDS, Fault, FaultDrillSettings
 from hf_decentral.bench.drill.runner import run_drill
 from hf_decentral.bench.drill.summary import Event
-from hf_decentral.errors import no_traceback
+from hf_decentral.errors import exit_without_traceback
 from hf_decentral.files import check_writable, write_json
 
 
@@ -65,5 +65,5 @@ def main(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         sys.exit(main(sys.argv[1:]))

@@ -32,10 +32,10 @@ from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
 from hf_decentral.checkpoint.folder import lacks_averaged_weights
-from hf_decentral.errors import DataError, SettingsError, no_traceback
+from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
 from hf_decentral.experiments import identity
 from hf_decentral.experiments.preparing import wait_for_data_preparation
-from hf_decentral.experiments.recipe import check_minimums, option, parse
+from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 from hf_decentral.experiments.trainer_log import MetricsLogCallback
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.text import (
@@ -45,9 +45,9 @@ from hf_decentral.text import (
     build_transformer,
     get_language_id,
     get_token_counts,
+    load_or_train_joint_bpe,
     load_pairs,
     load_seq2seq_model_and_tokenizer,
-    load_vocabulary,
     meteor,
     tokenize_pairs,
 )
@@ -257,7 +257,7 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     set_seed(s.seed)
     pairs = read_pairs(s)
     if s.model is None:
-        tokenizer = load_vocabulary(pairs["train"], s.vocabulary_size, s.cache_dir)
+        tokenizer = load_or_train_joint_bpe(pairs["train"], s.vocabulary_size, s.cache_dir)
         positions = max(s.max_source_length, s.max_target_length)
         inner = choose_inner_dropout(s)
         model = build_transformer(
@@ -310,7 +310,7 @@ def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], Metr
 
 def load_checkpoint_average(trainer: TranslationTrainer, number: int) -> None:
     """Load the mean of the last ``number`` checkpoints' weights into the model."""
-    saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete()
+    saved = CheckpointDir(trainer.args.output_dir, TRAINER_PREFIX).list_complete_checkpoints()
     # A higher step than the last one is of another run in the same folder.
     folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
     folders = [folder for folder in folders if not lacks_averaged_weights(folder)]
@@ -355,16 +355,20 @@ def summarize_training(
         "workers": plugin.workers,
         "steps": steps,
         "tokens": tokens,
-        "step_seconds": meter.step_seconds or meter.totals()["seconds"] / max(1, steps),
-        **meter.totals(),
+        "step_seconds": meter.step_seconds or meter.get_time_and_byte_totals()["seconds"] / max(1, steps),
+        **meter.get_time_and_byte_totals(),
         # torch's own All-Reduce does not measure waiting.
-        **({} if plugin.gossips or meter.totals()["waited_seconds"] else {"waited_seconds": None}),
+        **(
+            {}
+            if plugin.gossips or meter.get_time_and_byte_totals()["waited_seconds"]
+            else {"waited_seconds": None}
+        ),
         "tokens_per_second": tokens / max(1, steps) * meter.steps_per_second,
         "parameters": sum(p.numel() for p in trainer.model.parameters()),
         "identity": {
             "model": identity.describe_model(trainer.model) + inner,
             "tokenizer": identity.describe_tokenizer(trainer.processing_class),
-            "data": identity.describe_pairs({name: text for name, (text, _) in data.items()}),
+            "data": identity.describe_translation_data({name: text for name, (text, _) in data.items()}),
         },
         "settings": s.to_dict(),  # tokens of the hub are hidden
     }
@@ -405,7 +409,9 @@ def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: Metri
 
 
 def main(arguments: list[str]) -> None:
-    s = parse(Settings, arguments, "Train a translation model, with gossip or with All-Reduce.")
+    s = parse_flags_and_recipe(
+        Settings, arguments, "Train a translation model, with gossip or with All-Reduce."
+    )
     check_settings(s)
     logging.basicConfig(format="%(message)s")
     logging.getLogger("hf_decentral").setLevel(logging.INFO)  # for the start line and the closing report
@@ -414,7 +420,9 @@ def main(arguments: list[str]) -> None:
         datasets.disable_progress_bars()
     if s.prepare_only:
         *_, data = load_model_and_data(s)
-        print(f"Prepared {identity.describe_pairs({name: text for name, (text, _) in data.items()})}.")
+        print(
+            f"Prepared {identity.describe_translation_data({key: text for key, (text, _) in data.items()})}."
+        )
         return
     trainer, data, timer = build_trainer(s)
     if s.eval_only:
@@ -427,5 +435,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         main(sys.argv[1:])

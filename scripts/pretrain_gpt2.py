@@ -31,23 +31,23 @@ from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmu
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.config.settings import SettingFlags, get_settings_from_flags
-from hf_decentral.errors import LeftBehind, no_traceback, out_of_range, unknown_name
+from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error, unknown_name_error
 from hf_decentral.experiments import identity
-from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_outcomes
+from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_methods_vs_baseline
 from hf_decentral.experiments.preparing import wait_for_data_preparation
-from hf_decentral.experiments.recipe import check_minimums, option, parse
+from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.run_folder import (
     RunFolder,
     can_resume,
+    get_host_output_folder,
     get_hyperparameters,
-    get_slot_folder,
     mark_unfinished,
 )
 from hf_decentral.experiments.run_length import TrainingDuration
 from hf_decentral.optimizers import table
-from hf_decentral.plugin.devices import use_cpu
-from hf_decentral.plugin.meter import Meter, estimate_distance
+from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.text.pretraining import TextData, load_text
 
 
@@ -108,7 +108,9 @@ def build_model(s: Settings, tokenizer: Any) -> GPT2LMHeadModel:
     """Return a GPT-2 of transformers with randomly initialized weights."""
     vocabulary = len(tokenizer) if s.vocab_size is None else s.vocab_size
     if vocabulary < len(tokenizer):
-        raise out_of_range("--vocab_size", vocabulary, f"{len(tokenizer)} (tokenizer) or more", "raise it")
+        raise out_of_range_error(
+            "--vocab_size", vocabulary, f"{len(tokenizer)} (tokenizer) or more", "raise it"
+        )
     config = GPT2Config(
         vocab_size=vocabulary, n_positions=s.block_size, n_layer=s.n_layer, n_head=s.n_head, n_embd=s.n_embd,
         resid_pdrop=s.dropout, embd_pdrop=s.dropout, attn_pdrop=s.dropout,
@@ -138,21 +140,25 @@ def check_settings(s: Settings) -> None:
     check_minimums(s, 0, ("lr", "min_lr", "weight_decay", "seed"))
     for name in ("beta1", "beta2", "dropout"):
         if not 0 <= getattr(s, name) < 1:
-            raise out_of_range(
+            raise out_of_range_error(
                 f"--{name}", getattr(s, name), "0 to below 1", "correct the flag or the recipe"
             )
     if s.max_seconds is not None and not 0 < s.max_seconds < math.inf:
-        raise out_of_range("--max_seconds", s.max_seconds, "a number above 0", "correct it or leave it out")
+        raise out_of_range_error(
+            "--max_seconds", s.max_seconds, "a number above 0", "correct it or leave it out"
+        )
     if s.n_embd % s.n_head:
-        raise out_of_range("--n_embd", s.n_embd, f"a multiple of --n_head {s.n_head}", "change one of them")
+        raise out_of_range_error(
+            "--n_embd", s.n_embd, f"a multiple of --n_head {s.n_head}", "change one of them"
+        )
     if s.mixed_precision is not None and s.mixed_precision not in PrecisionType.list():
-        raise unknown_name("--mixed_precision", s.mixed_precision, PrecisionType.list())
+        raise unknown_name_error("--mixed_precision", s.mixed_precision, PrecisionType.list())
     if s.prepare_only and s.streaming:
-        raise out_of_range(
+        raise out_of_range_error(
             "--streaming", True, "tokens that --prepare_only can store", "leave one of them out"
         )
     if s.optim:
-        table.get_row(s.optim)
+        table.get_optimizer_entry(s.optim)
     if s.baseline and not s.prepare_only:
         read_run(Path(s.baseline))
 
@@ -168,7 +174,9 @@ def split_batch(s: Settings, processes: int) -> tuple[Fraction, int]:
     if total < count * processes:
         expected = f"at least one context in every micro-batch of the {processes} processes"
         other = "start fewer processes" if total < processes else "--batch_size 2"
-        raise out_of_range("--global_batch_size", total, expected, f"give {count * processes}, or {other}")
+        raise out_of_range_error(
+            "--global_batch_size", total, expected, f"give {count * processes}, or {other}"
+        )
     return Fraction(total, count * processes), count
 
 
@@ -195,7 +203,7 @@ class Run:
     mean_batch: Fraction  # contexts; micro-batches differ by one if they do not divide the global batch
     held_out: list[torch.Tensor]  # this worker's part of the validation contexts
     tokenizer: Any
-    meter: Meter
+    meter: ThroughputMeter
     length: TrainingDuration
     identity: dict[str, str]  # of model, tokenizer and data
     step: int = 0
@@ -210,12 +218,12 @@ class Run:
     def state_dict(self) -> dict[str, Any]:
         """Return the step, data position and timings, which each worker saves in a checkpoint."""
         steps = {"step": self.step, "other_steps": self.other_steps, "length": self.length.state_dict()}
-        return {**steps, "batches": self.batches.state_dict(), **self.meter.totals()}
+        return {**steps, "batches": self.batches.state_dict(), **self.meter.get_time_and_byte_totals()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.step, self.other_steps = state["step"], state.get("other_steps", 0)
         self.length.load_state_dict(state.get("length", {}), self.step)
-        self.meter.resume(state)
+        self.meter.restore_totals(state)
         self.meter.start(self.step)
         self.batches.load_state_dict(state["batches"])
 
@@ -225,14 +233,14 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
     plugin = DecentralizedPlugin(**get_settings_from_flags(s))  # (*)
     if plugin.settings.lighthouse:  # each host keeps its own log and checkpoints, and may be restarted
         if s.max_seconds:
-            raise out_of_range(
+            raise out_of_range_error(
                 "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
             )
-        s.output_dir = get_slot_folder(s.output_dir, plugin.settings.slot)
+        s.output_dir = get_host_output_folder(s.output_dir, plugin.settings.slot)
         s.resume, s.auto_resume = False, True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
     accelerator = Accelerator(
-        cpu=use_cpu(),  # must be told, or N processes without GPU train alone
+        cpu=should_use_cpu(),  # must be told, or N processes without GPU train alone
         mixed_precision=s.mixed_precision,
         dynamo_backend="inductor" if s.compile else None,
         step_scheduler_with_optimizer=False,  # else a prepared scheduler steps num_processes times a step
@@ -270,7 +278,7 @@ def build_run(s: Settings) -> Run:
         about = {
             "model": f"{identity.describe_model(model)}, {s.n_layer} layers, {s.n_head} heads",
             "tokenizer": identity.describe_tokenizer(data.tokenizer),
-            "data": identity.describe_text(data),
+            "data": identity.describe_pretraining_data(data),
         }
     rates = {"lr": s.lr, "weight_decay": s.weight_decay, "embedding_scale": s.embedding_scale}
     betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
@@ -283,7 +291,7 @@ def build_run(s: Settings) -> Run:
     accelerator.init_trackers("logs", config={k: v for k, v in asdict(s).items() if v is not None})
     return Run(
         s, accelerator, plugin, folder, *prepared, batches, mean_batch, held_out, data.tokenizer,
-        Meter(plugin), length, about,
+        ThroughputMeter(plugin), length, about,
     )  # fmt: skip
 
 
@@ -347,11 +355,11 @@ def train(run: Run) -> dict[str, Any]:
             run.meter.update_totals(step)
         if logged:
             line = collect_metrics(run, torch.stack(losses).mean(), evaluated)
-            run.folder.log(line)
+            run.folder.log_metrics(line)
             bar.set_postfix({name: line[name] for name in line if name.endswith("loss")}, refresh=False)
             losses.clear()
         if saved:
-            run.folder.save(step)
+            run.folder.save_checkpoint(step)
         if paused:
             run.meter.start(step)
         if continues:
@@ -373,8 +381,8 @@ def save_before_exit(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved
         return run.folder.list_checkpoints()[-1]
     run.meter.stop(run.step)
     if losses:
-        run.folder.log(collect_metrics(run, torch.stack(losses).mean(), evaluated=False))
-    return run.folder.save(run.step)
+        run.folder.log_metrics(collect_metrics(run, torch.stack(losses).mean(), evaluated=False))
+    return run.folder.save_checkpoint(run.step)
 
 
 def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
@@ -384,12 +392,12 @@ def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, 
     line = {
         "step": run.step,
         "tokens": int((run.step + run.other_steps) * step_tokens),
-        **run.meter.totals(),
+        **run.meter.get_time_and_byte_totals(),
         "train_loss_worker": loss.item(),
         "train_loss": statistics.fmean(plugin.handler.gather(loss.item())),
         "learning_rate": run.scheduler.get_last_lr()[0],
         "tokens_per_second": float(step_tokens * count_live_hosts(run)) * run.meter.steps_per_second,
-        "consensus_distance": estimate_distance(plugin),
+        "consensus_distance": estimate_consensus_distance(plugin),
     }
     if s.max_seconds:
         line["planned_steps"] = run.length.total
@@ -438,7 +446,7 @@ def save_results(run: Run, line: dict[str, Any]) -> None:
             "settings": asdict(run.settings), "hyperparameters": get_hyperparameters(run.optimizer),
         }  # fmt: skip
         if "val_loss" in line:  # else it was resumed beyond --max_steps
-            run.folder.write("summary.json", about)
+            run.folder.write_json("summary.json", about)
             print_result(run)
     if run.plugin.elastic and run.plugin.publishes:
         own = run.folder.output
@@ -452,27 +460,27 @@ def print_result(run: Run) -> None:
     runs = [read_run(folder, str(folder)) for folder in folders]
     add_time_to_baseline_loss(runs)
     own = runs[-1].summary
-    run.folder.write("summary.json", own)
+    run.folder.write_json("summary.json", own)
     loss = own["val_loss"] or math.nan  # not finite: null in JSON
     print(f"Validation loss {loss:.4f} after {run.step} steps, {own['seconds']:.0f} s of training.")
     if run.settings.baseline:
-        print(*describe_outcomes(runs), sep="\n")
+        print(*describe_methods_vs_baseline(runs), sep="\n")
     print(f"Next: hf-decentral report {' '.join(map(str, dict.fromkeys(folders)))}")
 
 
 def main(arguments: list[str]) -> None:
     logging.basicConfig(format="%(message)s")  # for the start line and the closing report
     logging.getLogger("hf_decentral").setLevel(logging.INFO)
-    settings = parse(Settings, arguments, "Pretrain GPT-2, with gossip or with All-Reduce.")
+    settings = parse_flags_and_recipe(Settings, arguments, "Pretrain GPT-2, with gossip or with All-Reduce.")
     check_settings(settings)
     if settings.prepare_only:
-        print(f"Prepared {identity.describe_text(load_data(settings))}.")
+        print(f"Prepared {identity.describe_pretraining_data(load_data(settings))}.")
         return
     run = build_run(settings)
     run.accelerator.register_for_checkpointing(run)
     set_seed(settings.seed, device_specific=True)  # equal initial weights, but different dropout
     if settings.resume:
-        run.folder.load(run.optimizer)
+        run.folder.load_latest_checkpoint(run.optimizer)
     while True:
         try:
             return save_results(run, train(run))
@@ -481,5 +489,5 @@ def main(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    with no_traceback():
+    with exit_without_traceback():
         main(sys.argv[1:])

@@ -21,7 +21,7 @@ def of_exchanges(handle: Gossip, count: int = 5) -> int:
         for _ in range(count):
             handle.before_step()
             handle.after_step()
-        handle.finish_exchange()
+        handle.wait_for_exchange()
     return sum(max(0, event.self_cpu_memory_usage) for event in result.events())
 
 

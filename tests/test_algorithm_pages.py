@@ -64,7 +64,7 @@ def test_every_algorithm_has_a_page_and_every_page_a_row():
 
 def parts(algorithm: Algorithm) -> str:
     rounds = algorithm.topology.format(topology="TOPOLOGY", period=algorithm.period)
-    delay = algorithm.to_arguments("TOPOLOGY")["delay"]
+    delay = algorithm.to_decentralize_kwargs("TOPOLOGY")["delay"]
     words = [f"`{item}`" for item in (algorithm.optimizer, algorithm.order, algorithm.averaging, rounds)]
     words += [str(algorithm.period), "as the order" if delay is None else str(delay), str(algorithm.lr)]
     return f"| {' | '.join(words)} |"
@@ -111,7 +111,7 @@ def test_the_python_of_a_page_says_what_the_row_says(name: str):
     call = call_of(snippet, "decentralize")
     given = {word.arg: ast.literal_eval(word.value) for word in call.keywords if word.arg != "model"}
     given["topology"] = ast.literal_eval(call.args[1])
-    how = algorithm.to_arguments("ring")
+    how = algorithm.to_decentralize_kwargs("ring")
     assert given == {key: value for key, value in how.items() if value is not None}
 
     spaces: dict[str, Any] = {}
@@ -250,13 +250,13 @@ def test_the_index_has_every_row():
 def test_the_index_tells_what_is_sent_and_kept(name: str):
     [(_, _, sends, keeps, _)] = [cells for cells in rows(INDEX, "name") if f"[{name}]" in cells[0]]
     simulation = LockstepSimulation(
-        SimulationSettings(_problem(), build(name).with_period(None), "ring", WORKERS, batch=4)
+        SimulationSettings(_problem(), build(name).with_averaging_period(None), "ring", WORKERS, batch=4)
     )
     sent, steps = [], PERIOD - PERIOD % build(name).period
     start = max(2, build(name).period)  # the first round may differ
     for step in range(start + steps + 1):
         if step in (start, start + steps):
-            simulation.handle.finish_exchange()
+            simulation.handle.wait_for_exchange()
             sent.append(simulation.transport.sent_bytes)
         simulation.step()
     values = {"n": WORKERS, "deg": 2, "rows": SIDE, "columns": SIDE}

@@ -31,7 +31,7 @@ VALUES = {"lr": 1e-5, "name": "größer"}
 
 
 def read_recipe(path):
-    flags = recipe.parse(Flags, ["--recipe", str(path)])
+    flags = recipe.parse_flags_and_recipe(Flags, ["--recipe", str(path)])
     return {"lr": flags.lr, "name": flags.name}
 
 
@@ -96,7 +96,7 @@ def test_a_repeated_key_is_named(tmp_path, caplog, text):
 def test_stored_flags_may_be_utf16(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", [str(tmp_path / "train.py")])
     (tmp_path / "train.args").write_text("--lr 0.5", encoding="utf-16")
-    assert recipe.parse(Flags, []).lr == 0.5
+    assert recipe.parse_flags_and_recipe(Flags, []).lr == 0.5
 
 
 def test_an_exponent_keeps_the_spelling_that_run_folders_have_recorded(tmp_path):

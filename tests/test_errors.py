@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from hf_decentral import errors
-from hf_decentral.errors import DecentralizedError, PeerLost, SettingsError, no_traceback
+from hf_decentral.errors import DecentralizedError, PeerLost, SettingsError, exit_without_traceback
 from tests.processes import run
 from tests.test_house import PATHS, places
 
@@ -64,39 +64,39 @@ def test_copies_keep_the_message_and_attributes() -> None:
 
 
 def test_an_unknown_name_suggests_the_closest() -> None:
-    error = errors.unknown_name("topology", "rign", ["ring", "aer", "complete"])
+    error = errors.unknown_name_error("topology", "rign", ["ring", "aer", "complete"])
     assert isinstance(error, SettingsError)
     assert str(error).endswith("mean 'ring'?")
-    assert "choose one" in str(errors.unknown_name("topology", "xyzzy", ["ring"])).lower()
+    assert "choose one" in str(errors.unknown_name_error("topology", "xyzzy", ["ring"])).lower()
 
 
 def test_a_long_table_lists_close_matches_or_else_all_names() -> None:
     table = [*(f"optimizer{number}" for number in range(30)), "ring"]
-    assert "31 names, among them ring." in str(errors.unknown_name("name", "rign", table))
-    text = str(errors.unknown_name("name", "xyzzy", table))
+    assert "31 names, among them ring." in str(errors.unknown_name_error("name", "rign", table))
+    text = str(errors.unknown_name_error("name", "xyzzy", table))
     assert all(name in text for name in table)
 
 
 def test_no_traceback_exits_with_the_message(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RANK", "3")
-    with pytest.raises(SystemExit) as ended, no_traceback():
+    with pytest.raises(SystemExit) as ended, exit_without_traceback():
         raise SettingsError("no", "one", "choose one")
     assert ended.value.code == "SettingsError (worker 3): No.\n  One.\n  Choose one."
 
 
 def test_no_traceback_handles_interrupts_and_passes_other_exceptions() -> None:
-    with pytest.raises(SystemExit) as ended, no_traceback():
+    with pytest.raises(SystemExit) as ended, exit_without_traceback():
         raise KeyboardInterrupt
     assert ended.value.code == 130
-    with pytest.raises(ValueError, match="not ours"), no_traceback():
+    with pytest.raises(ValueError, match="not ours"), exit_without_traceback():
         raise ValueError("not ours")
-    with pytest.raises(SystemExit) as ended, no_traceback():
+    with pytest.raises(SystemExit) as ended, exit_without_traceback():
         raise SystemExit(3)
     assert ended.value.code == 3
 
 
 def get_exit_message(worker: int) -> str:
-    with pytest.raises(SystemExit) as ended, no_traceback():
+    with pytest.raises(SystemExit) as ended, exit_without_traceback():
         raise SettingsError("no" if worker else "a word of its own", "one", "choose one")
     return str(ended.value.code)
 

@@ -48,8 +48,9 @@ from hf_decentral.rounds import Order
 
 topology.build("then(complete, 500, base_graph(2))", 8)
 algorithms.build("choco")
-table.get_row("dadam")
-for build in (averaging.build, algorithms.build, table.get_row, lambda name: topology.build(name, 8)):
+table.get_optimizer_entry("dadam")
+build_topology = lambda name: topology.build(name, 8)
+for build in (averaging.build, algorithms.build, table.get_optimizer_entry, build_topology):
     try:
         build("rinf")
     except SettingsError:

@@ -143,3 +143,18 @@ def test_copies_of_compare_quality_gossip_where_there_is_no_switch():
 
     assert AllReduced("plain").rounds("ring", 4, None)(5).senders(0)
     assert not AllReduced("plain", 3).rounds("then(ring, 3, allreduce)", 4, None)(5).senders(0)
+
+
+def test_an_override_under_a_released_name_takes_effect():
+    class Doubled(Cluster):
+        def seconds(self, *args):
+            return 2 * super().seconds(*args)
+
+    plain = Cluster("0.1").seconds(3, 0)
+    assert np.array_equal(Doubled("0.1").draw_compute_seconds(3, 0), 2 * plain)
+    assert np.array_equal(Doubled("0.1").seconds(3, 0), 2 * plain)
+
+
+def test_a_static_method_works_under_its_released_name():
+    rounds = topology.build("ring", 4).list_repeating_rounds()
+    assert topology.Topology.cycle("mine", rounds)(0) == rounds[0]

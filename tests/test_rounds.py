@@ -32,8 +32,8 @@ def test_matrix_and_rows_say_the_same(round: Round) -> None:
 @given(symmetric_rounds())
 def test_senders_and_receivers_mirror_each_other(round: Round) -> None:
     for i in range(round.workers):
-        assert all(i in round.receivers(j) for j in round.senders(i))
-        assert all(i in round.senders(j) for j in round.receivers(i))
+        assert all(i in round.get_out_neighbours(j) for j in round.get_in_neighbours(i))
+        assert all(i in round.get_in_neighbours(j) for j in round.get_out_neighbours(i))
 
 
 @settings(deadline=None)
@@ -57,15 +57,15 @@ def test_groups_idle_and_identity() -> None:
     assert Round.identity(3).groups == ()
     mean = Round.from_averaging_groups([range(3), (3, 4)], 6)
     assert mean.groups == ((0, 1, 2), (3, 4))
-    assert mean.senders(5) == ()
+    assert mean.get_in_neighbours(5) == ()
     uneven = Round((((0, 0.25), (1, 0.75)), ((0, 0.75), (1, 0.25))))
     assert uneven.groups is None
 
 
 def test_directed_weights_have_receivers_of_their_own() -> None:
     round = Round((((0, 0.5), (2, 0.5)), ((0, 0.5), (1, 0.5)), ((1, 0.5), (2, 0.5))))
-    assert [round.senders(i) for i in range(3)] == [(2,), (0,), (1,)]
-    assert [round.receivers(i) for i in range(3)] == [(1,), (2,), (0,)]
+    assert [round.get_in_neighbours(i) for i in range(3)] == [(2,), (0,), (1,)]
+    assert [round.get_out_neighbours(i) for i in range(3)] == [(1,), (2,), (0,)]
     assert round.matrix().tolist() == [[0.5, 0, 0.5], [0.5, 0.5, 0], [0, 0.5, 0.5]]
     assert (round.workers, round.is_idle, round.groups) == (3, False, None)
 
@@ -80,7 +80,7 @@ def test_matchings_hold_every_pair_once_and_nobody_twice(round: Round) -> None:
     for matching in round.matchings:
         met = [worker for pair in matching for worker in pair]
         assert len(met) == len(set(met))
-    assert len(round.matchings) < 2 * max(1, *(len(round.senders(worker)) for worker in workers))
+    assert len(round.matchings) < 2 * max(1, *(len(round.get_in_neighbours(worker)) for worker in workers))
     assert round.is_symmetric
 
 

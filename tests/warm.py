@@ -42,7 +42,7 @@ from contextlib import suppress
 from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import psutil
@@ -257,6 +257,8 @@ def _preload() -> None:
     # torchrun names its rendezvous events with inspect.stack(), which searches all modules for each frame.
     rendezvous: Any = importlib.import_module("torch.distributed.elastic.rendezvous.dynamic_rendezvous")
     rendezvous.get_method_name = lambda depth=2: sys._getframe(depth).f_code.co_name
+    for device in ("cuda", "xpu"):  # torch.manual_seed formats the stack for each, in case seeding it fails
+        vars(importlib.import_module(f"torch.{device}"))["traceback"] = SimpleNamespace(format_stack=list)
     inspect.stack()  # maps all modules to their files once, for other callers
 
 

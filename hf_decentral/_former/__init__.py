@@ -32,7 +32,7 @@ def _warn_name_moved(old_name: str, new_locations: Sequence[str]) -> None:
         warnings.warn(f"{_PACKAGE}{old_name} moved to {', '.join(successors)}", FutureWarning, stacklevel=3)
 
 
-def _forward_moved_names(module: ModuleType, successor_modules: Sequence[ModuleType] = ()) -> None:
+def _add_getattr_for_moved_names(module: ModuleType, successor_modules: Sequence[ModuleType] = ()) -> None:
     """Give a module a ``__getattr__`` that keeps names importable from it after they have moved elsewhere.
 
     A name is looked up in ``moved.NAMES`` and ``moved.MODULES``, then in ``successor_modules``.
@@ -72,7 +72,7 @@ class _MovedModuleLoader(Loader):
     def exec_module(self, module: ModuleType) -> None:
         old = module.__name__.removeprefix(_PACKAGE)
         _warn_name_moved(old, MODULES[old])
-        _forward_moved_names(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
+        _add_getattr_for_moved_names(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
 
 
 class _BackwardCompatLoader(Loader):
@@ -88,7 +88,7 @@ class _BackwardCompatLoader(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        _forward_moved_names(module)
+        _add_getattr_for_moved_names(module)
         for patch in PATCHES.get(module.__name__.removeprefix(_PACKAGE), ()):
             patch(module)
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.timing.cluster import Distribution
 
 _BITS = 8
@@ -39,10 +39,12 @@ class Wire:
 
     def __post_init__(self) -> None:
         if not 0 <= self.latency_seconds < math.inf:
-            raise out_of_range("latency_seconds", self.latency_seconds, "seconds, 0 or more", "0 is none")
+            raise out_of_range_error(
+                "latency_seconds", self.latency_seconds, "seconds, 0 or more", "0 is none"
+            )
         if not self.bits_per_second > 0:
             advice = "write bits, not bytes: 25e9 is 25 Gbit/s"
-            raise out_of_range("bits_per_second", self.bits_per_second, "more than 0", advice)
+            raise out_of_range_error("bits_per_second", self.bits_per_second, "more than 0", advice)
 
     def message(self, size: float, pieces: int = 1) -> float:
         """Return the seconds to send ``size`` bytes one way, split into ``pieces`` sequential messages."""

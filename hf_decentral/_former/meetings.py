@@ -25,7 +25,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.engine.handshake import check_same_on_all_workers
-from hf_decentral.errors import ParameterError, SettingsError, out_of_range
+from hf_decentral.errors import ParameterError, SettingsError, out_of_range_error
 from hf_decentral.simulator.members import Neighbours, find_partners
 from hf_decentral.timing.cluster import RandomStreamId, draw_uniform
 from hf_decentral.transport import messages
@@ -80,7 +80,7 @@ class Meetings:
         self.worker, workers = dist.get_rank(), dist.get_world_size()
         if len(neighbours) != workers:
             advice = "take the neighbours in a topology for the workers of this run"
-            raise out_of_range("neighbours", len(neighbours), f"those of {workers} workers", advice)
+            raise out_of_range_error("neighbours", len(neighbours), f"those of {workers} workers", advice)
         pairs = find_partners(neighbours, split=True)
         self._partners, self._seed = pairs[self.worker], seed
         self._deadline = timedelta(seconds=deadline_seconds)
@@ -102,11 +102,14 @@ class Meetings:
         self._copy_parameters_from_model()
         for active in [i for i, near in enumerate(pairs) if self.worker in near]:
             thread = threading.Thread(
-                target=self._serve_requests, args=(active,), name=f"hf_decentral meets {active}", daemon=True
+                target=self._run_request_server_thread,
+                args=(active,),
+                name=f"hf_decentral meets {active}",
+                daemon=True,
             )
             self._servers[active] = thread
             thread.start()
-        self._start_average()
+        self._start_pairwise_averaging()
 
     def __enter__(self) -> Meetings:
         return self
@@ -139,13 +142,13 @@ class Meetings:
                 "expected open meetings",
                 "close them after the last step",
             )
-        self._finish_average()
+        self._wait_for_pairwise_averaging()
         with self._writing:
-            self._copy_to_model()
+            self._copy_parameters_to_model()
             yield
             self._copy_parameters_from_model()
         self.steps += 1
-        self._start_average()
+        self._start_pairwise_averaging()
 
     def close(self) -> None:
         """Stop averaging with other workers.
@@ -159,7 +162,7 @@ class Meetings:
         if self._ended:
             return
         self._ended = True
-        self._finish_average()
+        self._wait_for_pairwise_averaging()
         for partner in self._partners:
             self._run_and_store_error(
                 partner, partial(self._send, _make_message_header(_GOODBYE), partner, _HEADER)
@@ -167,9 +170,9 @@ class Meetings:
         self._raise_stored_error()
         self._wait_for_neighbours_to_close()
         with self._writing:
-            self._copy_to_model()
+            self._copy_parameters_to_model()
 
-    def _start_average(self) -> None:
+    def _start_pairwise_averaging(self) -> None:
         """Start averaging parameters, in the background, with a random neighbour that accepts requests."""
         if self._partners:
             u = draw_uniform(self._seed, self.steps, self.worker, RandomStreamId.PARTNER)
@@ -178,7 +181,7 @@ class Meetings:
                 lambda: self._run_and_store_error(partner, lambda: self._request_average(partner))
             )
 
-    def _finish_average(self) -> None:
+    def _wait_for_pairwise_averaging(self) -> None:
         """Wait for the pending average, and raise any error from the background threads."""
         if self._meeting is not None:
             began = time.perf_counter()
@@ -197,13 +200,13 @@ class Meetings:
         self.averages += 1
         self._notes._write_status(_PROGRESS, str(self.averages))
 
-    def _serve_requests(self, requester: int) -> None:
+    def _run_request_server_thread(self, requester: int) -> None:
         """Answer the averaging requests of worker ``requester`` until it closes; runs in a background
         thread.
         """
-        self._run_and_store_error(requester, lambda: self._answer_requests(requester))
+        self._run_and_store_error(requester, lambda: self._answer_averaging_requests(requester))
 
-    def _answer_requests(self, requester: int) -> None:
+    def _answer_averaging_requests(self, requester: int) -> None:
         header = _make_message_header(_MEET)
         while True:
             _wait_for_work(dist.irecv(header, requester, group=self._group, tag=_HEADER), _FOREVER)
@@ -274,7 +277,7 @@ class Meetings:
         check_same_on_all_workers("the parameters", messages.gather(mine, self._group))
 
     @torch.no_grad()
-    def _copy_to_model(self) -> None:
+    def _copy_parameters_to_model(self) -> None:
         for p, view in zip(self._params, self._views, strict=True):
             p.copy_(view)
 

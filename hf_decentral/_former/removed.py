@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import cli, files
-from hf_decentral.errors import CheckpointError, DecentralizedError, SettingsError, out_of_range
+from hf_decentral.errors import CheckpointError, DecentralizedError, SettingsError, out_of_range_error
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -38,7 +38,7 @@ def welcome_(x: Tensor, worker: int, givers: Sequence[int]) -> Tensor:
 def rank_of(value: float) -> int:
     """Return the rank of a low-rank compression as an int; raise SettingsError if it is below 1."""
     if value < 1:
-        raise out_of_range("rank", value, "1 or more", "4 is common")
+        raise out_of_range_error("rank", value, "1 or more", "4 is common")
     return int(value)
 
 

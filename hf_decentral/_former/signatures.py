@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import wraps
 from importlib import import_module
-from inspect import isfunction, signature
+from inspect import getattr_static, isfunction, signature
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
@@ -71,7 +71,7 @@ def _register_old_signature_shim(
     return register
 
 
-def _has_argument_at(position: int, kind: Any = object) -> Predicate:
+def _make_positional_arg_predicate(position: int, kind: Any = object) -> Predicate:
     """Return a predicate that tests whether a call's positional argument at ``position`` (``self`` is 0) has
     the type ``kind``, to detect calls with an old signature.
     """
@@ -85,7 +85,7 @@ def _accept_old_argument_names(target: str, **new: str) -> None:
         return current(*args, **(kwargs | renamed))  # dataclasses.replace passes both names
 
 
-def _declare_former_keywords(target: str, keywords: str) -> None:
+def _mark_as_accepting_old_kwargs(target: str, keywords: str) -> None:
     """Mark the function ``target`` as still accepting these keyword arguments of earlier releases.
 
     Use it for a function that handles them itself, because it runs too often to be wrapped in an adapter.
@@ -104,19 +104,38 @@ def _accept_old_field_names(cls: str, **new: str) -> None:
         _add_class_attribute(f"{cls}.{old}", property(attrgetter(name)))
 
 
+def _make_method_alias(owner: Any, old_name: str, new_name: str) -> Function:
+    """Return an alias of a method, and make later subclasses' overrides of the old name take effect."""
+    earlier = vars(owner).get("__init_subclass__")
+
+    def init_subclass(cls: Any, **kwargs: Any) -> None:
+        (earlier.__get__(None, cls) if earlier else super(owner, cls).__init_subclass__)(**kwargs)
+        if old_name in vars(cls) and new_name not in vars(cls):
+            setattr(cls, new_name, vars(cls)[old_name])
+
+    @wraps(getattr(owner, new_name))
+    def alias(self: Any, *args: Any, **kwargs: Any) -> Any:
+        # Skip overrides of the old name, since they get here through super().
+        bodies = (vars(cls) for cls in type(self).__mro__)
+        method = next(b[new_name] for b in bodies if b.get(new_name) not in (None, b.get(old_name)))
+        return method.__get__(self)(*args, **kwargs)
+
+    owner.__init_subclass__ = classmethod(init_subclass)
+    return alias
+
+
 def _add_alias(location: str, old_name: str, new_name: str) -> None:
     """Keep ``old_name`` working as an alias of the renamed function, class or method ``new_name``.
 
-    ``location`` is ``module`` or ``module:Class``. If a subclass overrides the method under its new name, the
-    alias calls that override.
+    ``location`` is ``module`` or ``module:Class``. A subclass may override a method under either name.
     """
     name, _, cls = location.partition(":")
 
     def apply(module: ModuleType) -> None:
         owner = getattr(module, cls) if cls else module
-        alias = current = getattr(owner, new_name)
-        if cls and isfunction(current):
-            alias = wraps(current)(lambda self, *args, **kwargs: getattr(self, new_name)(*args, **kwargs))
+        alias = (getattr_static if cls else getattr)(owner, new_name)
+        if cls and isfunction(alias):
+            alias = _make_method_alias(owner, old_name, new_name)
         setattr(owner, old_name, alias)
 
     PATCHES[name].append(apply)
@@ -128,9 +147,9 @@ for _home, _names in RENAMED.items():
 
 # ---- training ----
 
-_add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.finish_exchange())
+_add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.wait_for_exchange())
 _add_class_attribute(
-    "engine.handle:Gossip.flats", lambda self: [bucket.flatten_params() for bucket in self.buckets()]
+    "engine.handle:Gossip.flats", lambda self: [b.flatten_params() for b in self.wait_and_get_buckets()]
 )
 _add_class_attribute(
     "engine.handle:Gossip.attach",
@@ -140,12 +159,12 @@ _add_class_attribute("plugin.plugin:DecentralizedPlugin.owed", lambda self: self
 _add_class_attribute(
     "plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed)
 )
-_declare_former_keywords("transport.memory:InMemoryTransport.start", "lane")
-_declare_former_keywords("transport.processes:ProcessTransport.start", "lane")
+_mark_as_accepting_old_kwargs("transport.memory:InMemoryTransport.start", "lane")
+_mark_as_accepting_old_kwargs("transport.processes:ProcessTransport.start", "lane")
 
 
 @_register_old_signature_shim("engine.attach:decentralize", "early")
-def _drop_obsolete_early_keyword(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
+def _adapt_decentralize_call(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
     return current(*args, **kwargs)
@@ -168,11 +187,11 @@ def _adapt_peer_lost_init(init: Function, self: Any, text: str, workers: tuple[i
 # ---- custom averaging methods, codecs and topologies ----
 
 
-def _has_legacy_land_signature(land: Function | None) -> bool:
+def _is_old_style_merge_callback(land: Function | None) -> bool:
     return land is not None and sum(p.default is p.empty for p in signature(land).parameters.values()) == 4
 
 
-def _adapt_legacy_land_callback(exchange: Function, land: Function) -> tuple[Function, Function]:
+def _adapt_old_style_merge_callback(exchange: Function, land: Function) -> tuple[Function, Function]:
     """Adapt the callbacks of a custom averaging method that was written for an earlier release.
 
     ``exchange`` sends the parameters, and ``land`` merges what arrives. The old ``land(x, arrived, sent,
@@ -191,7 +210,8 @@ def _adapt_legacy_land_callback(exchange: Function, land: Function) -> tuple[Fun
     "averaging.base:Averaging.__init__",
     "orders whole mutual push check_topology check_optimizer",
     lambda args, kwargs: (
-        _has_argument_at(3, bool)(args, kwargs) or _has_legacy_land_signature(kwargs.get("land"))
+        _make_positional_arg_predicate(3, bool)(args, kwargs)
+        or _is_old_style_merge_callback(kwargs.get("land"))
     ),
 )
 def _adapt_averaging_init(
@@ -214,9 +234,11 @@ def _adapt_averaging_init(
         mutual and base.check_symmetric_rounds,
         newer.pop("check", None),
     )
-    check = base.needs(base.require_order(*orders), custom_checks, *filter(None, checks), push=push)
-    if _has_legacy_land_signature(land):
-        exchange, land = _adapt_legacy_land_callback(exchange, land)
+    check = base.combine_plan_checks(
+        base.require_order(*orders), custom_checks, *filter(None, checks), push=push
+    )
+    if _is_old_style_merge_callback(land):
+        exchange, land = _adapt_old_style_merge_callback(exchange, land)
     init(
         self, exchange, prepare, check=check, background=background, repeats=repeats, gradient=gradient,
         measure=measure, land=land, message=message, informed=informed, single=single, joins=joins,
@@ -224,7 +246,7 @@ def _adapt_averaging_init(
     )  # fmt: skip
 
 
-def _cast_numeric_defaults(defaults: Sequence[Any], is_integer: Sequence[bool]) -> tuple[Any, ...]:
+def _cast_defaults_to_int_or_float(defaults: Sequence[Any], is_integer: Sequence[bool]) -> tuple[Any, ...]:
     """Convert each numeric default argument to int if its entry in ``is_integer`` is true, else to float.
 
     Earlier releases marked integer-only arguments with such booleans; today the default's type marks them.
@@ -233,14 +255,16 @@ def _cast_numeric_defaults(defaults: Sequence[Any], is_integer: Sequence[bool]) 
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
-@_register_old_signature_shim("names:RegistryEntry.__init__", "make whole", _has_argument_at(4))
+@_register_old_signature_shim("names:RegistryEntry.__init__", "make whole", _make_positional_arg_predicate(4))
 def _adapt_averaging_entry_init(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:
-    init(self, make, summary, _cast_numeric_defaults(defaults, whole))
+    init(self, make, summary, _cast_defaults_to_int_or_float(defaults, whole))
 
 
-@_register_old_signature_shim("codecs:CodecEntry.__init__", "make whole", _has_argument_at(2, Callable))
+@_register_old_signature_shim(
+    "codecs:CodecEntry.__init__", "make whole", _make_positional_arg_predicate(2, Callable)
+)
 def _adapt_codec_entry_init(
     init: Function,
     self: Any,
@@ -249,22 +273,30 @@ def _adapt_codec_entry_init(
     defaults: Any = (),
     whole: Any = (),
 ) -> None:
-    init(self, lambda *numbers: make(False, *numbers), "", _cast_numeric_defaults(defaults, whole), gamma)
+    init(
+        self,
+        lambda *numbers: make(False, *numbers),
+        "",
+        _cast_defaults_to_int_or_float(defaults, whole),
+        gamma,
+    )
 
 
-@_register_old_signature_shim("codecs.base:Codec.__init__", "spreads", _has_argument_at(1))
+@_register_old_signature_shim("codecs.base:Codec.__init__", "spreads", _make_positional_arg_predicate(1))
 def _adapt_codec_init(init: Function, self: Any, spreads: bool = False) -> None:
     init(self)
     self.spreads = spreads
 
 
-@_register_old_signature_shim("codecs.blockwise:Blockwise.__init__", "spreads", _has_argument_at(2, bool))
+@_register_old_signature_shim(
+    "codecs.blockwise:Blockwise.__init__", "spreads", _make_positional_arg_predicate(2, bool)
+)
 def _adapt_blockwise_codec_init(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
     init(self, bits)
     self.spreads = spreads
 
 
-@_register_old_signature_shim("codecs.half:Half.__init__", "spreads", _has_argument_at(2, bool))
+@_register_old_signature_shim("codecs.half:Half.__init__", "spreads", _make_positional_arg_predicate(2, bool))
 def _adapt_half_codec_init(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
     init(self, dtype)
     self.spreads = spreads
@@ -276,7 +308,9 @@ _add_class_attribute(
 )
 
 
-@_register_old_signature_shim("topology:Entry.__init__", "make", _has_argument_at(3, bool))
+@_register_old_signature_shim(
+    "topology:TopologyRegistryEntry.__init__", "make", _make_positional_arg_predicate(3, bool)
+)
 def _adapt_topology_entry_init(
     init: Function, self: Any, make: Function, summary: str, exact: bool = False,
     serves: Function = lambda _: True, defaults: Any = (), drawn: bool = False,
@@ -284,7 +318,9 @@ def _adapt_topology_entry_init(
     init(self, make, summary, defaults, exact=exact, serves=serves, drawn=drawn)
 
 
-@_register_old_signature_shim("topology.base:Topology.__init__", "", _has_argument_at(6, tuple | None))
+@_register_old_signature_shim(
+    "topology.base:Topology.__init__", "", _make_positional_arg_predicate(6, tuple | None)
+)
 def _adapt_topology_init(
     init: Function, self: Any, name: str, workers: int, period: int | None, at: Function, phases: Any = (),
     hosts: Any = None, least: float = 0.0, push: bool = False,

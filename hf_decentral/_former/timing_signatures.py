@@ -8,7 +8,7 @@ from hf_decentral._former.signatures import (
     Function,
     _accept_old_field_names,
     _add_class_attribute,
-    _has_argument_at,
+    _make_positional_arg_predicate,
     _register_old_signature_shim,
 )
 
@@ -26,7 +26,9 @@ _add_class_attribute(
 
 
 @_register_old_signature_shim("timing.measured:ClusterProfile.stretched", "wire")
-def _accept_old_wire_argument(current: Function, self: Any, compute: float = 1.0, wire: float = 1.0) -> Any:
+def _adapt_cluster_profile_scaling(
+    current: Function, self: Any, compute: float = 1.0, wire: float = 1.0
+) -> Any:
     return current(self, compute, link=wire, inside=wire)
 
 
@@ -40,9 +42,9 @@ def _allow_replicas_init_without_arguments(init: Function, self: Any) -> None:
 
 
 @_register_old_signature_shim(
-    "simulator.pairs:PairwiseGossipSimulator.__init__", "split", _has_argument_at(5, bool)
+    "simulator.pairs:PairwiseGossipSimulator.__init__", "split", _make_positional_arg_predicate(5, bool)
 )
-def _accept_old_split_argument(
+def _adapt_pairwise_simulator_init(
     init: Function, self: Any, cluster: Any, neighbours: Any, seed: int = 0, message_bytes: float = 0.0,
     split: bool = False, deaths: Any = None, joins: Any = None,
 ) -> None:  # fmt: skip

@@ -20,13 +20,13 @@ if TYPE_CHECKING:
         ResumeOnMainThread,
         State,
         check_global_average,
-        needs,
+        combine_plan_checks,
         plain,
         require_order,
     )
 
 
-def _make_builder_from_template(template: str) -> Callable[..., Averaging]:
+def _make_builder_for_method_alias(template: str) -> Callable[..., Averaging]:
     """Return a function that builds the averaging method which a short name stands for. ``template`` is a
     template such as ``"choco(top_k({}), {})"``, filled with the function's arguments.
     """
@@ -52,7 +52,7 @@ TABLE = NameRegistry(
             (1.0,),
         ),
         "bf16": Entry(
-            _make_builder_from_template("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
+            _make_builder_for_method_alias("deepsqueeze(bf16)"), "parameters in bfloat16, with error feedback"
         ),
         "blend": Entry(
             ".averaging.anchored.blend",
@@ -91,21 +91,21 @@ TABLE = NameRegistry(
             (0.7, 0.9),
         ),
         "fp16": Entry(
-            _make_builder_from_template("deepsqueeze(fp16)"), "parameters in float16, with error feedback"
+            _make_builder_for_method_alias("deepsqueeze(fp16)"), "parameters in float16, with error feedback"
         ),
         "gradient_tracking": Entry(
             ".averaging.gradient_tracking.gradient_tracking",
             "steps along an estimate of the mean gradient; twice the bytes",
         ),
         "int4": Entry(
-            _make_builder_from_template("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
+            _make_builder_for_method_alias("choco(int4)"), "differences in 4 bits, one scale per 128 elements"
         ),
         "int8": Entry(
-            _make_builder_from_template("deepsqueeze(int8)"),
+            _make_builder_for_method_alias("deepsqueeze(int8)"),
             "8 bits, one scale per 128 elements, with error feedback",
         ),
         "low_rank": Entry(
-            _make_builder_from_template("choco(low_rank({}), {})"),
+            _make_builder_for_method_alias("choco(low_rank({}), {})"),
             "low-rank approximations of the differences: low_rank(rank, gamma)",
             (4, 0.2),
         ),
@@ -157,7 +157,7 @@ TABLE = NameRegistry(
             (8, 0.5),
         ),
         "random_k": Entry(
-            _make_builder_from_template("choco(random_k({}), {})"),
+            _make_builder_for_method_alias("choco(random_k({}), {})"),
             "a random slice of the differences: random_k(fraction, gamma)",
             (0.1, 0.1),
         ),
@@ -183,7 +183,7 @@ TABLE = NameRegistry(
             (4, 0.7, 0.9, 0.5),
         ),
         "top_k": Entry(
-            _make_builder_from_template("choco(top_k({}), {})"),
+            _make_builder_for_method_alias("choco(top_k({}), {})"),
             "the largest differences: top_k(fraction, gamma)",
             (0.05, 0.1),
         ),
@@ -206,6 +206,7 @@ __all__ = [
     "State",
     "build",
     "check_global_average",
+    "combine_plan_checks",
     "mean_of_all",
     "names",
     "needs",

@@ -17,9 +17,9 @@ from math import inf, isfinite
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, require_order
+from hf_decentral.averaging.base import Averaging, Exchange, State, combine_plan_checks, require_order
 from hf_decentral.averaging.vectors import add_scaled_, get_scratch_buffer, make_zero_state_initializer
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.rounds import Round, Row
 from hf_decentral.transport.wire import Send
 
@@ -43,7 +43,7 @@ def al_dsgd(best: float, degree: float) -> Averaging:
     """
     for name, value in (("best", best), ("degree", degree)):
         if not 0 <= value < inf:
-            raise out_of_range(name, value, "0 or more", "0.1 is the default, 0 turns the pull off")
+            raise out_of_range_error(name, value, "0 or more", "0.1 is the default, 0 turns the pull off")
     strength = best + degree
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
@@ -53,7 +53,7 @@ def al_dsgd(best: float, degree: float) -> Averaging:
                 state.scratch["everybody"] = Round.from_averaging_groups([range(workers)], workers)
             losses = yield Send(state.scratch["everybody"], _pack_losses_for_all_reduce(x, workers, state))
             ranks = [loss if isfinite(loss) else inf for loss in losses[0].tolist()]
-            pull = _build_leader_mixing_round(
+            pull = _build_round_from_best_neighbours(
                 _find_lowest_score_neighbours(round, ranks),
                 _find_highest_degree_neighbours(round, state),
                 best / strength,
@@ -70,7 +70,7 @@ def al_dsgd(best: float, degree: float) -> Averaging:
         before.copy_(averaged)
         return averaged
 
-    check = needs(require_order("atc"))
+    check = combine_plan_checks(require_order("atc"))
     return Averaging(
         exchange, make_zero_state_initializer(copy_parameters=True), check, informed=True, delays=False
     )
@@ -132,7 +132,7 @@ def _find_highest_degree_neighbours(round: Round, state: State) -> list[int]:
     return leaders
 
 
-def _build_leader_mixing_round(
+def _build_round_from_best_neighbours(
     loss_leaders: Sequence[int], degree_leaders: Sequence[int], loss_leader_weight: float
 ) -> Round:
     """Return the round in which each worker receives a mix of two neighbours' parameters:

@@ -15,12 +15,12 @@ from hf_decentral.averaging.base import (
     Exchange,
     State,
     check_sgd_without_momentum,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.vectors import check_decay_factors, get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -41,7 +41,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
     """
     check_decay_factors(beta1=beta1, beta2=beta2)
     if not least > 0:
-        raise out_of_range("least", least, "more than 0", "1e-6 is the default")
+        raise out_of_range_error("least", least, "more than 0", "1e-6 is the default")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         for name in _STATE:
@@ -71,7 +71,7 @@ def amsgrad(beta1: float, beta2: float, least: float) -> Averaging:
     return Averaging(
         exchange,
         prepare,
-        needs(require_order("awc"), check_sgd_without_momentum),
+        combine_plan_checks(require_order("awc"), check_sgd_without_momentum),
         gradient=gradient,
         single=True,
         delays=False,

@@ -12,20 +12,20 @@ from hf_decentral.averaging.base import (
     Exchange,
     State,
     check_global_average,
-    needs,
+    combine_plan_checks,
     plain,
     require_order,
 )
-from hf_decentral.averaging.outer import build_fragment_averaging_method, diloco, init_outer_optimizer_state
+from hf_decentral.averaging.outer import build_slice_per_round_averaging, diloco, init_outer_optimizer_state
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     check_decay_factors,
     check_fraction_in_range,
     get_scratch_buffer,
-    reset_state,
+    reset_state_from_parameters,
 )
 from hf_decentral.codecs.base import zero_non_finite_
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 
 
@@ -38,8 +38,8 @@ def blend(fragments: int, keep: float) -> Averaging:
         keep: weight of the worker's current parameters when the average arrives.
     """
     if not 0 <= keep < 1:
-        raise out_of_range("keep", keep, "0 or more and below 1", "0 takes the average as it is")
-    return build_fragment_averaging_method(fragments, keep)
+        raise out_of_range_error("keep", keep, "0 or more and below 1", "0 takes the average as it is")
+    return build_slice_per_round_averaging(fragments, keep)
 
 
 def pullback(alpha: float, beta: float) -> Averaging:
@@ -62,8 +62,10 @@ def pullback(alpha: float, beta: float) -> Averaging:
         velocity.add_(moved)
         x.copy_(torch.where(x == anchor, anchor, anchor + (1 - alpha) * (x - anchor)))
 
-    check = needs(require_order("atc"), check_global_average)
-    return Averaging(plain, init_outer_optimizer_state, check, land=land, joins=False, restart=reset_state)
+    check = combine_plan_checks(require_order("atc"), check_global_average)
+    return Averaging(
+        plain, init_outer_optimizer_state, check, land=land, joins=False, restart=reset_state_from_parameters
+    )
 
 
 def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
@@ -78,7 +80,7 @@ def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
         rate, momentum: the learning rate and momentum of DiLoCo's outer optimizer.
     """
     if eta < 0:
-        raise out_of_range("eta", eta, "0 or more", "0 is DiLoCo")
+        raise out_of_range_error("eta", eta, "0 or more", "0 is DiLoCo")
     outer = diloco(rate, momentum)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:

@@ -62,7 +62,7 @@ Exchange = Generator["Send | ResumeOnMainThread", Any, Tensor]
 Check = Callable[["GossipPlan"], None]
 
 
-def needs(*checks: Check, push: bool = False) -> Check:
+def combine_plan_checks(*checks: Check, push: bool = False) -> Check:
     """Combine an averaging method's requirements on topology, order and optimizer into one validation
     function, for :attr:`Averaging.check`.
 
@@ -85,7 +85,7 @@ def needs(*checks: Check, push: bool = False) -> Check:
     return check
 
 
-_DEFAULT_CHECK = needs()
+_DEFAULT_CHECK = combine_plan_checks()
 
 
 def plain(x: Tensor, round: Round, state: State) -> Exchange:
@@ -188,7 +188,7 @@ class GossipPlan:
     # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
 
-    def get_plan_for_parameter_rule(self, rule_index: int) -> GossipPlan:
+    def get_plan_for_parameter_override(self, rule_index: int) -> GossipPlan:
         """Return the gossip settings for the parameters that override the default averaging method.
         ``rule_index`` is the 1-based number of their override in the ``averaging`` string; 0 gives the
         default settings.
@@ -317,7 +317,7 @@ def check_sgd_without_momentum(plan: GossipPlan) -> None:
             )
 
 
-def check_plain_sgd(plan: GossipPlan) -> None:
+def check_update_is_lr_times_gradient(plan: GossipPlan) -> None:
     """Check that the local optimizer is SGD without momentum, for an averaging method that assumes each
     update is the learning rate times the gradient.
     """

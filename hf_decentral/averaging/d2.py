@@ -11,7 +11,7 @@ from hf_decentral.averaging.base import (
     GossipPlan,
     State,
     check_constant_mixing_weights,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.vectors import get_scratch_buffer, make_zero_state_initializer
@@ -34,7 +34,9 @@ def d2() -> Averaging:
     ``M`` must be the same in every step, with eigenvalues above -1/3, as in ``lazy(ring)``. ``c`` accumulates
     the rounding error of all rounds, so long runs need float32 or better.
     """
-    check = needs(require_order("atc"), check_constant_mixing_weights, _check_d2_is_stable_on_topology)
+    check = combine_plan_checks(
+        require_order("atc"), check_constant_mixing_weights, _check_d2_is_stable_on_topology
+    )
     return Averaging(
         _run_d2_round, make_zero_state_initializer("correction"), check, joins=False, delays=False
     )

@@ -12,12 +12,12 @@ from hf_decentral.averaging.base import (
     Exchange,
     State,
     check_optimizer_is_sgd,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.vectors import compute_row_norms, get_scratch_buffer
 from hf_decentral.codecs.base import zero_non_finite_
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -38,7 +38,7 @@ def dc_s3gd(lam: float) -> Averaging:
         lam: norm of the correction, as a multiple of the gradient's; 0 or more.
     """
     if not lam >= 0:
-        raise out_of_range("lam", lam, "0 or more", "0.2 is common, 0 corrects nothing")
+        raise out_of_range_error("lam", lam, "0 or more", "0.2 is common, 0 corrects nothing")
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         averaged: Tensor = yield Send(round, x)
@@ -68,7 +68,7 @@ def dc_s3gd(lam: float) -> Averaging:
         scale = torch.where(moves > rounding, lam * length * length.square() / curved, 0.0)
         g.add_(_compute_delay_compensation(g, length, moved, state).mul_(zero_non_finite_(scale).to(moved)))
 
-    check = needs(require_order("awc"), check_optimizer_is_sgd)
+    check = combine_plan_checks(require_order("awc"), check_optimizer_is_sgd)
     return Averaging(exchange, check=check, gradient=gradient, measure=measure, delays=False)
 
 

@@ -12,7 +12,7 @@ from hf_decentral.averaging.base import (
     State,
     check_constant_mixing_weights,
     check_sgd_without_momentum,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.vectors import (
@@ -20,7 +20,7 @@ from hf_decentral.averaging.vectors import (
     check_decay_factors,
     make_zero_state_initializer,
     reciprocal_lr_or_zero,
-    reset_state,
+    reset_state_from_parameters,
 )
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
@@ -57,7 +57,7 @@ def decentlam(beta: float) -> Averaging:
     return Averaging(
         exchange,
         make_zero_state_initializer("momentum", copy_parameters=True),
-        needs(
+        combine_plan_checks(
             require_order("atc"),
             check_constant_mixing_weights,
             _check_mixing_matrix_is_symmetric,
@@ -66,7 +66,7 @@ def decentlam(beta: float) -> Averaging:
         informed=True,
         single=True,
         joins=False,
-        restart=reset_state,
+        restart=reset_state_from_parameters,
         delays=False,
     )
 

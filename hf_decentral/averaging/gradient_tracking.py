@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, require_order
+from hf_decentral.averaging.base import Averaging, Exchange, State, combine_plan_checks, require_order
 from hf_decentral.averaging.vectors import (
     add_scaled_,
     get_scratch_buffer,
@@ -29,7 +29,7 @@ def gradient_tracking() -> Averaging:
     return Averaging(
         _run_gradient_tracking_round,
         prepare,
-        needs(require_order("atc")),
+        combine_plan_checks(require_order("atc")),
         informed=True,
         joins=False,
         delays=False,

@@ -16,7 +16,7 @@ from hf_decentral.averaging.compressed import (
 )
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.modulo import Modulo
-from hf_decentral.errors import ParameterError, out_of_range
+from hf_decentral.errors import ParameterError, out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -41,10 +41,10 @@ def moniqua(bits: float, bound: float) -> Averaging:
         ParameterError: in a round, neighbours differ by nearly half the bound.
     """
     if bits not in (4, 8):
-        raise out_of_range("bits", bits, "8 or 4", "8 is the default")
+        raise out_of_range_error("bits", bits, "8 or 4", "8 is the default")
     if not 0 < bound < inf:
         advice = "give about four times the largest difference of a parameter between neighbours"
-        raise out_of_range("bound", bound, "a number above 0", advice)
+        raise out_of_range_error("bound", bound, "a number above 0", advice)
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         state.scratch["codec"] = Modulo(int(bits), bound, len(x)).to(x.device)
@@ -75,7 +75,8 @@ def _check_modulo_bound_not_exceeded(
             worker = state.local.workers[row]
             raise ParameterError(
                 f"a parameter of worker {worker} is {distance:.4g} or more away from one of the workers "
-                f"{', '.join(map(str, round.senders(worker)))}, with averaging 'moniqua' and bound {bound:g}",
+                f"{', '.join(map(str, round.get_in_neighbours(worker)))}, "
+                f"with averaging 'moniqua' and bound {bound:g}",
                 f"expected less than {bound / 2:g}, half the bound, beyond which a wrong value is decoded",
                 f"give a larger bound, as 'moniqua(8, {2 * bound:g})', or a smaller learning rate",
             )

@@ -19,7 +19,7 @@ from hf_decentral.averaging.base import (
     Exchange,
     State,
     check_global_average,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.compressed import count_message_bytes
@@ -34,11 +34,11 @@ from hf_decentral.averaging.vectors import (
     check_fraction_in_range,
     get_state_dtype,
     init_zero_state,
-    reset_state,
+    reset_state_from_parameters,
 )
 from hf_decentral.codecs.base import Codec, Span
 from hf_decentral.codecs.block_top_k import BlockTopK
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -46,7 +46,7 @@ OuterStep = Callable[[Tensor, State, slice], None]
 """Takes an outer step on ``x[:, span]``, which holds the average and then the new anchor."""
 
 
-_OUTER_CHECK = needs(require_order("atc"), check_global_average)
+_OUTER_CHECK = combine_plan_checks(require_order("atc"), check_global_average)
 _make_compressed_method = partial(
     Averaging,
     check=_OUTER_CHECK,
@@ -88,7 +88,7 @@ def slowmo(beta: float, alpha: float) -> Averaging:
         init_outer_optimizer_state,
         _OUTER_CHECK,
         joins=False,
-        restart=reset_state,
+        restart=reset_state_from_parameters,
         informed=True,
     )
 
@@ -109,7 +109,7 @@ def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averagin
         init_outer_optimizer_state,
         _OUTER_CHECK,
         joins=False,
-        restart=reset_state,
+        restart=reset_state_from_parameters,
     )
 
 
@@ -128,7 +128,7 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
     check_fraction_in_range(density=density)
     _check_outer_lr_and_momentum(rate, 0.0)
     if not 0 <= decay <= 1:
-        raise out_of_range("decay", decay, "from 0 to 1", "0.95 is common")
+        raise out_of_range_error("decay", decay, "from 0 to 1", "0.95 is common")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         init_error_feedback_state(BlockTopK(density), x, layout, state)
@@ -162,9 +162,9 @@ def noloco(rate: float, momentum: float) -> Averaging:
     return Averaging(
         _make_exchange_with_outer_step(step),
         init_outer_optimizer_state,
-        needs(require_order("atc")),
+        combine_plan_checks(require_order("atc")),
         joins=False,
-        restart=reset_state,
+        restart=reset_state_from_parameters,
     )
 
 
@@ -187,19 +187,19 @@ def streaming_diloco(
         codec: see :func:`diloco`.
     """
     if not 0 <= alpha <= 1:
-        raise out_of_range("alpha", alpha, "from 0 to 1", "0.5 is common")
+        raise out_of_range_error("alpha", alpha, "from 0 to 1", "0.5 is common")
     if codec is not None:  # a compressed exchange has taken the outer step before it is applied
         return replace(
             _build_compressed_diloco(codec, rate, momentum, fragments),
-            land=build_fragment_averaging_method(fragments, alpha).land,
+            land=build_slice_per_round_averaging(fragments, alpha).land,
         )
     return replace(
-        build_fragment_averaging_method(fragments, alpha, _make_nesterov_step(rate, momentum)),
+        build_slice_per_round_averaging(fragments, alpha, _make_nesterov_step(rate, momentum)),
         check=_OUTER_CHECK,
     )
 
 
-def build_fragment_averaging_method(
+def build_slice_per_round_averaging(
     num_fragments: int, local_weight: float, outer_step: OuterStep | None = None
 ) -> Averaging:
     """Return an averaging method that splits the parameters into ``num_fragments`` slices and averages one
@@ -207,7 +207,7 @@ def build_fragment_averaging_method(
     the local values, which have the weight ``local_weight``.
     """
     if num_fragments < 1:
-        raise out_of_range("fragments", num_fragments, "1 or more", "4 is common")
+        raise out_of_range_error("fragments", num_fragments, "1 or more", "4 is common")
 
     def prepare(x: Tensor, rounds: Sequence[Round], layout: Sequence[Span], state: State) -> None:
         if outer_step is not None:
@@ -230,7 +230,12 @@ def build_fragment_averaging_method(
         state["turn"] += 1
 
     return Averaging(
-        exchange, prepare, needs(require_order("atc")), land=land, joins=False, restart=reset_state
+        exchange,
+        prepare,
+        combine_plan_checks(require_order("atc")),
+        land=land,
+        joins=False,
+        restart=reset_state_from_parameters,
     )
 
 
@@ -258,7 +263,7 @@ def _build_compressed_diloco(codec: Codec, outer_lr: float, momentum: float, fra
 def _check_outer_lr_and_momentum(outer_lr: float, momentum: float) -> None:
     check_decay_factors(momentum=momentum)
     if not outer_lr > 0:
-        raise out_of_range("outer rate", outer_lr, "more than 0", "0.7 is common")
+        raise out_of_range_error("outer rate", outer_lr, "more than 0", "0.7 is common")
 
 
 def _make_exchange_with_outer_step(outer_step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:

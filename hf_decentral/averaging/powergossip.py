@@ -15,7 +15,7 @@ from hf_decentral.averaging.base import (
     ResumeOnMainThread,
     State,
     check_symmetric_rounds,
-    needs,
+    combine_plan_checks,
 )
 from hf_decentral.averaging.vectors import get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span, zero_non_finite_
@@ -69,7 +69,7 @@ def powergossip(rank: int) -> Averaging:
     return Averaging(
         _run_powergossip_round,
         prepare,
-        needs(check_symmetric_rounds),
+        combine_plan_checks(check_symmetric_rounds),
         background=True,
         repeats=True,
         message=message,
@@ -147,7 +147,7 @@ def _compute_message_difference(own_message: Tensor, partner_message: Tensor, we
     return zero_non_finite_(partner_message.neg_() if weight < 0 else partner_message)
 
 
-class _MatrixAndFactorSlices(NamedTuple):
+class _LowRankMatrixLayout(NamedTuple):
     """The location of a weight matrix in the flat parameter bucket, and of its two low-rank factors in the
     messages that PowerGossip sends.
     """
@@ -187,7 +187,7 @@ class _FactorMessageLayout:
     """
 
     def __init__(self, rank: int, layout: Sequence[Span]) -> None:
-        self.thin: list[_MatrixAndFactorSlices] = []
+        self.thin: list[_LowRankMatrixLayout] = []
         self.plain: list[tuple[slice, slice]] = []
         self.left = self.right = 0
         for offset, rows, columns in list_matrix_offsets_and_shapes(layout):
@@ -196,9 +196,7 @@ class _FactorMessageLayout:
                 self.left += rank * rows
                 second = slice(self.right, self.right + rank * columns)
                 self.right = second.stop
-                self.thin.append(
-                    _MatrixAndFactorSlices(place, rows, columns, slice(first, self.left), second)
-                )
+                self.thin.append(_LowRankMatrixLayout(place, rows, columns, slice(first, self.left), second))
             else:
                 self.left += rows * columns
                 self.plain.append((place, slice(first, self.left)))

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from hf_decentral.averaging.base import Exchange, ResumeOnMainThread, State
 from hf_decentral.averaging.compressed import compress_rows_into_messages
-from hf_decentral.averaging.vectors import get_state_dtype, init_zero_state, reset_state
+from hf_decentral.averaging.vectors import get_state_dtype, init_zero_state, reset_state_from_parameters
 from hf_decentral.codecs.base import Codec, Span
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -65,7 +65,7 @@ def add_resync_to_exchange(exchange: Callable[..., Exchange]) -> Callable[..., E
         yield ResumeOnMainThread()
         del state["restart due"]
         state.pop("restart", None)
-        reset_state(mean, state)
+        reset_state_from_parameters(mean, state)
         return mean
 
     return exchange_or_restart

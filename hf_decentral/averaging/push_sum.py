@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, needs, require_order
+from hf_decentral.averaging.base import Averaging, Exchange, State, combine_plan_checks, require_order
 from hf_decentral.averaging.vectors import get_scratch_buffer, get_state_dtype
 from hf_decentral.codecs.base import Span
 from hf_decentral.rounds import Round
@@ -30,7 +30,7 @@ def push_sum() -> Averaging:
     return Averaging(
         _run_push_sum_round,
         _init_push_sum_state,
-        needs(require_order("atc", "awc"), push=True),
+        combine_plan_checks(require_order("atc", "awc"), push=True),
         scales=True,
         delays=False,
     )

@@ -11,7 +11,7 @@ from hf_decentral.averaging.compressed import count_message_bytes, get_message_b
 from hf_decentral.averaging.vectors import check_fraction_in_range
 from hf_decentral.codecs.base import Span
 from hf_decentral.codecs.blockwise import StochasticBlockwise
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -27,7 +27,7 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
         epsilon: consensus step size; a smaller one lets in less rounding noise.
     """
     if bits not in (4, 8):
-        raise out_of_range("bits", bits, "8 or 4", "8 is the default")
+        raise out_of_range_error("bits", bits, "8 or 4", "8 is the default")
     check_fraction_in_range(epsilon=epsilon)
     codec = StochasticBlockwise(bits)
 

@@ -12,7 +12,7 @@ from hf_decentral.averaging.base import (
     Exchange,
     State,
     check_sgd_without_momentum,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.vectors import (
@@ -20,7 +20,7 @@ from hf_decentral.averaging.vectors import (
     compute_row_norms,
     make_zero_state_initializer,
     reciprocal_lr_or_zero,
-    reset_state,
+    reset_state_from_parameters,
 )
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
@@ -59,12 +59,12 @@ def qg_dsgdm(beta: float) -> Averaging:
     return Averaging(
         exchange,
         make_zero_state_initializer("momentum", copy_parameters=True),
-        needs(require_order("atc"), check_sgd_without_momentum),
+        combine_plan_checks(require_order("atc"), check_sgd_without_momentum),
         gradient=gradient,
         informed=True,
         single=True,
         joins=False,
-        restart=reset_state,
+        restart=reset_state_from_parameters,
         delays=False,
     )
 
@@ -110,7 +110,7 @@ def qg_dadam(beta1: float, beta2: float) -> Averaging:
     return Averaging(
         exchange,
         make_zero_state_initializer(*_STATE),
-        needs(require_order("atc"), check_sgd_without_momentum),
+        combine_plan_checks(require_order("atc"), check_sgd_without_momentum),
         gradient=gradient,
         measure=measure,
         informed=True,

@@ -36,14 +36,14 @@ class ParameterAveragingRule(NamedTuple):
     steps: int  # steps per round; 0 means never
 
     @property
-    def pattern_and_is_averaged(self) -> tuple[str, bool]:
+    def name_pattern_and_averaged_flag(self) -> tuple[str, bool]:
         """A summary of the rule: its glob pattern, and whether the matching parameters are averaged (True) or
         stay local (False).
         """
         return self.names, self.steps > 0
 
 
-def parse_rules(averaging: str) -> tuple[str, tuple[ParameterAveragingRule, ...]]:
+def parse_per_parameter_rules(averaging: str) -> tuple[str, tuple[ParameterAveragingRule, ...]]:
     """Split an ``averaging`` string into the default method and the per-parameter rules.
 
     Raises:
@@ -135,13 +135,13 @@ def find_unused_rules(
     return [rule for rule in rules if not any(fnmatchcase(name, rule.names) for name in names)]
 
 
-def drop_rules_of_other_models(
+def drop_rules_meant_for_other_models(
     averaging_spec: str, model: nn.Module, other_models: Iterable[nn.Module]
 ) -> str:
     """Return the ``averaging_spec`` string without the per-parameter rules that match nothing in ``model``
     but do match another model that is trained beside it, as in a GAN.
     """
-    method, rules = parse_rules(averaging_spec)
+    method, rules = parse_per_parameter_rules(averaging_spec)
     texts = [text for text in map(str.strip, averaging_spec.split(";")[1:]) if text]
     elsewhere = {
         rule for other in other_models for rule in set(rules).difference(find_unused_rules(other, rules))
@@ -174,7 +174,7 @@ def _get_tied_tensor_key(tensor: Tensor) -> object:
     return (pointer, tensor.shape) if pointer else id(tensor)
 
 
-def get_tensor_rule_index(tensor: Tensor) -> int:
+def get_tensor_averaging_rule_index(tensor: Tensor) -> int:
     """Return the 1-based number of the per-parameter averaging rule that a tensor is tagged with; 0 means the
     default averaging.
     """

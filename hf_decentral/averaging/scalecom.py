@@ -15,8 +15,8 @@ from hf_decentral.averaging.base import (
     ResumeOnMainThread,
     State,
     check_global_average,
+    combine_plan_checks,
     make_oversized_message_error,
-    needs,
     require_order,
 )
 from hf_decentral.averaging.pseudo_gradients import (
@@ -76,7 +76,7 @@ def scalecom(fraction: float, beta: float) -> Averaging:
         return x
 
     prepare = partial(_init_scalecom_state, fraction)
-    check = needs(require_order("atc"), check_global_average)
+    check = combine_plan_checks(require_order("atc"), check_global_average)
     return Averaging(
         exchange, prepare, check, background=True, joins=False, restart=request_uncompressed_resync
     )

@@ -16,17 +16,17 @@ from hf_decentral.averaging.base import (
     Exchange,
     State,
     check_sgd_without_momentum,
-    needs,
+    combine_plan_checks,
     require_order,
 )
 from hf_decentral.averaging.vectors import (
     check_decay_factors,
     get_scratch_buffer,
     make_zero_state_initializer,
-    reset_state,
+    reset_state_from_parameters,
 )
 from hf_decentral.codecs.base import zero_non_finite_
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -51,12 +51,12 @@ def _compute_optimizer_update(x: Tensor, state: State) -> Tensor:
 
 _make_method = partial(
     Averaging,
-    check=needs(require_order("atc")),
+    check=combine_plan_checks(require_order("atc")),
     gradient=_save_parameters_before_step,
     single=True,
     delays=False,
     joins=False,
-    restart=reset_state,
+    restart=reset_state_from_parameters,
 )
 
 
@@ -70,7 +70,7 @@ def anytime(power: float) -> Averaging:
         power: the exponent in ``a_t = t^power``, the weight of step ``t`` in the running mean.
     """
     if not 0 <= power <= 2:
-        raise out_of_range("power", power, "from 0 to 2", "0 weighs all steps equally, 1 linearly")
+        raise out_of_range_error("power", power, "from 0 to 2", "0 weighs all steps equally, 1 linearly")
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         steps = state.get("steps", 0) + 1
@@ -128,5 +128,5 @@ def dadam3(beta1: float, beta2: float, beta3: float) -> Averaging:
         optimistic(),
         prepare=prepare,
         gradient=gradient,
-        check=needs(require_order("atc"), check_sgd_without_momentum),
+        check=combine_plan_checks(require_order("atc"), check_sgd_without_momentum),
     )

@@ -5,10 +5,21 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.base import Averaging, Exchange, State, check_plain_sgd, needs, require_order
-from hf_decentral.averaging.vectors import get_scratch_buffer, make_zero_state_initializer, reset_state
+from hf_decentral.averaging.base import (
+    Averaging,
+    Exchange,
+    State,
+    check_update_is_lr_times_gradient,
+    combine_plan_checks,
+    require_order,
+)
+from hf_decentral.averaging.vectors import (
+    get_scratch_buffer,
+    make_zero_state_initializer,
+    reset_state_from_parameters,
+)
 from hf_decentral.codecs.base import zero_non_finite_
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.wire import Send
 
@@ -25,13 +36,13 @@ def ssd_sgd(b: float) -> Averaging:
         b: weight of the extrapolation.
     """
     if b < 0:
-        raise out_of_range("b", b, "0 or more", "0.5 is the default, 0 extrapolates nothing")
+        raise out_of_range_error("b", b, "0 or more", "0.5 is the default, 0 extrapolates nothing")
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
         sent = x if round.is_idle else (x - state["drift"]).to(x.dtype)
         averaged: Tensor = yield Send(round, sent, into=sent)
         if not round.is_idle:
-            reset_state(averaged, state)
+            reset_state_from_parameters(averaged, state)
             return averaged
         # Not through the gradient: the optimizer may skip or negate that, and the drift must be what moved.
         moved = zero_non_finite_(torch.sub(x, state["before"], out=get_scratch_buffer(state, "moved", x)))
@@ -42,9 +53,9 @@ def ssd_sgd(b: float) -> Averaging:
     return Averaging(
         exchange,
         make_zero_state_initializer("drift", copy_parameters=True),
-        needs(require_order("awc"), check_plain_sgd),
+        combine_plan_checks(require_order("awc"), check_update_is_lr_times_gradient),
         informed=True,
         delays=False,
         joins=False,
-        restart=reset_state,
+        restart=reset_state_from_parameters,
     )

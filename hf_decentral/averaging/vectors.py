@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hf_decentral.averaging.base import State
 from hf_decentral.codecs.base import Span
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.transport.combine import HALF_DTYPES
 
@@ -18,27 +18,27 @@ def check_decay_factors(**decays: float) -> None:
     """Raise a SettingsError for a decay factor outside [0, 1)."""
     for name, value in decays.items():
         if not 0 <= value < 1:
-            raise out_of_range(name, value, "0 or more and below 1", "0.9 is common")
+            raise out_of_range_error(name, value, "0 or more and below 1", "0.9 is common")
 
 
 def check_fraction_in_range(advice: str = "leave it out for the default", **shares: float) -> None:
     """Raise a SettingsError for a fraction outside (0, 1]."""
     for name, value in shares.items():
         if not 0 < value <= 1:
-            raise out_of_range(name, value, "more than 0 and at most 1", advice)
+            raise out_of_range_error(name, value, "more than 0 and at most 1", advice)
 
 
 Rate = float | Tensor
 """A learning rate: a scalar, or one per element, ``[P]``."""
 
 
-def reciprocal_lr_or_zero(rate: Rate) -> Rate:
+def reciprocal_lr_or_zero(lr: Rate) -> Rate:
     """Return ``1 / rate`` to convert a parameter update into a gradient; return 0 where the learning rate is
     0.
     """
-    if isinstance(rate, Tensor):
-        return torch.where(rate == 0, rate, rate.reciprocal())
-    return 1.0 / rate if rate else 0.0
+    if isinstance(lr, Tensor):
+        return torch.where(lr == 0, lr, lr.reciprocal())
+    return 1.0 / lr if lr else 0.0
 
 
 def add_scaled_(x: Tensor, y: Tensor, factor: Rate, sign: float = 1.0) -> Tensor:
@@ -73,7 +73,7 @@ def make_zero_state_initializer(*zeros: str, copy_parameters: bool = False) -> C
     return prepare
 
 
-def reset_state(x: Tensor, state: State) -> None:
+def reset_state_from_parameters(x: Tensor, state: State) -> None:
     """Reset an averaging method's state to start from the parameters ``x``: its stored copies of the
     parameters become ``x``, other tensors become zero, and counters keep their values.
     """
@@ -84,13 +84,15 @@ def reset_state(x: Tensor, state: State) -> None:
             item.zero_()
 
 
-def get_scratch_buffer(state: State, name: str, x: Tensor, vectors: int = 1) -> Tensor:
-    """Return the reusable buffer ``name``, with the rows of ``x`` and ``vectors`` times its columns. It is at
-    least float32, and its contents are undefined.
+def get_scratch_buffer(state: State, name: str, x: Tensor, width_multiplier: int = 1) -> Tensor:
+    """Return the reusable buffer ``name``, with the rows of ``x`` and ``width_multiplier`` times its columns.
+    It is at least float32, and its contents are undefined.
     """
     memory = state.scratch.get(name)
     if memory is None:
-        memory = state.scratch[name] = x.new_empty((len(x), vectors * x.shape[1]), dtype=get_state_dtype(x))
+        memory = state.scratch[name] = x.new_empty(
+            (len(x), width_multiplier * x.shape[1]), dtype=get_state_dtype(x)
+        )
     return memory
 
 

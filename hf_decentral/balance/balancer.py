@@ -30,7 +30,7 @@ from hf_decentral.balance.shares import (
     count_rows_per_worker,
     take_strictest_split_limits,
 )
-from hf_decentral.balance.speed import ComputeTimer, RebalancePolicy, SecondsPerRow
+from hf_decentral.balance.speed import ComputeSecondsPerExample, ComputeTimer, RebalancePolicy
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handler import SyncHandler
 
@@ -38,7 +38,7 @@ _EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
 _TRIAL_GAP_FACTOR = 8
 
 
-class WorkerStepReport(NamedTuple):
+class WorkerSpeedAndLabelCounts(NamedTuple):
     """What a worker sends in a step's gather.
 
     Attributes:
@@ -50,19 +50,24 @@ class WorkerStepReport(NamedTuple):
     worker: int
     view: float
     speed: float
-    time: SecondsPerRow
+    time: ComputeSecondsPerExample
     rule: Sequence[float]
     labels: Sequence[float]
 
-    def to_numbers(self) -> list[float]:
+    def to_float_list(self) -> list[float]:
         """Return the fields as one flat list."""
         return list(map(float, (self.worker, self.view, self.speed, *self.time, *self.rule, *self.labels)))
 
     @classmethod
-    def from_numbers(cls, numbers: Sequence[float]) -> WorkerStepReport:
-        """Rebuild a report from :meth:`to_numbers`."""
+    def from_float_list(cls, numbers: Sequence[float]) -> WorkerSpeedAndLabelCounts:
+        """Rebuild a report from :meth:`to_float_list`."""
         return cls(
-            int(numbers[0]), numbers[1], numbers[2], SecondsPerRow(*numbers[3:5]), numbers[5:8], numbers[8:]
+            int(numbers[0]),
+            numbers[1],
+            numbers[2],
+            ComputeSecondsPerExample(*numbers[3:5]),
+            numbers[5:8],
+            numbers[8:],
         )
 
 
@@ -141,10 +146,12 @@ class BatchBalancer:
         """
         while True:
             reports = self._agree_on_row_assignment(reader, step)
-            rows = count_rows_per_worker(assign_rows_to_workers(step.sizes, self._speeds, self._rule))
+            rows = count_rows_per_worker(
+                assign_rows_to_workers(step.micro_batch_sizes, self._speeds, self._rule)
+            )
             with self._timer.time_step(models, rows[self._worker]):
                 for batch in self._iterate_weighted_batches(reader, step, reports):
-                    with self._configure_accelerator(batch, models):
+                    with self._patch_backward_and_grad_sync(batch, models):
                         yield batch
             if not self._is_incomplete:
                 break
@@ -155,18 +162,18 @@ class BatchBalancer:
 
     def _agree_on_row_assignment(
         self, reader: GlobalBatchReader, step: GlobalBatch
-    ) -> list[WorkerStepReport]:
+    ) -> list[WorkerSpeedAndLabelCounts]:
         """Load this worker's ranges, and return the live workers' reports once all have the same view."""
         steps = self._steps
         due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
         gathers = not self._handler.replicas_differ or (due and self._policy is not None)
         while True:
-            gathers |= self._retest_loss_splitting_if_due(reader, step)
+            gathers |= self._recheck_loss_reduction_if_due(reader, step)
             own = self._load_rows_and_build_report(reader, step)
             if not gathers:
                 return [own]
-            every = self._handler.gather_between_hosts(self._gather(own.to_numbers()))
-            reports = list(map(WorkerStepReport.from_numbers, every))
+            every = self._handler.gather_between_hosts(self._gather(own.to_float_list()))
+            reports = list(map(WorkerSpeedAndLabelCounts.from_float_list, every))
             speeds = {report.worker: report.speed for report in reports}
             if speeds != self._speeds or any(report.view != own.view for report in reports):
                 self._speeds, self._rule = (
@@ -174,14 +181,14 @@ class BatchBalancer:
                     take_strictest_split_limits(report.rule for report in reports),
                 )
                 self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
-            elif (chosen := self._choose_worker_speeds(step.sizes, reports)) != speeds:
+            elif (chosen := self._choose_worker_speeds(step.micro_batch_sizes, reports)) != speeds:
                 self._speeds = chosen
             else:
                 self.labels_by_worker = [sum(report.labels) for report in reports]
                 return reports
             self._timer.reset()
 
-    def _retest_loss_splitting_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
+    def _recheck_loss_reduction_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
         """Try the loss when the shares first become unequal, and after ever longer gaps; return whether due.
 
         A single batch may hide that a loss is no mean, for example if all its rows have one class.
@@ -194,23 +201,30 @@ class BatchBalancer:
             self._rule = take_strictest_split_limits([self._rule, self._loss.find_split_rule(reader, step)])
         return True
 
-    def _load_rows_and_build_report(self, reader: GlobalBatchReader, step: GlobalBatch) -> WorkerStepReport:
-        ranges, labels = self.get_own_row_ranges(step.sizes), [0.0] * len(step.batches)
-        reader.load_ranges(step, ranges)
+    def _load_rows_and_build_report(
+        self, reader: GlobalBatchReader, step: GlobalBatch
+    ) -> WorkerSpeedAndLabelCounts:
+        ranges, labels = self.get_own_row_ranges(step.micro_batch_sizes), [0.0] * len(step.batches)
+        reader.load_missing_row_ranges(step, ranges)
         for rows in ranges:
             labels[rows.batch] += self._count_labels(step, rows)
         view = zlib.crc32(repr((sorted(self._speeds.items()), *map(int, self._rule))).encode())
         speed = self._speeds[self._worker]
-        return WorkerStepReport(self._worker, view, speed, self._timer.estimate(), self._rule, labels)
+        return WorkerSpeedAndLabelCounts(
+            self._worker, view, speed, self._timer.estimate_seconds_per_example(), self._rule, labels
+        )
 
     def _count_labels(self, step: GlobalBatch, rows: RowRange) -> float:
         count = 0 if rows.is_padding else self._loss.count_labels(step.loaded[rows])
         return rows.size if count is None else count
 
     def _iterate_weighted_batches(
-        self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerStepReport]
+        self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerSpeedAndLabelCounts]
     ) -> Iterator[WeightedMicroBatch]:
-        ranges, accumulation = self.get_own_row_ranges(step.sizes), len(step.batches) // self.workers
+        ranges, accumulation = (
+            self.get_own_row_ranges(step.micro_batch_sizes),
+            len(step.batches) // self.workers,
+        )
         is_local = self._handler.replicas_differ
         counted = [report.labels for report in reports if not is_local or report.worker == self._worker]
         labels = [sum(counts) for counts in zip(*counted, strict=True)]
@@ -222,7 +236,7 @@ class BatchBalancer:
         for index, (rows, weight) in enumerate(zip(ranges, weights, strict=True)):
             if not weight:  # a mean over no labels is NaN, also when multiplied by 0
                 rows = RowRange(rows.batch, 0, len(step.batches[rows.batch]))
-                reader.load_ranges(step, [rows])
+                reader.load_missing_row_ranges(step, [rows])
             first = rows.batch // accumulation * accumulation
             own = sum(labels if is_local else labels[first : first + accumulation])
             place = index == 0, index == len(ranges) - 1
@@ -243,7 +257,7 @@ class BatchBalancer:
         return count / (labels[rows.batch] or 1)
 
     @contextmanager
-    def _configure_accelerator(
+    def _patch_backward_and_grad_sync(
         self, batch: WeightedMicroBatch, models: Sequence[nn.Module]
     ) -> Iterator[None]:
         """Make the Accelerator weight a batch's loss, and synchronize only after the last batch."""
@@ -254,7 +268,7 @@ class BatchBalancer:
             if not batch.is_last:
                 return
             self._timer.stop()
-            if self._handler.discard_incomplete_mean(len(self._speeds)):
+            if self._handler.discard_gradients_if_worker_lost(len(self._speeds)):
                 self._is_incomplete = True
                 accelerator.gradient_state._set_sync_gradients(False)  # so that a loop takes no step
 
@@ -265,13 +279,15 @@ class BatchBalancer:
             for model in () if batch.is_last else models:
                 stack.enter_context(accelerator.no_sync(model))
             stack.enter_context(
-                replace_attributes(
+                temporarily_set_attributes(
                     accelerator, backward=weighted_backward, gather=gather, _do_sync=lambda: None
                 )
             )
             yield
 
-    def _choose_worker_speeds(self, sizes: Sequence[int], reports: Sequence[WorkerStepReport]) -> Speeds:
+    def _choose_worker_speeds(
+        self, sizes: Sequence[int], reports: Sequence[WorkerSpeedAndLabelCounts]
+    ) -> Speeds:
         if self._policy is None:
             return self._speeds
         return self._policy.choose_speeds(
@@ -283,7 +299,7 @@ class BatchBalancer:
 
 
 @contextmanager
-def replace_attributes(target: object, **methods: Any) -> Iterator[None]:
+def temporarily_set_attributes(target: object, **methods: Any) -> Iterator[None]:
     """Set attributes on one instance inside the context."""
     before = {name: vars(target)[name] for name in methods if name in vars(target)}
     vars(target).update(methods)

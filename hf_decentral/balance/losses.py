@@ -38,36 +38,36 @@ def count_labels(inputs: Any, skip_first_label: bool) -> float | None:
     return float(labels.ne(_IGNORED_LABEL).sum())
 
 
-def find_min_rows_per_pass(models: Sequence[nn.Module]) -> int:
+def find_min_trainable_batch_size(models: Sequence[nn.Module]) -> int:
     """Return the fewest rows that the models can train on: BatchNorm needs two."""
-    return 1 + has_module(models, _BatchNorm)
+    return 1 + contains_module_of_type(models, _BatchNorm)
 
 
-def has_module(models: Sequence[nn.Module], kind: type) -> bool:
+def contains_module_of_type(models: Sequence[nn.Module], module_type: type) -> bool:
     """Return whether any of the models contains a module of this class."""
-    return any(isinstance(module, kind) for model in models for module in model.modules())
+    return any(isinstance(module, module_type) for model in models for module in model.modules())
 
 
-def count_trial_rows(step: GlobalBatch, min_rows: int) -> int:
+def get_loss_probe_batch_size(step: GlobalBatch, min_rows: int) -> int:
     """Return the rows of a trial: few, as all wait for the slowest worker, but enough for unequal parts."""
-    return min(max(step.sizes), 3 * min_rows)
+    return min(max(step.micro_batch_sizes), 3 * min_rows)
 
 
-def load_batch_and_its_two_parts(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
+def load_loss_probe_batches(reader: GlobalBatchReader, step: GlobalBatch, min_rows: int) -> list[Any]:
     """Return the inputs of a few of a step's rows and, if they can be split, of two parts of them."""
-    rows = max(step.batches, key=len)[: count_trial_rows(step, min_rows)]
+    rows = max(step.batches, key=len)[: get_loss_probe_batch_size(step, min_rows)]
     size, cut = len(rows), min_rows
     ranges = [RowRange(0, 0, size), RowRange(1, 0, size)]
     ranges += [RowRange(0, 0, cut), RowRange(0, cut, size)] if size >= 2 * cut else []
     trial = GlobalBatch([rows, rows], {})
-    reader.load_ranges(trial, ranges)
+    reader.load_missing_row_ranges(trial, ranges)
     whole, again, *parts = (trial.loaded[part] for part in ranges)
-    if parts and _should_slice_collated_batch(whole, again, size):  # such as masks drawn by the collator
+    if parts and _is_collator_random(whole, again, size):  # such as masks drawn by the collator
         parts = [{name: x[span] for name, x in whole.items()} for span in (slice(cut), slice(cut, size))]
     return [whole, *parts]
 
 
-def _should_slice_collated_batch(inputs: Any, collated_again: Any, batch_size: int) -> bool:
+def _is_collator_random(inputs: Any, collated_again: Any, batch_size: int) -> bool:
     """Return whether the collator is random, so that only slices of one result can be compared with it."""
     return (
         isinstance(inputs, Mapping)
@@ -102,7 +102,7 @@ def infer_loss_reduction(
     return LossReduction.INDIVISIBLE
 
 
-class ClassWeightDetector(TorchFunctionMode):
+class ClassWeightedLossDetector(TorchFunctionMode):
     """Notices, inside a ``with`` block, a loss that is divided by the class weights of its batch."""
 
     found = False

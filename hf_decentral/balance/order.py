@@ -94,7 +94,7 @@ def iterate_stream_batches_by_worker(
     try:
         batches = iterate_with_own_seed(source, seed)
         batches = map(_restore_tensors, batches) if loader.num_workers else batches
-        rounds = group_items(chain.from_iterable(batches), size * workers)
+        rounds = iterate_in_chunks(chain.from_iterable(batches), size * workers)
         first = next(rounds, [])
     except OSError:
         pass  # under DDP only worker 0 needs the files; its loader reports the error if it lacks them
@@ -104,10 +104,10 @@ def iterate_stream_batches_by_worker(
         if len(rows) == size * workers or not loader.drop_last:
             # Accelerate's dispatcher shrinks the last micro-batches; its shards fill them.
             each = math.ceil(len(rows) / workers) if isinstance(loader, DataLoaderDispatcher) else size
-            yield list(group_items(islice(chain(rows, cycle(first)), each * workers), each))
+            yield list(iterate_in_chunks(islice(chain(rows, cycle(first)), each * workers), each))
 
 
-def end_streams_together(steps: Iterator[list[Rows]], gather: Gather) -> Iterator[list[Rows]]:
+def iterate_until_any_stream_ends(steps: Iterator[list[Rows]], gather: Gather) -> Iterator[list[Rows]]:
     """Yield a stream's steps until one worker's has ended, and warn if they differ. Collective."""
     while True:
         step = next(steps, [])
@@ -155,7 +155,7 @@ def _compute_checksum(value: object) -> int:
     return zlib.crc32(repr(value).encode(errors="replace"))
 
 
-def group_items(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
+def iterate_in_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
     """Yield lists of ``size`` items; the last may be shorter."""
     iterator = iter(items)
     return iter(lambda: list(islice(iterator, size)), [])

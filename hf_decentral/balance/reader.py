@@ -20,10 +20,10 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset
 from hf_decentral.balance.order import (
     CannotBalanceError,
     Rows,
-    end_streams_together,
-    group_items,
+    iterate_in_chunks,
     iterate_sampler_batches_by_worker,
     iterate_stream_batches_by_worker,
+    iterate_until_any_stream_ends,
 )
 from hf_decentral.balance.shares import RowRange
 from hf_decentral.checkpoint.disks import Gather
@@ -42,7 +42,7 @@ class GlobalBatch(NamedTuple):
     loaded: dict[RowRange, Any]
 
     @property
-    def sizes(self) -> list[int]:
+    def micro_batch_sizes(self) -> list[int]:
         """The number of rows in each micro-batch."""
         return [len(rows) for rows in self.batches]
 
@@ -104,10 +104,10 @@ class GlobalBatchReader:
             self._splitter, self._dataset = self._dataset, self._dataset.dataset
         else:
             self._splitter = loader if self.is_stream else loader.batch_sampler
-        self._check_all_workers_rows_visible()
+        self._check_loader_sharding_is_supported()
         self._collator = _RowRangeCollator(self._dataset, loader.collate_fn)
 
-    def _check_all_workers_rows_visible(self) -> None:
+    def _check_loader_sharding_is_supported(self) -> None:
         splitter = self._splitter
         if isinstance(splitter, BatchSamplerShard):
             known = splitter.num_processes == self._workers and (splitter.even_batches or splitter.drop_last)
@@ -117,7 +117,7 @@ class GlobalBatchReader:
         if not known:
             raise CannotBalanceError("the training loader shards or batches the data in its own way")
 
-    def iterate_steps(
+    def iterate_global_batches(
         self, epoch: int, skip: int, accumulation: int, predict: Callable[[list[int]], Sequence[RowRange]]
     ) -> Iterator[GlobalBatch]:
         """Yield the steps of an epoch. Collective.
@@ -136,9 +136,9 @@ class GlobalBatchReader:
             rounds = iterate_stream_batches_by_worker(loader, make, self._workers, epoch, self._gather)
         else:
             rounds = iterate_sampler_batches_by_worker(loader, epoch, self._gather)
-        steps = map(join_rounds, group_items(islice(rounds, skip, None), accumulation))
+        steps = map(join_rounds, iterate_in_chunks(islice(rounds, skip, None), accumulation))
         if self.is_stream:
-            yield from (GlobalBatch(step, {}) for step in end_streams_together(steps, self._gather))
+            yield from (GlobalBatch(step, {}) for step in iterate_until_any_stream_ends(steps, self._gather))
             return
         # Without processes nothing is gained by loading before the shares are final.
         prefetches = bool(self.loader.num_workers)
@@ -146,7 +146,7 @@ class GlobalBatchReader:
         factor = math.ceil(self.loader.prefetch_factor / accumulation) if prefetches else None
         yield from self._make_loader(self._collator, requests, self.loader.num_workers, factor)
 
-    def load_ranges(self, step: GlobalBatch, ranges: Iterable[RowRange]) -> None:
+    def load_missing_row_ranges(self, step: GlobalBatch, ranges: Iterable[RowRange]) -> None:
         """Add to ``step.loaded`` the ranges that it lacks."""
         if not (missing := [rows for rows in ranges if rows not in step.loaded]):
             return

@@ -55,14 +55,14 @@ class RowRange(NamedTuple):
         return self.stop - self.start
 
 
-def take_strictest_split_limits(rules: Iterable[Sequence[float]]) -> MicroBatchSplitLimits:
-    """Return the rule that is at least as strict as each of ``rules``."""
-    reduction, min_rows, lockstep = map(max, zip(*rules, strict=True))
+def take_strictest_split_limits(limits_per_worker: Iterable[Sequence[float]]) -> MicroBatchSplitLimits:
+    """Return the rule that is at least as strict as each of ``limits_per_worker``."""
+    reduction, min_rows, lockstep = map(max, zip(*limits_per_worker, strict=True))
     return MicroBatchSplitLimits(LossReduction(int(reduction)), int(min_rows), bool(lockstep))
 
 
 def assign_rows_to_workers(
-    sizes: Sequence[int], speeds: Speeds, rule: MicroBatchSplitLimits
+    micro_batch_sizes: Sequence[int], speeds: Speeds, split_limits: MicroBatchSplitLimits
 ) -> dict[int, list[RowRange]]:
     """Return each worker's ranges of rows, so that the slowest finishes as early as possible.
 
@@ -70,30 +70,36 @@ def assign_rows_to_workers(
     Workers of equal speed get whole micro-batches, as under DDP. The result is cached: do not change it.
 
     Args:
-        sizes: the rows of each micro-batch; there are at least as many of these as workers.
+        micro_batch_sizes: the rows of each micro-batch; there are at least as many of these as workers.
     """
-    return _assign_rows_cached(tuple(sizes), tuple(sorted(speeds.items())), rule)
+    return _assign_rows_cached(tuple(micro_batch_sizes), tuple(sorted(speeds.items())), split_limits)
 
 
 @lru_cache(maxsize=8)
 def _assign_rows_cached(
-    sizes: tuple[int, ...], speeds: tuple[tuple[int, float], ...], rule: MicroBatchSplitLimits
+    micro_batch_sizes: tuple[int, ...],
+    speeds: tuple[tuple[int, float], ...],
+    split_limits: MicroBatchSplitLimits,
 ) -> dict[int, list[RowRange]]:
     workers, rates = zip(*speeds, strict=True)
-    is_even = len(set(rates)) == 1 and len(sizes) % len(rates) == 0
-    unit_rows = max(sizes) if is_even or rule.reduction is LossReduction.INDIVISIBLE else rule.min_rows
+    is_even = len(set(rates)) == 1 and len(micro_batch_sizes) % len(rates) == 0
+    unit_rows = (
+        max(micro_batch_sizes)
+        if is_even or split_limits.reduction is LossReduction.INDIVISIBLE
+        else split_limits.min_rows
+    )
     units = [
         unit
-        for batch, size in enumerate(sizes)
+        for batch, size in enumerate(micro_batch_sizes)
         for unit in _split_row_range(RowRange(batch, 0, size), unit_rows)
     ]
     for minimum in range(1, len(units) // len(rates) + 1):
         counts, remaining = _apportion_by_speed(len(units), rates, minimum), iter(units)
         ranges = [_merge_adjacent_ranges(islice(remaining, count)) for count in counts]
         passes = max(map(len, ranges))
-        if not rule.lockstep or min(counts) >= passes:
+        if not split_limits.lockstep or min(counts) >= passes:
             break
-    if rule.lockstep:
+    if split_limits.lockstep:
         ranges = [_split_into_forward_passes(own, passes, unit_rows) for own in ranges]
     return dict(zip(workers, ranges, strict=True))
 

@@ -21,14 +21,14 @@ _SMALL_GAIN, _LARGE_GAIN = 1.02, 1.2  # of the step time; a large one is taken a
 _FIRST_HOLD, _LONGEST_HOLD = 4, 128  # steps from one small change to the next
 
 
-class SecondsPerRow(NamedTuple):
+class ComputeSecondsPerExample(NamedTuple):
     """A worker's forward and backward time for one example (row), and its relative error; 0 if unknown."""
 
     seconds: float = 0.0
     error: float = 0.0
 
 
-class SecondsPerRowEstimator:
+class SecondsPerExampleEstimator:
     """Estimates a worker's seconds per row from its recent steps, ignoring single outliers."""
 
     def __init__(self) -> None:
@@ -42,16 +42,18 @@ class SecondsPerRowEstimator:
         if older and (min(recent) > _JUMP * median(older) or _JUMP * max(recent) < median(older)):
             self._samples = deque(recent, maxlen=_MAX_SAMPLES)
 
-    def estimate(self) -> SecondsPerRow:
+    def estimate_seconds_per_example(self) -> ComputeSecondsPerExample:
         """Return the median of the samples, with its error."""
         if len(self._samples) < 2 or not (center := median(self._samples)):
-            return SecondsPerRow()
+            return ComputeSecondsPerExample()
         if len(self._samples) == 2:  # enough only if they agree, and for workers that are far apart
             agree = max(self._samples) < _JUMP * min(self._samples)
-            return SecondsPerRow(center, _TWO_SAMPLE_ERROR) if agree else SecondsPerRow()
+            return (
+                ComputeSecondsPerExample(center, _TWO_SAMPLE_ERROR) if agree else ComputeSecondsPerExample()
+            )
         # One sample may be anything, such as a step that compiled.
         deviations = sorted(abs(sample / center - 1) for sample in self._samples)[:-1]
-        return SecondsPerRow(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)
+        return ComputeSecondsPerExample(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)
 
 
 class ComputeTimer:
@@ -70,7 +72,7 @@ class ComputeTimer:
 
     def reset(self) -> None:
         """Forget the steps so far: with other shares, fixed costs weigh differently."""
-        self._estimator = SecondsPerRowEstimator()
+        self._estimator = SecondsPerExampleEstimator()
         self._pending: deque[tuple[Stopwatch, int]] = deque()
 
     @contextmanager
@@ -80,7 +82,7 @@ class ComputeTimer:
         if not (self._has_gradient and self._last_param.requires_grad):  # it may be unused or frozen
             params = [p for model in models for p in model.parameters() if p.requires_grad]
         self._has_gradient, self._is_running = False, True
-        hooks = [p.register_post_accumulate_grad_hook(self._record_gradient) for p in params]
+        hooks = [p.register_post_accumulate_grad_hook(self._record_gradient_ready_time) for p in params]
         self._stopwatch = Stopwatch()
         self._stopwatch.on_gpu = self._on_gpu
         self._began = self._stopwatch.record_timestamp()
@@ -94,7 +96,7 @@ class ComputeTimer:
         self._is_warm = True
 
     @_disable_dynamo
-    def _record_gradient(self, param: Tensor) -> None:
+    def _record_gradient_ready_time(self, param: Tensor) -> None:
         self._add_elapsed_time()
         self._began, self._last_param = self._stopwatch.record_timestamp(), param
         self._has_gradient = True
@@ -118,12 +120,12 @@ class ComputeTimer:
 
         return call
 
-    def estimate(self) -> SecondsPerRow:
+    def estimate_seconds_per_example(self) -> ComputeSecondsPerExample:
         """Return this worker's seconds per row, from the steps that its device has finished."""
         while self._pending and self._pending[0][0].is_complete:
             stopwatch, rows = self._pending.popleft()
             self._estimator.add_sample(stopwatch.seconds / rows)
-        return self._estimator.estimate()
+        return self._estimator.estimate_seconds_per_example()
 
 
 class RebalancePolicy:
@@ -140,7 +142,7 @@ class RebalancePolicy:
         self,
         step: int,
         speeds: Speeds,
-        times: Mapping[int, SecondsPerRow],
+        times: Mapping[int, ComputeSecondsPerExample],
         count_rows: Callable[[Speeds], Mapping[int, int]],
     ) -> Speeds:
         """Return new speeds with the mean 1 if they shorten a step enough, and otherwise ``speeds``.

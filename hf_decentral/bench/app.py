@@ -14,7 +14,7 @@ from hf_decentral.bench import launch, variants
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.namespaces import check_namespace_requirements
 from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
-from hf_decentral.errors import LaunchError, SettingsError, out_of_range
+from hf_decentral.errors import LaunchError, SettingsError, out_of_range_error
 
 # Modules that need torch are imported inside functions, so that --help and flag errors are instant.
 _PROCESS_BYTES = 4e8  # memory of a worker that has imported torch and transformers
@@ -84,7 +84,7 @@ def _check_settings_and_memory(settings: BenchmarkSettings | CalibrationSettings
     settings.get_link_rates(hosts)
     if settings.slowdown_by_rank and max(settings.slowdown_by_rank) >= workers:
         expected = f"workers from 0 to {workers - 1}"
-        raise out_of_range("--slow-worker", max(settings.slowdown_by_rank), expected, "lower it")
+        raise out_of_range_error("--slow-worker", max(settings.slowdown_by_rank), expected, "lower it")
     if settings.link != "none":
         check_namespace_requirements()
     from hf_decentral.bench.models import MEMORY_FACTOR, count_parameter_bytes

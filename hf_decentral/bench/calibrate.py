@@ -34,7 +34,7 @@ from hf_decentral.bench.models import (
 from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.bench.variants import BenchmarkVariant, parse_variant
 from hf_decentral.codecs.formats import PLAIN
-from hf_decentral.config.hosts import assign_training_workers_to_hosts
+from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import LaunchError
@@ -127,14 +127,14 @@ def time_steps_without_communication(
         trainee.step(number)
         if number and read_clock_after_device_sync(worker_context.device) > until:
             break
-    own = fmean(record.compute_seconds + record.local_seconds for record in timer.records)
+    own = fmean(record.compute_seconds + record.local_seconds for record in timer.recorded_steps)
     fits = seconds / max(*worker_context.gather(own), 1e-9)
     count = int(min(max(fits, MIN_SLOW_STEPS, min(MIN_STEPS, _MAX_OVERRUN * fits)), MAX_STEPS))
     timer.clear()
     for number in range(count + 1):  # the first step only provides the start time
         trainee.step(number)
         progress("steps")
-    timer.remove()
+    timer.remove_hooks()
     steps = timer.summarize()
     del trainee, optimizer, timer
     _free_memory(worker_context.device)
@@ -162,7 +162,7 @@ def _measure_links_and_codecs(
     device, places = worker_context.device, worker_context.gather(get_hostname_and_node_rank())
     # A launch file may name the hosts, but it does not apply to workers that this command started itself.
     counts = None if RESULT_FILE_VARIABLE in os.environ else resolve_settings({}).hosts
-    hosts = assign_training_workers_to_hosts(counts, worker_context.workers) or assign_host_numbers(places)
+    hosts = resolve_hosts_setting_for_training(counts, worker_context.workers) or assign_host_numbers(places)
     with torch.device("meta"):
         shapes = get_trainable_parameter_shapes(build_model(settings).parameters())
     measurements = measure_cluster(
@@ -299,9 +299,7 @@ def measure_communication_overheads(
     for overhead, name in _list_topologies_for_overhead_measurement(profile):
         expected, copies = predict_step_time_without_overhead(profile, name)
         steps = int(min(max(share / expected - _WARMUP, _MIN_OVERHEAD_STEPS), _MAX_OVERHEAD_STEPS))
-        trainee = make_run(
-            parse_variant(_get_planner_ddp_variant_name(profile) if name == ALLREDUCE else name)
-        )
+        trainee = make_run(parse_variant(_get_ddp_baseline_name(profile) if name == ALLREDUCE else name))
         took, _ = trainee.time_steps(0, _WARMUP, steps + steps % 2)
         trainee.close()
         del trainee
@@ -311,7 +309,7 @@ def measure_communication_overheads(
     return {overhead: fmean(values) for overhead, values in extra.items()}
 
 
-def _get_planner_ddp_variant_name(profile: ClusterProfile) -> str:
+def _get_ddp_baseline_name(profile: ClusterProfile) -> str:
     """Return the name of the DDP variant with the bucket size that the planner assumes."""
     size = build_sync_method(profile, CandidateStrategy(ALLREDUCE, PLAIN)).bucket_bytes
     return "ddp" if size == DDP_BUCKET else f"ddp:{size / MIB:g}mb"

@@ -17,7 +17,7 @@ from hf_decentral.config.strategy import AUTO
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.run.loop import UnmodifiedLoopPlugin
+from hf_decentral.run.loop import UnmodifiedScriptPlugin
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 
 
@@ -53,7 +53,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
         patch.object(DecentralizedTrainerMixin, "_save_atomically", _skip_checkpoint_saving),
-        patch.object(UnmodifiedLoopPlugin, "_save_state", _skip_checkpoint_saving),
+        patch.object(UnmodifiedScriptPlugin, "_save_state", _skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),
     ):

@@ -81,8 +81,8 @@ def check_distributed_env(environment: Mapping[str, str]) -> Iterator[CheckResul
     started = environment.get("WORLD_SIZE", "")
     cpu = environment.get("ACCELERATE_USE_CPU", "").lower() in ("1", "true", "yes", "on", "y", "t")
     fix = (
-        "in a script that attaches DecentralizedPlugin itself, write Accelerator(cpu=use_cpu()) with "
-        "`from hf_decentral.plugin.devices import use_cpu`, or set ACCELERATE_USE_CPU=true"
+        "in a script that attaches DecentralizedPlugin itself, write Accelerator(cpu=should_use_cpu()) with "
+        "`from hf_decentral.plugin.devices import should_use_cpu`, or set ACCELERATE_USE_CPU=true"
     )
     if started.isdigit() and int(started) > 1:
         seen = Accelerator().num_processes

@@ -48,7 +48,7 @@ class LoopbackHosts:
         self.hosts = hosts
 
     @property
-    def rendezvous(self) -> dict[str, str]:
+    def rendezvous_env_vars(self) -> dict[str, str]:
         """The environment variables with which workers find each other."""
         return {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port()), "GLOO_SOCKET_IFNAME": "lo"}
 
@@ -169,7 +169,7 @@ def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host
     """Return the environment variables that are the same for all workers."""
     package = str(Path(__file__).resolve().parents[2])
     return {
-        **hosts.rendezvous,
+        **hosts.rendezvous_env_vars,
         "WORLD_SIZE": str(workers),
         "LOCAL_WORLD_SIZE": str(workers_per_host),
         "OMP_NUM_THREADS": "1",

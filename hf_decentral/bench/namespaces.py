@@ -57,9 +57,9 @@ class NamespaceHosts:
         self._net = f"10.{128 + (pid >> 8) % 128}.{pid % 256}"
 
     @property
-    def rendezvous(self) -> dict[str, str]:
+    def rendezvous_env_vars(self) -> dict[str, str]:
         """The variables with which workers find each other; a new namespace has all ports free."""
-        return {"MASTER_ADDR": self.address(0), "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": DEVICE}
+        return {"MASTER_ADDR": self.get_ip_address(0), "MASTER_PORT": "29500", "GLOO_SOCKET_IFNAME": DEVICE}
 
     def get_nccl_variables(self, host: int) -> dict[str, str]:
         """Return environment variables that force NCCL onto the rate-limited links, off shared memory, NVLink
@@ -81,14 +81,14 @@ class NamespaceHosts:
             for host in range(self.hosts):
                 self._add_host(host)
         except BaseException:
-            self.remove()
+            self.remove_namespaces()
             raise
         return self
 
     def __exit__(self, *error: object) -> None:
-        self.remove()
+        self.remove_namespaces()
 
-    def address(self, host: int) -> str:
+    def get_ip_address(self, host: int) -> str:
         """Return the IP address at which the other hosts reach this one."""
         return f"{self._net}.{host + 1}"
 
@@ -96,11 +96,11 @@ class NamespaceHosts:
         """Return the command line that runs ``command`` inside a host."""
         return ["ip", "netns", "exec", f"{self._name}n{host}", *command]
 
-    def sent_bytes(self, host: int) -> int:
+    def read_sent_bytes(self, host: int) -> int:
         """Return the bytes that a host has sent since it was created, including frame headers."""
         return _parse_sent_bytes(_run_command(*self.wrap_command(host, _STATISTICS_COMMAND)))
 
-    def remove(self) -> None:
+    def remove_namespaces(self) -> None:
         """Remove all namespaces and devices. A second Ctrl-C cannot interrupt this."""
         with _defer_signals():
             self._delay_lines.close()
@@ -146,7 +146,7 @@ class NamespaceHosts:
             )
         self._run_in_bridge_namespace("ip", "link", "set", port, "master", f"{self._name}b", "up")
         for words in (
-            ("ip", "addr", "add", f"{self.address(host)}/24", "dev", DEVICE),
+            ("ip", "addr", "add", f"{self.get_ip_address(host)}/24", "dev", DEVICE),
             ("ip", "link", "set", DEVICE, "up"),
             ("ip", "link", "set", "lo", "up"),
             _make_rate_limit_command(DEVICE, rate),
@@ -176,7 +176,7 @@ class RootlessNamespaceHosts(NamespaceHosts):
         """Return the command that runs ``command`` inside a host."""
         return [*self._make_nsenter_command(self._holders[host + 1]), *command]
 
-    def remove(self) -> None:
+    def remove_namespaces(self) -> None:
         """Kill the idle processes that keep the namespaces alive; the kernel then removes them and their
         devices.
         """
@@ -192,21 +192,23 @@ class RootlessNamespaceHosts(NamespaceHosts):
                     "hosts and their links are made with ip, tc, unshare and nsenter",
                     "install it, or run with --link none on loopback",
                 )
-        self._start_namespace_holder("unshare", "--user", "--map-root-user", "--net")
+        self._start_namespace_keepalive_process("unshare", "--user", "--map-root-user", "--net")
 
     def _run_in_bridge_namespace(self, *words: str) -> None:
         _run_command(*self._make_nsenter_command(self._holders[0]), *words)
 
     def _create_namespace(self, host: int) -> str:
         return str(
-            self._start_namespace_holder(*self._make_nsenter_command(self._holders[0]), "unshare", "--net")
+            self._start_namespace_keepalive_process(
+                *self._make_nsenter_command(self._holders[0]), "unshare", "--net"
+            )
         )
 
     def _make_nsenter_command(self, holder: subprocess.Popen[str]) -> list[str]:
         enter = ["nsenter", f"--target={holder.pid}", "--user", "--net", "--preserve-credentials"]
         return [*enter, "env", f"PATH={self._path}"]
 
-    def _start_namespace_holder(self, *unshare: str) -> int:
+    def _start_namespace_keepalive_process(self, *unshare: str) -> int:
         """Start an idle process that keeps new namespaces alive; return its pid once they exist."""
         holder = subprocess.Popen(
             [*unshare, "sh", "-c", "echo ready; exec cat"],

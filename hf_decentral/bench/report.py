@@ -58,7 +58,9 @@ def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> 
         raw_results: the result of :func:`hf_decentral.bench.measure.run_benchmark` on worker 0.
         rates: each host's link rate, for the lower bound on the step time; ``"none"`` if unlimited.
     """
-    blocks = {name: _VariantTimingsPerBlock(raw_results, name, rates) for name in raw_results["results"][0]}
+    blocks = {
+        name: _RepeatedVariantMeasurements(raw_results, name, rates) for name in raw_results["results"][0]
+    }
     return [
         {
             "variant": name,
@@ -71,7 +73,9 @@ def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> 
 
 
 def _summarize_variant_timings(
-    stats: _VariantTimingsPerBlock, baseline: _VariantTimingsPerBlock, ddp: _VariantTimingsPerBlock | None
+    stats: _RepeatedVariantMeasurements,
+    baseline: _RepeatedVariantMeasurements,
+    ddp: _RepeatedVariantMeasurements | None,
 ) -> Case:
     """Return one method's step time and traffic, with its ratios to DDP and to training without
     communication.
@@ -113,7 +117,7 @@ def summarize_memory(raw_results: Mapping[str, Any]) -> list[Case]:
     ]
 
 
-class _VariantTimingsPerBlock:
+class _RepeatedVariantMeasurements:
     """One training method's results per block of steps: the slowest worker's time and the busiest host's
     bytes.
 
@@ -160,7 +164,7 @@ COLUMNS = (
 """For each column: the heading, the key in a case, a scale factor and a format spec."""
 
 
-def build_table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
+def build_benchmark_results_table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
     """Return a table with a row for each benchmarked method, omitting empty columns."""
     columns = [column for column in COLUMNS if any(case.get(column[1]) is not None for case in cases)]
     shown = Table(header_style="bold", title=title)
@@ -177,7 +181,7 @@ def build_table(cases: Sequence[Mapping[str, Any]], title: str) -> Table:
 def print_result(result: Mapping[str, Any]) -> None:
     """Print the benchmark's table, followed by the skipped methods and the reasons."""
     console = files.make_console()
-    console.print(build_table(result["cases"], result["what"]))
+    console.print(build_benchmark_results_table(result["cases"], result["what"]))
     for name, reason in result["left_out"].items():
         console.print(f"left out: {name}\n  {reason}", markup=False, soft_wrap=True)
 
@@ -203,4 +207,4 @@ def plot_result(path: Path, result: Mapping[str, Any]) -> None:
     axes.invert_yaxis()
     axes.set(xlabel="seconds of a step", xlim=(0, None), title=result["what"])
     axes.legend(fontsize=8)
-    pictures.save(figure, path, "png")
+    pictures.save_figure(figure, path, "png")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from hf_decentral.bench.namespaces import MAX_HOSTS
 from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.config.options import option
-from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.names import NameRegistry, split_outside_parentheses
 from hf_decentral.timing.units import parse_bit_rate
 
@@ -92,7 +92,7 @@ class WorkloadSettings:
             if value is not None and not low <= value <= high:
                 expected = f"{low:g} or more" if high == math.inf else f"a number from {low:g} to {high:g}"
                 flag = f"--{name.replace('_', '-')}"
-                raise out_of_range(flag, value, expected, "choose one of those")
+                raise out_of_range_error(flag, value, expected, "choose one of those")
         for flag, given in (("--jitter", self.jitter > 0), ("--slow-worker", bool(self.slowdown_by_rank))):
             if given and not self.step_seconds:
                 raise SettingsError(
@@ -110,7 +110,7 @@ class WorkloadSettings:
                 "add a rate such as --link 1gbit, or leave --latency out",
             )
         if self.shapes not in SHAPES:
-            raise unknown_name("--shapes", self.shapes, SHAPES)
+            raise unknown_name_error("--shapes", self.shapes, SHAPES)
         if self.shapes != "uniform" and not ((self.step_seconds or self.memory) and MODELS[self.model]):
             raise SettingsError(
                 f"--shapes {self.shapes} was given with {self.model}, --step-seconds {self.step_seconds:g}",
@@ -135,7 +135,7 @@ class WorkloadSettings:
                 factors[-1] = 0.0
             if min(factors) < 0 or not 1 <= min(factors.values()) < math.inf:
                 advice = "write for example --slow-worker 3=2: worker 3 takes twice as long"
-                raise out_of_range(
+                raise out_of_range_error(
                     "--slow-worker", given, "WORKER=FACTOR, with a factor of 1 or more", advice
                 )
         return factors

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
 from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging
-from hf_decentral.errors import LaunchError, SettingsError, unknown_name
+from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
 
 if TYPE_CHECKING:
     import torch
@@ -93,7 +93,7 @@ def _build_half_precision_ddp(hook_name: str, inputs: VariantBuilderInputs) -> W
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 
-def _build_quantized_ddp(fmt: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
+def _build_quantized_ddp(gradient_format: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in DDP with the quantized All-Reduce, or in plain DDP on a single host."""
     from torch.nn.parallel import DistributedDataParallel
 
@@ -103,7 +103,7 @@ def _build_quantized_ddp(fmt: str, inputs: VariantBuilderInputs) -> WrappedModel
     hosts = [worker // inputs.workers_per_host for worker in range(inputs.workers)]
     if len(set(hosts)) == 1:
         return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
-    handler = QuantizedAllReduce(fmt, hosts)
+    handler = QuantizedAllReduce(gradient_format, hosts)
     handler.attach(wrapped)
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer(), handle=handler, close=handler.close)
 
@@ -226,7 +226,7 @@ def _build_gossip_training(inputs: VariantBuilderInputs) -> WrappedModelAndOptim
         handle.remove()
         handle.transport.release()
 
-    return WrappedModelAndOptimizer(inputs.model, optimizer, handle.finish_exchange, handle, close)
+    return WrappedModelAndOptimizer(inputs.model, optimizer, handle.wait_for_exchange, handle, close)
 
 
 @dataclass(frozen=True)
@@ -297,7 +297,7 @@ def parse_variant(name: str) -> BenchmarkVariant:
         return BenchmarkVariant(name, entry, argument)
     known = _split_gossip_variant_name(name)[0]
     if known not in topology.names() and "(" not in known:
-        raise unknown_name("variant", known, [*TABLE, *topology.names()])
+        raise unknown_name_error("variant", known, [*TABLE, *topology.names()])
     return BenchmarkVariant(name, VariantRegistryEntry(_build_gossip_training), name)
 
 

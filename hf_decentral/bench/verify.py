@@ -87,7 +87,10 @@ def _measure_gossip_error(
 
 
 def _measure_all_reduce_error(
-    fmt: str, worker_context: WorkerContext, multi_worker_hosts: bool = False, compiled: bool = False
+    gradient_format: str,
+    worker_context: WorkerContext,
+    multi_worker_hosts: bool = False,
+    compiled: bool = False,
 ) -> float | None:
     """Return the relative error of the quantized All-Reduce's gradients, summed over several steps.
 
@@ -97,7 +100,7 @@ def _measure_all_reduce_error(
     model = _build_model(worker_context)
     wrapped = DistributedDataParallel(model)
     handler = QuantizedAllReduce(
-        fmt, _group_workers_into_fake_hosts(worker_context) if multi_worker_hosts else None
+        gradient_format, _group_workers_into_fake_hosts(worker_context) if multi_worker_hosts else None
     )
     handler.attach(wrapped)
     if compiled and not all(worker_context.gather(handler.compile())):

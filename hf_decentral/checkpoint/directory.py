@@ -17,8 +17,8 @@ from hf_decentral.checkpoint.disks import Gather, elect_one_writer_per_disk
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
     CheckpointWriter,
-    format_load_error_parts,
-    is_complete,
+    describe_unreadable_checkpoint,
+    is_checkpoint_complete,
     read_manifest,
     run_on_all_ranks,
 )
@@ -45,7 +45,7 @@ class CheckpointDir:
         self.root, self._prefix = Path(root), prefix
         self.folder, self._stem = (self.root / prefix).parent, Path(prefix).name
 
-    def get_path(self, number: int, digits: int = 1) -> Path:
+    def get_checkpoint_path(self, number: int, digits: int = 1) -> Path:
         """Return the path of checkpoint ``number``, which is zero-padded to ``digits`` digits in the name."""
         return self.folder / f"{self._stem}{number:0{digits}d}"
 
@@ -54,14 +54,18 @@ class CheckpointDir:
         digits = path.name.removeprefix(self._stem)
         return int(digits) if digits != path.name and digits.isdecimal() else None
 
-    def list_all(self) -> dict[int, Path]:
+    def list_all_checkpoints(self) -> dict[int, Path]:
         """Return all checkpoints by number, oldest first, including incomplete ones."""
         numbers = {path: self.parse_checkpoint_number(path) for path in self.folder.glob(f"{self._stem}*")}
         return dict(sorted((n, path) for path, n in numbers.items() if n is not None and path.is_dir()))
 
-    def list_complete(self) -> dict[int, Path]:
+    def list_complete_checkpoints(self) -> dict[int, Path]:
         """Return the complete checkpoints by number, oldest first."""
-        return {number: path for number, path in self.list_all().items() if is_complete(path)}
+        return {
+            number: path
+            for number, path in self.list_all_checkpoints().items()
+            if is_checkpoint_complete(path)
+        }
 
     def find_latest(self, *others: CheckpointDir) -> Path | None:
         """Return the latest complete checkpoint in this directory or ``others``; this one wins a tie.
@@ -69,7 +73,7 @@ class CheckpointDir:
         A checkpoint that an interrupted save left under its backup name counts too; see
         :meth:`restore_backups`.
         """
-        found = {n: path for each in (*others, self) for n, path in each.list_complete().items()}
+        found = {n: path for each in (*others, self) for n, path in each.list_complete_checkpoints().items()}
         found |= {
             self.parse_checkpoint_number(path) or 0: path for path, _ in self._list_backed_up_checkpoints()
         }
@@ -108,24 +112,24 @@ class CheckpointDir:
                 else (saving.recover_interrupted_save,)
             ):
                 run_on_all_ranks(
-                    gather, action if is_writer else lambda: None, format_load_error_parts(target)
+                    gather, action if is_writer else lambda: None, describe_unreadable_checkpoint(target)
                 )
 
     def find_latest_on_all_ranks(
-        self, gather: Gather, is_usable: Callable[[Path], bool] = is_complete
+        self, gather: Gather, is_usable: Callable[[Path], bool] = is_checkpoint_complete
     ) -> Path | None:
         """Return the latest checkpoint that every rank has, complete and from the same save. Collective.
 
         Hosts without a shared disk may have stopped at different ones.
         """
-        usable = filter(is_usable, self.list_all().values())
+        usable = filter(is_usable, self.list_all_checkpoints().values())
         own = {(path.name, read_manifest(path).get("token")): path for path in usable}
         common = set.intersection(*map(set, gather(list(own))))
         return next((path for key, path in reversed(own.items()) if key in common), None)
 
-    def get_host_directory(self, slot: int | None) -> CheckpointDir:
-        """Return the checkpoint directory of host number ``slot`` in a fault-tolerant (lighthouse) run."""
-        return CheckpointDir(self.root / f"{_SLOT_PREFIX}{slot}", self._prefix)
+    def get_host_directory(self, host_index: int | None) -> CheckpointDir:
+        """Return the checkpoint directory of host ``host_index`` in a fault-tolerant (lighthouse) run."""
+        return CheckpointDir(self.root / f"{_SLOT_PREFIX}{host_index}", self._prefix)
 
     def list_host_directories(self) -> list[CheckpointDir]:
         """Return the per-host checkpoint directories that a fault-tolerant (lighthouse) run has created."""
@@ -144,7 +148,7 @@ class CheckpointDir:
         """
         if limit is None:
             return
-        paths = list(self.list_all().values() if candidates is None else candidates)
+        paths = list(self.list_all_checkpoints().values() if candidates is None else candidates)
         manifests = {path: read_manifest(path) for path in paths}
         finite = [path for path, manifest in manifests.items() if manifest and manifest.get("finite", True)]
         with_mean = [path for path in finite if REPLICAS not in manifests[path]]
@@ -154,6 +158,6 @@ class CheckpointDir:
 
     def delete_oldest_to_make_room(self, limit: int) -> None:
         """Delete the oldest checkpoints so that one more fits into ``limit``, as stock Accelerate does."""
-        paths = list(self.list_all().values())
+        paths = list(self.list_all_checkpoints().values())
         for path in paths[: max(0, len(paths) + 1 - limit)]:
             shutil.rmtree(path)

@@ -79,7 +79,7 @@ def run_on_all_ranks(gather: Gather, action: Callable[[], T], error_parts: tuple
     return result  # type: ignore[return-value]
 
 
-def format_load_error_parts(folder: Path) -> tuple[str, str, str]:
+def describe_unreadable_checkpoint(folder: Path) -> tuple[str, str, str]:
     """Return the error text for an unreadable checkpoint: the problem, what was expected, and the fix."""
     return (
         f"the checkpoint {folder} cannot be loaded",
@@ -90,7 +90,8 @@ def format_load_error_parts(folder: Path) -> tuple[str, str, str]:
 
 
 class CheckpointWriter:
-    """Writes one checkpoint atomically: call :meth:`open`, :meth:`run_on_all_ranks`, then :meth:`commit`.
+    """Writes one checkpoint atomically: call :meth:`begin_save`, :meth:`run_on_all_ranks`, then
+    :meth:`commit`.
 
     If one rank fails, all raise a CheckpointError that names it, and the previous checkpoint is restored.
 
@@ -101,7 +102,7 @@ class CheckpointWriter:
     Attributes:
         path: the folder to write to.
         is_writer: whether this rank creates and commits the folder on its disk.
-        disks: the number of separate disks, known after :meth:`open`.
+        disks: the number of separate disks, known after :meth:`begin_save`.
     """
 
     def __init__(self, target: Path, worker: int, gather: Gather, in_place: bool = False) -> None:
@@ -115,7 +116,7 @@ class CheckpointWriter:
         # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
         self._moved = self._placed = self._complete = False
 
-    def open(self) -> None:
+    def begin_save(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
         writers = elect_one_writer_per_disk(self.target.parent, self._worker, self._gather, self.target.name)
@@ -332,7 +333,7 @@ def was_written_by_hf_decentral(folder: Path) -> bool:
     return has_manifest(folder) or was_save_interrupted(folder) or any(folder.glob("decentral_worker_*.pt"))
 
 
-def is_complete(folder: Path) -> bool:
+def is_checkpoint_complete(folder: Path) -> bool:
     """Return whether a checkpoint, ours or the stock Trainer's, was saved completely."""
     if was_written_by_hf_decentral(folder):
         return has_manifest(folder)

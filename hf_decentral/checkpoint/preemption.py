@@ -38,7 +38,7 @@ class Preempted(SystemExit):
     """Raised to exit once a stop signal's checkpoint is saved. The status is 128 plus the signal number."""
 
 
-class Interrupted(Preempted, KeyboardInterrupt):
+class PreemptedByKeyboardInterrupt(Preempted, KeyboardInterrupt):
     """Training was saved and stopped by Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
 
 
@@ -137,7 +137,7 @@ class StopSignalCoordinator:
             _gather_from_ranks(None)  # a launcher ends the other processes as soon as one exits
         finally:
             self.close()
-        raise (Interrupted if number == signal.SIGINT else Preempted)(128 + number)
+        raise (PreemptedByKeyboardInterrupt if number == signal.SIGINT else Preempted)(128 + number)
 
     def defer_signal_to_next_training(self) -> None:
         """Keep a stop signal that arrived as training ended, so that the next training stops after a step."""
@@ -235,7 +235,7 @@ class AccelerateLoopSignalHandler:
         """Return a function that saves a checkpoint, given either such a function or a folder to save to."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 
-    def _close_and_end_training(self, original: Callable[[], None]) -> None:
+    def _close_and_end_training(self, original_end_training: Callable[[], None]) -> None:
         if self._active is not None:
             self._active.close()
-        original()
+        original_end_training()

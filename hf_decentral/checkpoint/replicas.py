@@ -24,7 +24,7 @@ from hf_decentral.checkpoint.folder import (
     CheckpointWriter,
     UnusableCheckpointError,
     compute_checksum,
-    format_load_error_parts,
+    describe_unreadable_checkpoint,
     read_manifest,
     run_on_all_ranks,
 )
@@ -124,7 +124,7 @@ def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accel
                 total.add(k, values, layout)
         return sums
 
-    sums = run_on_all_ranks(handler.gather, add_files, format_load_error_parts(folder))
+    sums = run_on_all_ranks(handler.gather, add_files, describe_unreadable_checkpoint(folder))
     with handler.translate_errors():
         return [
             total.compute_mean(None if everywhere else get_comm_device(accelerator.device)) for total in sums

@@ -113,9 +113,11 @@ def get_training_loop_state(accelerator: Accelerator) -> State:
     }
 
 
-def load_model_and_optimizer_states(accelerator: Accelerator, handles: list[Gossip], state: State) -> None:
+def load_model_and_optimizer_states(
+    accelerator: Accelerator, gossip_handles: list[Gossip], state: State
+) -> None:
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
-    for handle in handles:
+    for handle in gossip_handles:
         handle.discard_exchange()
     models = get_models(accelerator)
     state = _move_state_to_device_mesh(next(chain(*(model.parameters() for model in models)), None), state)
@@ -167,10 +169,10 @@ def load_scheduler_and_scaler_state(accelerator: Accelerator, state: State) -> N
 
 
 def load_weights_and_reset_optimizers(
-    accelerator: Accelerator, handles: list[Gossip], weights: list[State], state: State
+    accelerator: Accelerator, gossip_handles: list[Gossip], weights: list[State], state: State
 ) -> None:
     """Load ``weights`` and the saved hyperparameters, and reset the optimizers' state."""
-    for handle in handles:
+    for handle in gossip_handles:
         handle.discard_exchange()
     for model, values in zip(get_models(accelerator), weights, strict=True):
         load_weights_strict(model, values)
@@ -183,25 +185,29 @@ def load_weights_and_reset_optimizers(
         optimizer.load_state_dict(fresh)
 
 
-def load_weights_strict(model: nn.Module, values: State) -> None:
+def load_weights_strict(model: nn.Module, state_dict: State) -> None:
     """Load unsharded weights into a model; raise KeyError if one is missing.
 
     Of tied weights, only one needs to be present.
     """
     own_values = model.state_dict()
-    values = {name: _shard_like_dtensor(own_values.get(name), value) for name, value in values.items()}
-    missing, unexpected = model.load_state_dict(values, strict=False)
-    loaded = {to_local(own_values[name]).data_ptr() for name in values if name in own_values}
+    state_dict = {
+        name: _shard_like_dtensor(own_values.get(name), value) for name, value in state_dict.items()
+    }
+    missing, unexpected = model.load_state_dict(state_dict, strict=False)
+    loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
     absent = [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]
     if absent or unexpected:
         raise KeyError(f"missing weights {absent}, unexpected weights {unexpected}")
 
 
-def load_weights_non_strict(model: nn.Module, values: State) -> None:
-    """Load full tensors into a model that may be sharded; weights that ``values`` lacks stay unchanged."""
+def load_weights_non_strict(model: nn.Module, state_dict: State) -> None:
+    """Load full tensors into a model that may be sharded; weights that ``state_dict`` lacks are kept."""
     own_values = model.state_dict()
-    values = {name: _shard_like_dtensor(own_values.get(name), value) for name, value in values.items()}
-    if unexpected := model.load_state_dict(values, strict=False).unexpected_keys:
+    state_dict = {
+        name: _shard_like_dtensor(own_values.get(name), value) for name, value in state_dict.items()
+    }
+    if unexpected := model.load_state_dict(state_dict, strict=False).unexpected_keys:
         raise KeyError(f"unexpected weights {unexpected}")
 
 

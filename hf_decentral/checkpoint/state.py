@@ -32,8 +32,8 @@ from hf_decentral.checkpoint.folder import (
     MANIFEST,
     WORKER,
     CheckpointWriter,
-    format_load_error_parts,
-    is_complete,
+    describe_unreadable_checkpoint,
+    is_checkpoint_complete,
     lacks_averaged_weights,
     make_run_mismatch_error,
     read_manifest,
@@ -43,11 +43,11 @@ from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.checkpoint.workers import (
     CUSTOM_OBJECTS,
     CheckpointablePlugin,
-    are_replicas_interchangeable,
     build_manifest,
+    can_resume_from_any_rank_file,
     check_ranks_see_same_checkpoint,
     choose_rank_to_load_from,
-    format_partial_load_error_parts,
+    describe_partly_loaded_checkpoint,
     has_identical_replicas,
     has_same_world_size,
     list_saved_ranks,
@@ -81,13 +81,13 @@ def save_state(
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
     if project.automatic_checkpoint_naming:
-        last = max(_get_checkpoint_dir(plugin).list_all(), default=-1)
+        last = max(_get_checkpoint_dir(plugin).list_all_checkpoints(), default=-1)
         project.iteration = max(plugin.handler.gather(max(project.iteration, last + 1)))
-        target = _get_checkpoint_dir(plugin).get_path(project.iteration)
+        target = _get_checkpoint_dir(plugin).get_checkpoint_path(project.iteration)
     else:
         target = _require_checkpoint_path(output_dir)
     saving = CheckpointWriter(target, accelerator.process_index, plugin.handler.gather)
-    saving.open()
+    saving.begin_save()
     if accelerator.is_main_process:
         warn_if_disks_not_shared(str(target.parent), saving.disks)
     metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
@@ -201,10 +201,10 @@ def load_state(
         directory = _get_checkpoint_dir(plugin)
         directory.restore_backups(accelerator.process_index, plugin.handler.gather)
         latest = directory.find_latest_on_all_ranks(
-            plugin.handler.gather, lambda f: is_complete(f) or _is_accelerate_checkpoint(f)
+            plugin.handler.gather, lambda f: is_checkpoint_complete(f) or _is_accelerate_checkpoint(f)
         )
         # Without one, loading the newest folder reports what it lacks.
-        folder = latest or directory.get_path(max(directory.list_all(), default=0))
+        folder = latest or directory.get_checkpoint_path(max(directory.list_all_checkpoints(), default=0))
     else:
         folder = _require_checkpoint_path(input_dir)
     saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
@@ -212,7 +212,7 @@ def load_state(
     run_on_all_ranks(
         plugin.handler.gather,
         lambda: saving.recover_interrupted_save() if first else None,
-        format_load_error_parts(folder),
+        describe_unreadable_checkpoint(folder),
     )
     if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
         return _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
@@ -242,7 +242,7 @@ def _load_accelerate_checkpoint(plugin: CheckpointablePlugin, folder: Path, opti
     if plugin.accelerator.is_local_main_process:
         logger.warning("The checkpoint holds a single replica; all workers continue from it.")
     load = partial(Accelerator.load_state, plugin.accelerator, str(folder), **options)
-    run_on_all_ranks(plugin.handler.gather, load, format_partial_load_error_parts(folder))
+    run_on_all_ranks(plugin.handler.gather, load, describe_partly_loaded_checkpoint(folder))
     plugin.progress.load_state_dict({})
     plugin.handler.load_state_dict(())
     for handle in plugin.handler.handles:
@@ -267,7 +267,7 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
         state |= {name: first[name] for name in ("models", "optimizers")}
     if mean_weights is not None:
         state["weights"] = mean_weights
-    elif not has_same_world_size(plugin, manifest) and not are_replicas_interchangeable(plugin, manifest):
+    elif not has_same_world_size(plugin, manifest) and not can_resume_from_any_rank_file(plugin, manifest):
         paths = [folder / _get_weights_filename(k, True) for k in range(len(accelerator._models))]
         state["weights"] = [
             load_file(path)

@@ -16,7 +16,7 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
     WORKER,
-    format_load_error_parts,
+    describe_unreadable_checkpoint,
     read_manifest,
     run_on_all_ranks,
     verify_file_checksums,
@@ -110,7 +110,7 @@ def _get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
     return workers, manifest.get("processes", workers)
 
 
-def are_replicas_interchangeable(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+def can_resume_from_any_rank_file(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether any worker can resume from any other's file, as under unsharded All-Reduce."""
     workers, processes = _get_saved_world_size(manifest)
     return has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
@@ -185,7 +185,7 @@ def restore_worker_states(
     Raises:
         CheckpointError: on every worker. If one cannot read its part, nothing is changed.
     """
-    state = run_on_all_ranks(plugin.handler.gather, read_state, format_load_error_parts(folder))
+    state = run_on_all_ranks(plugin.handler.gather, read_state, describe_unreadable_checkpoint(folder))
     manifest = read_manifest(folder)
     check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
@@ -195,7 +195,7 @@ def restore_worker_states(
         apply_state(state, exact)
         plugin.handler.load_state_dict(state.get("owed", ()) if exact else ())
 
-    run_on_all_ranks(plugin.handler.gather, load_on_rank, format_partial_load_error_parts(folder))
+    run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partly_loaded_checkpoint(folder))
     if not exact and plugin.accelerator.is_main_process:
         logger.warning(
             "%s was written by %s and is loaded by %s: every worker starts from %s; %s are reset",
@@ -203,13 +203,13 @@ def restore_worker_states(
             describe_workers(*_get_saved_world_size(manifest)),
             describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
             "the saved moments"
-            if are_replicas_interchangeable(plugin, manifest)
+            if can_resume_from_any_rank_file(plugin, manifest)
             else "the consensus with new moments",
             "loaders and random numbers" if "loaders" in state else "random numbers",
         )
 
 
-def format_partial_load_error_parts(folder: Path) -> tuple[str, str, str]:
+def describe_partly_loaded_checkpoint(folder: Path) -> tuple[str, str, str]:
     """Return the error text for a partly loaded checkpoint: the problem, what was expected, and the fix."""
     return (
         f"the checkpoint {folder} was read, but not all of it fits this run",

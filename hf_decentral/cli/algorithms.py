@@ -28,7 +28,7 @@ class AlgorithmsCommand:
         content: dict[str, dict[str, Any]] = {}
         for name, row in sorted(TABLE.items()):
             rounds = row.topology.format(topology="TOPOLOGY", period=row.period)
-            delay = row.to_arguments("")["delay"]
+            delay = row.to_decentralize_kwargs("")["delay"]
             order = "async" if row.alone else f"{row.order}, delay={delay}" if delay else row.order
             table.add_row(name, row.summary, row.optimizer, order, row.averaging, rounds, row.source)
             content[name] = {part: getattr(row, part) for part in _JSON_FIELDS} | {

@@ -10,7 +10,7 @@ from hf_decentral.cli.app import add_command
 from hf_decentral.config.options import option
 from hf_decentral.launch.addresses import PORT
 from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions
-from hf_decentral.launch.settings import parse_set_flags
+from hf_decentral.launch.settings import parse_name_value_settings
 
 _FIRST_MACHINE_PANEL = {"rich_help_panel": "On the first machine"}
 _SETTINGS_PANEL = {"rich_help_panel": "On the first machine: how all workers synchronize"}
@@ -108,7 +108,9 @@ class LaunchCommand:
 
         flags = dict(vars(self))
         named = {name: flags.pop(name) for name in ("topology", "averaging", "balance", "optim")}
-        flags["settings"] = parse_set_flags(flags.pop("set") or ()) | {n: v for n, v in named.items() if v}
+        flags["settings"] = parse_name_value_settings(flags.pop("set") or ()) | {
+            n: v for n, v in named.items() if v
+        }
         for name in ("ssh", "allow_different"):
             flags[name] = flags[name].split(",") if flags[name] else []
         raise typer.Exit(launch(LaunchOptions(**flags)))

@@ -9,7 +9,7 @@ from pathlib import Path
 from hf_decentral.cli.app import console, errors
 from hf_decentral.config.options import option
 from hf_decentral.elastic.lighthouse import serve_lighthouse
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.files import write_json
 from hf_decentral.network import LIGHTHOUSE_PORT
 
@@ -31,7 +31,7 @@ class LighthouseCommand:
     def run(self) -> None:
         """Run the coordinator server until it is interrupted."""
         if not 0.5 <= self.heartbeat_timeout <= 3600:
-            raise out_of_range(
+            raise out_of_range_error(
                 "--heartbeat-timeout", self.heartbeat_timeout, "0.5 to 3600 seconds", "leave it out"
             )
         with serve_lighthouse(self.bind, self.heartbeat_timeout) as address:

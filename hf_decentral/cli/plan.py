@@ -13,7 +13,7 @@ from rich.table import Table
 
 from hf_decentral import files
 from hf_decentral.timing.plan_report import (
-    describe_balancing,
+    describe_batch_balancing_gain,
     format_cluster_summary,
     format_milliseconds,
     list_table_footnotes,
@@ -53,7 +53,7 @@ class PlanCommand(PlanSettings):
         """Print the recommendation and the table, and write the requested files."""
         self.check()
         given, notes = self.load_cluster_profile()
-        measured = _balance_workers(given, self.global_batch, notes)
+        measured = _apply_batch_balancing_to_profile(given, self.global_batch, notes)
         from hf_decentral.timing import prices
         from hf_decentral.timing.planning import (
             format_launch_command,
@@ -73,7 +73,7 @@ class PlanCommand(PlanSettings):
             prices=None if self.prices is None else prices.read_steps_to_loss_ratios(self.prices),
         )
         planned = make_plan(measured)
-        gain = [] if measured is given else [describe_balancing(planned, make_plan(given))]
+        gain = [] if measured is given else [describe_batch_balancing_gain(planned, make_plan(given))]
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
@@ -97,7 +97,9 @@ class PlanCommand(PlanSettings):
             show(format_launch_command(measured, self.write))
 
 
-def _balance_workers(profile: ClusterProfile, global_batch: float | None, notes: list[str]) -> ClusterProfile:
+def _apply_batch_balancing_to_profile(
+    profile: ClusterProfile, global_batch: float | None, notes: list[str]
+) -> ClusterProfile:
     """Return the cluster with rows shared by speed, or ``profile`` itself if that gains too little.
 
     If the batch size is known, workers get the whole rows that training would give them.
@@ -107,16 +109,18 @@ def _balance_workers(profile: ClusterProfile, global_batch: float | None, notes:
         assign_rows_to_workers,
         count_rows_per_worker,
     )
-    from hf_decentral.timing.balancing import balance_cluster, list_speeds
+    from hf_decentral.timing.balancing import apply_batch_balancing, list_relative_worker_speeds
 
-    balanced = balance_cluster(profile)
+    balanced = apply_batch_balancing(profile)
     if balanced is profile or global_batch is None or global_batch > _MAX_COUNTED_ROWS:
         return balanced
     sizes = [max(1, round(global_batch / profile.workers))] * profile.workers
     rows = count_rows_per_worker(
-        assign_rows_to_workers(sizes, dict(enumerate(list_speeds(profile))), MicroBatchSplitLimits())
+        assign_rows_to_workers(
+            sizes, dict(enumerate(list_relative_worker_speeds(profile))), MicroBatchSplitLimits()
+        )
     )
-    if (balanced := balance_cluster(profile, list(rows.values()))) is profile:
+    if (balanced := apply_batch_balancing(profile, list(rows.values()))) is profile:
         notes.append(f"a global batch of {global_batch:g} has too few rows to share by speed")
     return balanced
 

@@ -17,7 +17,7 @@ from rich.table import Table
 from hf_decentral.cli.app import add_command, console, errors
 from hf_decentral.config.flag_values import check_topology_spelling, parse_hosts_flag, parse_whole_numbers
 from hf_decentral.config.options import option
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.files import write_json
 from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
 from hf_decentral.topology.base import group_by_host
@@ -105,7 +105,7 @@ class ShowTopologyCommand:
         if self.matrix is not None:
             if self.hosts is not None:
                 advice = "a matrix does not depend on hosts"
-                raise out_of_range("--hosts", self.hosts, "no --hosts with --matrix", advice)
+                raise out_of_range_error("--hosts", self.hosts, "no --hosts with --matrix", advice)
             return read_topology(self.matrix, self.workers)
         workers = 8 if self.workers is None else self.workers
         return build(str(self.name), workers, parse_hosts_flag(self.hosts, workers) if workers > 0 else None)

@@ -20,7 +20,7 @@ _VALUE_BITS = 2  # the sign, and which of the block's two magnitudes
 _SCALE_BYTES = 4  # those magnitudes, in bfloat16
 
 
-class _TiledMatrixRegion(NamedTuple):
+class _GridOfEqualBlocks(NamedTuple):
     """A rectangular area of a weight matrix that is covered by a grid of equally shaped top-k blocks."""
 
     offset: int  # in the bucket
@@ -43,7 +43,7 @@ class BlockTopK(Codec):
     def __init__(self, density: float, layout: Sequence[Span] = ()) -> None:
         super().__init__()
         self._density = density
-        regions: dict[tuple[int, int], list[_TiledMatrixRegion]] = {}
+        regions: dict[tuple[int, int], list[_GridOfEqualBlocks]] = {}
         for span in layout:
             for shape, region in _tile_parameter_with_blocks(*span):
                 regions.setdefault(shape, []).append(region)
@@ -91,7 +91,7 @@ class _BatchedBlockTopKCodec:
     bitmap is set. Selecting 128 of 4,096 elements then takes 7 bits per index instead of 12.
     """
 
-    def __init__(self, shape: tuple[int, int], regions: Sequence[_TiledMatrixRegion], density: float) -> None:
+    def __init__(self, shape: tuple[int, int], regions: Sequence[_GridOfEqualBlocks], density: float) -> None:
         self._height, self._width = shape
         self._regions = regions
         self._count = count_selected_elements(density, prod(shape))
@@ -138,7 +138,7 @@ class _BatchedBlockTopKCodec:
         scales = scales.view(torch.bfloat16).view(-1, 2)
         return indices.flatten(), torch.cat([scales, -scales], 1).gather(1, fields & 3).flatten()
 
-    def _extract_blocks(self, x: Tensor, region: _TiledMatrixRegion) -> Tensor:
+    def _extract_blocks(self, x: Tensor, region: _GridOfEqualBlocks) -> Tensor:
         shape = region.down, region.across, self._height, self._width
         strides = self._height * region.stride, self._width, region.stride, 1
         return x[region.offset :].as_strided(shape, strides).reshape(-1, self._height * self._width)
@@ -146,7 +146,7 @@ class _BatchedBlockTopKCodec:
 
 def _tile_parameter_with_blocks(
     offset: int, shape: tuple[int, ...]
-) -> Iterator[tuple[tuple[int, int], _TiledMatrixRegion]]:
+) -> Iterator[tuple[tuple[int, int], _GridOfEqualBlocks]]:
     """Tile a parameter with 64 x 64 blocks, and yield each block shape with the region that it covers.
     Vectors and thin matrices get longer blocks, and edges smaller ones.
     """
@@ -156,7 +156,7 @@ def _tile_parameter_with_blocks(
     vertical = _split_axis_into_blocks(rows, BLOCK // min(columns, SIDE))
     horizontal = _split_axis_into_blocks(columns, BLOCK // min(rows, SIDE))
     for (top, height, down), (left, width, across) in product(vertical, horizontal):
-        yield (height, width), _TiledMatrixRegion(offset + top * columns + left, columns, down, across)
+        yield (height, width), _GridOfEqualBlocks(offset + top * columns + left, columns, down, across)
 
 
 def _split_axis_into_blocks(length: int, block_size: int) -> Iterator[tuple[int, int, int]]:

@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 PLAIN = "plain"
 
 
-class StepsToBaselineLossRatio(NamedTuple):
+class RelativeStepsToConverge(NamedTuple):
     """How many optimizer steps a method needs to reach the loss of uncompressed All-Reduce, as a multiple of
     the steps that All-Reduce needs.
 
@@ -42,7 +42,7 @@ class GradientFormat(NamedTuple):
         advised: whether the planner considers this format without being asked for it.
     """
 
-    step_ratio: StepsToBaselineLossRatio
+    step_ratio: RelativeStepsToConverge
     bits: int | None = None
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
@@ -52,22 +52,22 @@ class GradientFormat(NamedTuple):
 
 
 FORMATS = {
-    PLAIN: GradientFormat(StepsToBaselineLossRatio(1.0, "1", "the unit; bf16 is taken to lose nothing")),
-    "bf16": GradientFormat(StepsToBaselineLossRatio(1.0, "1", "as plain")),
+    PLAIN: GradientFormat(RelativeStepsToConverge(1.0, "1", "the unit; bf16 is taken to lose nothing")),
+    "bf16": GradientFormat(RelativeStepsToConverge(1.0, "1", "as plain")),
     "int8": GradientFormat(
-        StepsToBaselineLossRatio(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01
+        RelativeStepsToConverge(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01
     ),
     "int4": GradientFormat(
-        StepsToBaselineLossRatio(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
+        RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
     ),
     "int2": GradientFormat(
-        StepsToBaselineLossRatio(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
+        RelativeStepsToConverge(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
         2,
         "int4",
         (39, 9),
     ),
     "int1": GradientFormat(
-        StepsToBaselineLossRatio(
+        RelativeStepsToConverge(
             1.0, "1 to 1.15", "level with look-ahead, one seed, up to 4,096 tokens a step"
         ),
         1,
@@ -99,9 +99,9 @@ def count_hops_between_hosts(hosts: int) -> int:
     return min(hosts - 1, 2)
 
 
-def get_look_ahead(averaging: str, given: float | None) -> float:
+def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> float:
     """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
-    return FORMATS.get(averaging, FORMATS[PLAIN]).look_ahead if given is None else given
+    return FORMATS.get(averaging, FORMATS[PLAIN]).look_ahead if explicit_value is None else explicit_value
 
 
 def check_all_reduce_averaging(averaging: str) -> None:
@@ -123,11 +123,11 @@ def check_gossip_averaging(averaging: str, error_context: str = "for gossip") ->
             f"averaging={averaging!r} was given {error_context}",
             "it quantizes the gradients of a whole model for All-Reduce, and gossip sends weights",
             "choose topology 'allreduce' (in plain PyTorch, QuantizedAllReduce), or gossip with "
-            f"{get_gossip_averaging_fallback(averaging)!r}",
+            f"{get_gossip_compatible_averaging(averaging)!r}",
         )
 
 
-def get_gossip_averaging_fallback(averaging: str) -> str:
+def get_gossip_compatible_averaging(averaging: str) -> str:
     """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
     its fallback if only All-Reduce supports it (``int4`` for ``int1``).
     """

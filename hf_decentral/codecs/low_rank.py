@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.base import Codec, Span, round_up_to_alignment, zero_non_finite_
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 
 
 class LowRank(Codec):
@@ -103,7 +103,7 @@ class LowRank(Codec):
 def check_rank(rank: int) -> None:
     """Raise a SettingsError for a rank below 1."""
     if rank < 1:
-        raise out_of_range("rank", rank, "1 or more", "4 is common")
+        raise out_of_range_error("rank", rank, "1 or more", "4 is common")
 
 
 def list_matrix_offsets_and_shapes(layout: Sequence[Span]) -> list[tuple[int, int, int]]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.base import Codec, round_up_to_alignment, zero_non_finite_
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 
 
 class _Sparsifier(Codec):
@@ -19,7 +19,7 @@ class _Sparsifier(Codec):
         super().__init__()
         if not 0 < fraction <= 1:
             advice = "0.01 sends one element in a hundred"
-            raise out_of_range("fraction", fraction, "more than 0 and at most 1", advice)
+            raise out_of_range_error("fraction", fraction, "more than 0 and at most 1", advice)
         self._fraction = fraction
 
     def contraction(self, numel: int) -> float:

@@ -12,7 +12,7 @@ from hf_decentral import averaging, codecs, topology
 from hf_decentral.codecs.formats import check_gossip_averaging
 from hf_decentral.config.hosts import assign_workers_to_hosts
 from hf_decentral.config.speeds import parse_speeds as parse_speeds
-from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
 from hf_decentral.names import split_outside_parentheses
 from hf_decentral.topology.base import Hosts
 
@@ -24,7 +24,7 @@ def parse_list(flag: str, text: str, parse: Callable[[str], T], expected: str, a
     with suppress(ValueError):
         if values := list(dict.fromkeys(parse(part) for part in split_outside_parentheses(text))):
             return values
-    raise out_of_range(flag, text, expected, advice)
+    raise out_of_range_error(flag, text, expected, advice)
 
 
 def parse_positive_float(text: str) -> float:
@@ -52,7 +52,7 @@ def parse_name_list(flag: str, text: str, choices: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(name for part in given for name in (choices if part == "all" else [part])))
 
 
-def parse_worker_number_pairs(flag: str, text: str | None, example: str) -> dict[int, float]:
+def parse_per_worker_values(flag: str, text: str | None, example: str) -> dict[int, float]:
     """Parse ``WORKER=NUMBER`` pairs such as ``3=2.0,5=4`` into a dict; None gives an empty dict."""
 
     def parse(part: str) -> tuple[int, float]:
@@ -73,7 +73,7 @@ def check_known_name(kind: str, name: str | None, choices: Iterable[str]) -> Non
     """Raise SettingsError for an unknown name; None means that the flag was not given."""
     choices = list(choices)
     if name is not None and name not in choices:
-        raise unknown_name(kind, name, choices)
+        raise unknown_name_error(kind, name, choices)
 
 
 def check_flag_minimums(command: object, **minimums: int) -> None:
@@ -82,7 +82,7 @@ def check_flag_minimums(command: object, **minimums: int) -> None:
         value = getattr(command, name)
         if value is not None and value < smallest:
             flag = f"--{name.replace('_', '-')}"
-            raise out_of_range(flag, value, f"a whole number, {smallest} or more", "raise it")
+            raise out_of_range_error(flag, value, f"a whole number, {smallest} or more", "raise it")
 
 
 def check_averaging_spelling(text: str | None) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.log import warn_once
 
 _EXPECTED = "the number of hosts, or the workers of each as in '4,4,2'"
@@ -18,7 +18,7 @@ def parse_hosts(hosts_value: str | int | Sequence[int]) -> int | tuple[int, ...]
     except (TypeError, ValueError):
         counts = ()
     if not counts or min(counts) < 1:
-        raise out_of_range("hosts", hosts_value, _EXPECTED, "correct it, or leave it out")
+        raise out_of_range_error("hosts", hosts_value, _EXPECTED, "correct it, or leave it out")
     return counts[0] if len(counts) == 1 and isinstance(hosts_value, str | int) else counts
 
 
@@ -30,17 +30,19 @@ def assign_workers_to_hosts(hosts: str | int | Sequence[int], workers: int) -> t
     counts = parse_hosts(hosts)
     if isinstance(counts, int):
         if counts > workers:
-            raise out_of_range(
+            raise out_of_range_error(
                 "hosts", counts, f"at most {workers}, the number of workers", "name fewer hosts"
             )
         return tuple(worker * counts // workers for worker in range(workers))
     if sum(counts) != workers:
         given = ",".join(map(str, counts))
-        raise out_of_range("hosts", given, f"{_EXPECTED}, {workers} in all", "count the workers of each host")
+        raise out_of_range_error(
+            "hosts", given, f"{_EXPECTED}, {workers} in all", "count the workers of each host"
+        )
     return tuple(host for host, count in enumerate(counts) for _ in range(count))
 
 
-def assign_training_workers_to_hosts(
+def resolve_hosts_setting_for_training(
     hosts: int | Sequence[int] | None, workers: int
 ) -> tuple[int, ...] | None:
     """Return each worker's host index for a training run, or None if the hosts are to be detected.

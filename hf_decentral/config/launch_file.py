@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import SettingsError, unknown_name
+from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.files import read_config_dict
 from hf_decentral.log import warn_once
 
@@ -60,7 +60,7 @@ def read_settings_from_file(
     known = [prefix + name for name in known_settings]
     for key in entries:
         if key not in known:
-            raise unknown_name(f"setting in {path}:", key, known)
+            raise unknown_name_error(f"setting in {path}:", key, known)
     return {
         key.removeprefix(prefix): value
         for key, value in entries.items()

@@ -9,20 +9,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from hf_decentral.averaging.rules import parse_rules
+from hf_decentral.averaging.rules import parse_per_parameter_rules
 from hf_decentral.codecs.formats import (
     GRADIENT_ONLY,
     PLAIN,
     check_all_reduce_averaging,
     check_gossip_averaging,
 )
-from hf_decentral.config.settings import Settings, import_algorithms
+from hf_decentral.config.settings import Settings, import_algorithms_module
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, SyncStrategy, is_auto_topology
-from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
+from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
 from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_host_port
 
 
-def reconcile_settings(
+def resolve_interdependent_settings(
     values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
 ) -> None:
     """Adjust settings that depend on each other, in place; raise SettingsError if they conflict.
@@ -51,7 +51,7 @@ def _apply_algorithm_settings(
         if values["period"] is not None:
             raise unsupported_period_error(None, values["topology"], values["period"])
         return
-    algorithm = import_algorithms().build(name)
+    algorithm = import_algorithms_module().build(name)
     if algorithm.alone:
         raise SettingsError(
             f"algorithm={name!r} was given to a run of real processes",
@@ -60,7 +60,7 @@ def _apply_algorithm_settings(
             "process as scripts/ad_psgd.py does",
         )
     given = {setting: values[setting] for setting in ("order", "averaging") if precedence[setting] <= own}
-    algorithm = algorithm.with_period(values["period"]).with_settings(**given)
+    algorithm = algorithm.with_averaging_period(values["period"]).with_settings(**given)
     base, asked = values["topology"], precedence["topology"] <= own
     if base == ALLREDUCE and asked:
         raise SettingsError(
@@ -81,7 +81,7 @@ def _apply_algorithm_settings(
     values["topology"] = rounds
     if not asked and (rounds != base or sources["topology"] == "default"):
         sources["topology"] = f"algorithm {name}"
-    how = algorithm.to_arguments(base)
+    how = algorithm.to_decentralize_kwargs(base)
     values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
     for setting in ("order", "averaging", "delay"):
         if precedence[setting] > own:
@@ -109,7 +109,7 @@ def _resolve_auto_topology_conflicts(values: dict[str, Any], precedence: Mapping
                 "give topology='auto', or leave write_cluster out",
             )
         values["cluster"] = None  # the run measures it again
-    if is_auto_topology(values["topology"]) and parse_rules(values["averaging"])[1]:
+    if is_auto_topology(values["topology"]) and parse_per_parameter_rules(values["averaging"])[1]:
         raise SettingsError(
             f"averaging={values['averaging']!r} was given with topology={values['topology']!r}",
             "what 'auto' predicts holds where all parameters are averaged in one way",
@@ -164,6 +164,6 @@ def _complete_fault_tolerance_settings(values: dict[str, Any], sources: dict[str
         )
     split_host_port(values["lighthouse"])
     if values["slot"] >= values["slots"]:
-        raise out_of_range("slot", values["slot"], f"0 to {values['slots'] - 1}", "slots count from 0")
+        raise out_of_range_error("slot", values["slot"], f"0 to {values['slots'] - 1}", "slots count from 0")
     if sources["comm_timeout"] == "default":
         values["comm_timeout"] = LIGHTHOUSE_COMM_TIMEOUT

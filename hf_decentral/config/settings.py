@@ -21,7 +21,7 @@ from hf_decentral.config.values import (
     make_integer_parser,
     make_positive_float_parser,
     parse_averaging,
-    parse_balance,
+    parse_batch_balance_setting,
     parse_share,
     parse_string_setting,
     parse_topology,
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from hf_decentral.optimizers.algorithms import Algorithm
 
 
-def import_algorithms() -> Any:
+def import_algorithms_module() -> Any:
     """Import and return the module that defines the named algorithms; most runs do not need it."""
     from hf_decentral.optimizers import algorithms
 
@@ -99,7 +99,7 @@ class Settings:
     algorithm: str | None = option(
         "An algorithm from the literature, such as slowmo, diloco or choco; see `hf-decentral algorithms`. "
         "It chooses the settings and the optimizer that are not given.",
-        parse=make_choice_parser(lambda: import_algorithms().names()),
+        parse=make_choice_parser(lambda: import_algorithms_module().names()),
     )
     period: int | None = option(
         "Steps from one round of the algorithm to the next. Default: its own.",
@@ -134,7 +134,7 @@ class Settings:
     balance: str = option(
         "How a step's rows are shared among workers: equal; speed, as measured; or fixed, as 3,1.",
         EQUAL,
-        parse=parse_balance,
+        parse=parse_batch_balance_setting,
     )
     look_ahead: float | None = option(
         "Share of a step by which the weights lead the optimizer under All-Reduce. Default: 0.5 in int1.",
@@ -153,7 +153,7 @@ class Settings:
 
     def build_algorithm(self) -> Algorithm | None:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
-        return None if self.algorithm is None else import_algorithms().build(self.algorithm)
+        return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
 
     def has_one_worker(self, processes: int) -> bool:
         """Return whether a launch of this many processes trains alone, also counting a lighthouse's hosts."""

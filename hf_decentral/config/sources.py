@@ -14,10 +14,10 @@ from typing import Any
 
 from hf_decentral.codecs.formats import check_all_reduce_averaging
 from hf_decentral.config.launch_file import PREFIX, read_settings_from_file
-from hf_decentral.config.reconcile import reconcile_settings
+from hf_decentral.config.reconcile import resolve_interdependent_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.errors import unknown_name
+from hf_decentral.errors import unknown_name_error
 from hf_decentral.startup import find_launcher_config
 
 # Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
@@ -44,7 +44,7 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     ranks = {name: next(k for k, (_, place) in enumerate(places) if name in place) for name in NAMES}
     sources = {name: places[rank][0] for name, rank in ranks.items()}
     values = {name: parse_setting(name, places[rank][1][name]) for name, rank in ranks.items()}
-    reconcile_settings(values, sources, ranks)
+    resolve_interdependent_settings(values, sources, ranks)
     return Settings(**values, sources=tuple(sources.items()))
 
 
@@ -106,4 +106,4 @@ def _check_setting_names(
     known = [prefix + name for name in (*NAMES, *extra_names)]
     for name in names:
         if name not in known:
-            raise unknown_name(description, name, known)
+            raise unknown_name_error(description, name, known)

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from math import inf
 
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 
 _MAX_RATIO = 1e6
 
@@ -18,7 +18,7 @@ def parse_speeds(flag: str, text: str, expected: str = "comma-separated relative
         if all(0 < speed < inf for speed in speeds) and max(speeds) <= _MAX_RATIO * min(speeds):
             return speeds
     bounds = "above 0 that differ by a factor of at most a million"
-    raise out_of_range(flag, text, f"{expected} {bounds}", "write for example 3,1")
+    raise out_of_range_error(flag, text, f"{expected} {bounds}", "write for example 3,1")
 
 
 def format_speeds(speeds: Sequence[float]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from hf_decentral.codecs.formats import QUANTIZED, get_gossip_averaging_fallback
+from hf_decentral.codecs.formats import QUANTIZED, get_gossip_compatible_averaging
 
 ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""
@@ -39,11 +39,11 @@ class SyncStrategy:
         return (
             cls(first, averaging)
             if step is None
-            else cls(first, get_gossip_averaging_fallback(averaging), averaging, step)
+            else cls(first, get_gossip_compatible_averaging(averaging), averaging, step)
         )
 
     @property
-    def gossips(self) -> bool:
+    def uses_gossip(self) -> bool:
         """Whether the run gossips, at least in its first steps."""
         return self.gossip_topology is not None
 

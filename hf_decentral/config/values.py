@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.averaging.rules import parse_rules
+from hf_decentral.averaging.rules import parse_per_parameter_rules
 from hf_decentral.codecs.formats import GRADIENT_ONLY, check_gossip_averaging
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_topology_and_switch_step
-from hf_decentral.errors import out_of_range, unknown_name
+from hf_decentral.errors import out_of_range_error, unknown_name_error
 
 EQUAL, SPEED = "equal", "speed"
 Parser = Callable[[str, Any], Any]
@@ -35,7 +35,7 @@ def _make_number_parser(number_type: type[float], accepts: Callable[[float], boo
                 return number
         except (TypeError, ValueError, OverflowError):
             pass
-        raise out_of_range(name, value, expected, "correct it, or leave it out")
+        raise out_of_range_error(name, value, expected, "correct it, or leave it out")
 
     return parse
 
@@ -49,7 +49,7 @@ def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
     def parse(name: str, value: Any) -> str:
         text, known = str(value).strip().lower(), list(list_names())
         if text not in known:
-            raise unknown_name(name, value, known)
+            raise unknown_name_error(name, value, known)
         return text
 
     return parse
@@ -60,7 +60,7 @@ def parse_string_setting(name: str, value: Any) -> str:
     return str(value)
 
 
-def parse_balance(name: str, value: Any) -> str:
+def parse_batch_balance_setting(name: str, value: Any) -> str:
     """Return ``"equal"``, ``"speed"``, or fixed relative speeds in the form ``"3,1"``."""
     text = (",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)).strip().lower()
     if text in (EQUAL, SPEED):
@@ -85,7 +85,7 @@ def parse_averaging(name: str, value: Any) -> str:
 
     Parameter names in the rules keep their case.
     """
-    method, rules = parse_rules(str(value))
+    method, rules = parse_per_parameter_rules(str(value))
     if method in GRADIENT_ONLY and not rules:
         return method
     for each in (method, *(rule.averaging for rule in rules)):

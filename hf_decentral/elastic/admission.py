@@ -107,33 +107,35 @@ class JoinFailureTracker:
         self._failures: dict[int, tuple[int, float]] = {}  # their number, and the time of the last
         self._joined_at: dict[int, int] = {}
 
-    def record_failed_join(self, slots: Iterable[int]) -> None:
+    def record_failed_join(self, host_indices: Iterable[int]) -> None:
         """Count one failed join for each of these slots (host indices)."""
         now = time.monotonic()
-        self._failures = self._failures | {s: (self._failures.get(s, (0, now))[0] + 1, now) for s in slots}
+        self._failures = self._failures | {
+            s: (self._failures.get(s, (0, now))[0] + 1, now) for s in host_indices
+        }
 
-    def record_join_step(self, slots: Iterable[int], step: int) -> None:
-        """Record that the hosts with these indices (``slots``) joined at ``step``. If one is lost in its
-        first steps, that counts as a failed join.
+    def record_join_step(self, host_indices: Iterable[int], step: int) -> None:
+        """Record that the hosts with these indices (``host_indices``) joined at ``step``. If one is lost in
+        its first steps, that counts as a failed join.
         """
-        self._joined_at |= dict.fromkeys(slots, step)
+        self._joined_at |= dict.fromkeys(host_indices, step)
 
-    def has_just_joined(self, slot: int) -> bool:
-        """Return whether the host with index ``slot`` joined so recently that losing it would count as a
-        failed join.
+    def has_just_joined(self, host_index: int) -> bool:
+        """Return whether the host with index ``host_index`` joined so recently that losing it would count as
+        a failed join.
         """
-        return slot in self._joined_at
+        return host_index in self._joined_at
 
-    def record_lost_joiners_as_failed(self, step: int, live: Collection[int]) -> None:
-        """Count a failed join for each just-joined host that is not in ``live``, and stop watching those that
-        have survived their first steps.
+    def record_hosts_lost_after_join(self, step: int, live_hosts: Collection[int]) -> None:
+        """Count a failed join for each just-joined host that is not in ``live_hosts``, and stop watching
+        those that have survived their first steps.
         """
-        self.record_failed_join(slot for slot in self._joined_at if slot not in live)
+        self.record_failed_join(slot for slot in self._joined_at if slot not in live_hosts)
         self._joined_at = {
-            s: at for s, at in self._joined_at.items() if s in live and step < at + _TRIAL_STEPS
+            s: at for s, at in self._joined_at.items() if s in live_hosts and step < at + _TRIAL_STEPS
         }
         self._failures = {
-            s: entry for s, entry in self._failures.items() if s not in live or self.has_just_joined(s)
+            s: entry for s, entry in self._failures.items() if s not in live_hosts or self.has_just_joined(s)
         }
 
     def publish_failed_join_counts(self) -> None:

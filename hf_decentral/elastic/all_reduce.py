@@ -17,7 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.elastic.buffers import PersistentBuffers
-from hf_decentral.elastic.gradient_mean import GradientAverager, HostStepMetadata, get_or_create_grad
+from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients, get_or_create_grad
 from hf_decentral.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.engine import replicas
@@ -79,7 +79,7 @@ class ElasticAllReduce(ElasticHandler):
         self._buffers = PersistentBuffers(self.models)
         params: list[Any] = list(self._params.values())
         self._hooks += [
-            p.register_post_accumulate_grad_hook(self._reaverage_after_plain_backward) for p in params
+            p.register_post_accumulate_grad_hook(self._average_again_after_extra_backward) for p in params
         ]
         if self.config.workers == 1:
             self._hooks += [
@@ -120,7 +120,7 @@ class ElasticAllReduce(ElasticHandler):
         self._losses.append(loss.detach().float().mean())
 
     @contextmanager
-    def backward(self, sync_gradients: bool) -> Iterator[None]:
+    def backward_context(self, sync_gradients: bool) -> Iterator[None]:
         """Wrap a backward pass and, if ``sync_gradients``, average the gradients over the hosts before it
         returns.
 
@@ -129,7 +129,7 @@ class ElasticAllReduce(ElasticHandler):
         sync_gradients = sync_gradients and all(
             getattr(model, "require_backward_grad_sync", True) for model in self.models
         )
-        with super().backward(sync_gradients):
+        with super().backward_context(sync_gradients):
             overlaps = sync_gradients and self._overlaps and self._local_group.leads
             self._gradient_hooks.mean = self._get_gradient_averager() if overlaps else None
             self._in_backward = True
@@ -160,14 +160,16 @@ class ElasticAllReduce(ElasticHandler):
         wants_check = any(note.wants_check for note in mean.notes)
         return mean.write_mean_gradients(), mean_loss, wants_check, len(mean.notes)
 
-    def discard_incomplete_mean(self, workers: int) -> bool:
-        """Return whether the last gradient mean lacks one of ``workers`` workers; it must then be redone."""
-        if self._hosts_in_mean * self.config.workers == workers:
+    def discard_gradients_if_worker_lost(self, expected_workers: int) -> bool:
+        """Return whether the last gradient mean lacks one of ``expected_workers`` workers; it must then be
+        redone.
+        """
+        if self._hosts_in_mean * self.config.workers == expected_workers:
             return False
         self.loss_offset, self._reduced = 0.0, False
         return True
 
-    def _reaverage_after_plain_backward(self, _: Tensor) -> None:
+    def _average_again_after_extra_backward(self, _: Tensor) -> None:
         """Average the gradients again if the script calls a plain ``loss.backward()`` after they were
         averaged, as in adversarial training.
         """
@@ -192,7 +194,7 @@ class ElasticAllReduce(ElasticHandler):
             raise GroupBrokenError("a gradient changed after it was sent; all are now sent after backward")
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
         jobs, buffers = (
-            mean.submit_remaining_gradients(HostStepMetadata(rate, loss, self._wants_check)),
+            mean.submit_remaining_gradients(ScalarsSentWithGradients(rate, loss, self._wants_check)),
             self._buffers.list_tensors(),
         )
         jobs.append(mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None)

@@ -19,7 +19,7 @@ from hf_decentral.elastic.group import (
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
-    iter_all_reduce_mean_collectives,
+    iter_scatter_gather_for_mean,
 )
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.staging import PinnedMemoryStager
@@ -54,7 +54,7 @@ class ElasticGossip(ElasticHandler):
         if step > self._membership.formed_at:
             group = self._membership.group
             round = _build(self.topology, group.size)(step)
-            if round.senders(group.rank) or round.receivers(group.rank):
+            if round.get_in_neighbours(group.rank) or round.get_out_neighbours(group.rank):
                 wire = torch.bfloat16 if self.config.averaging == "bf16" else torch.float32
                 own = _flatten(list(self._params.values())).to(wire)
                 self._round = (
@@ -72,7 +72,7 @@ class ElasticGossip(ElasticHandler):
         if _are_params_finite(list(self._params.values())):
             self._steps_since_recovery += 1
             return
-        self._membership.leave_and_invalidate_state()
+        self._membership.leave_and_mark_state_outdated()
         self._recoveries = 1 if self._steps_since_recovery > 1 else self._recoveries + 1
         problem = f"the weights of slot {self.elastic.slot} are not finite after {step} steps"
         if not self._steps_since_recovery or self._recoveries > _MAX_RECOVERIES:
@@ -127,11 +127,11 @@ class ElasticGossip(ElasticHandler):
         ]
         return [*self._params.values(), *buffers]
 
-    def finish(self) -> None:
+    def finish_training(self) -> None:
         """End training together, with the mean of the weights on every host."""
         self._prepare_optimizer_step()
         tensors = self._list_tensors_to_average()
-        super().finish()
+        super().finish_training()
         self._local_group.broadcast_(tensors)
 
     def _wait_for_others_to_finish(self) -> None:
@@ -157,7 +157,7 @@ class ElasticGossip(ElasticHandler):
             membership.wait_for_jobs(
                 [
                     group.start_all_reduce(
-                        iter_all_reduce_mean_collectives(p, group.size, p.dtype), MessageTag.MEAN, p
+                        iter_scatter_gather_for_mean(p, group.size, p.dtype), MessageTag.MEAN, p
                     )
                     for p in chunks
                 ]
@@ -200,10 +200,12 @@ def _exchange_weights(
         sent, size = staging.to_cpu(flat_params), choose_chunk_size(len(flat_params))
         received = {
             peer: staging.allocate_cpu_tensor(len(flat_params), dtype=flat_params.dtype)
-            for peer in round.senders(group.rank)
+            for peer in round.get_in_neighbours(group.rank)
         }
     inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
-    outbox = [(peer, chunk) for peer in round.receivers(group.rank) for chunk in torch.split(sent, size)]
+    outbox = [
+        (peer, chunk) for peer in round.get_out_neighbours(group.rank) for chunk in torch.split(sent, size)
+    ]
     group.wait_for_works(group.post_sends_and_receives(MessageTag.ROUND, inbox, outbox))
     with staging.on_side_stream():
         change = torch.zeros_like(flat_params, dtype=torch.float32)

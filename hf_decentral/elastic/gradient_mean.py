@@ -18,14 +18,14 @@ from hf_decentral.elastic.group import (
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
-    iter_all_reduce_mean_collectives,
+    iter_scatter_gather_for_mean,
 )
 from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
 from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
 
 
-class HostStepMetadata(NamedTuple):
+class ScalarsSentWithGradients(NamedTuple):
     """The scalars that a host sends with its gradients."""
 
     learning_rate: float
@@ -43,7 +43,8 @@ class GradientAverager:
         means: the averaged gradients as flat tensors by name; valid once the jobs of
             :meth:`submit_remaining_gradients` are done.
         used: for each parameter, whether any host had a gradient for it.
-        notes: the :class:`HostStepMetadata` that each host passed to :meth:`submit_remaining_gradients`.
+        notes: the :class:`ScalarsSentWithGradients` that each host passed to
+            :meth:`submit_remaining_gradients`.
         stale: whether a gradient changed after it was submitted, so that this attempt's result is invalid.
     """
 
@@ -53,7 +54,7 @@ class GradientAverager:
         flat = next(iter(params.values())).new_empty(sum(sizes), dtype=torch.float32)
         self.means = dict(zip(self._params, torch.split(flat, sizes), strict=True))
         self.used: list[bool] = []
-        self.notes: list[HostStepMetadata] = []
+        self.notes: list[ScalarsSentWithGradients] = []
         self.stale, self._flat = False, flat
         self._reduction: QuantizedReducer | None = None
         self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
@@ -94,7 +95,7 @@ class GradientAverager:
                 (
                     inside,
                     partial(
-                        iter_all_reduce_mean_collectives,
+                        iter_scatter_gather_for_mean,
                         flat[start : start + size],
                         self.group.size,
                         wire_dtype,
@@ -141,7 +142,7 @@ class GradientAverager:
                 self.means[name].view_as(gradient).copy_(gradient)
         yield from collectives
 
-    def submit_remaining_gradients(self, scalars: HostStepMetadata) -> list[Job]:
+    def submit_remaining_gradients(self, scalars: ScalarsSentWithGradients) -> list[Job]:
         """Submit the remaining gradients for averaging, send this host's scalars (``scalars``) to the others,
         and return the background jobs to wait for.
         """
@@ -162,8 +163,8 @@ class GradientAverager:
 
     def _gather_scalars_and_grad_flags(self, local_values: Tensor) -> Steps:
         received = yield CollectiveRequest(CollectiveKind.GATHER, local_values)
-        fields = len(HostStepMetadata._fields)
-        self.notes = [HostStepMetadata(*row) for row in received[:, :fields].tolist()]
+        fields = len(ScalarsSentWithGradients._fields)
+        self.notes = [ScalarsSentWithGradients(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()
 
     @torch.no_grad()

@@ -227,29 +227,29 @@ class HostGroup:
 
         return self.run_in_background(transfer)
 
-    def start_all_reduce(self, steps: Steps, tag: MessageTag, like: Tensor | None = None) -> Job:
+    def start_all_reduce(self, collectives: Steps, tag: MessageTag, device_like: Tensor | None = None) -> Job:
         """Run an All-Reduce in the background, and return a function that waits for it.
 
-        The generator ``steps`` yields its collectives: one gather, or a scatter and then a gather of equal
-        size. Each of the two has its own thread, so that successive reductions overlap.
+        The generator ``collectives`` yields its collectives: one gather, or a scatter and then a gather of
+        equal size. Each of the two has its own thread, so that successive reductions overlap.
 
         Args:
-            like: a tensor on the device on which the steps compute; None is the CPU.
+            device_like: a tensor on the device on which the steps compute; None is the CPU.
         """
-        staging = PinnedMemoryStager(like)
+        staging = PinnedMemoryStager(device_like)
         job: Job = lambda: None  # noqa: E731
         for stage, thread in enumerate(self._threads):
             job = _start_background_job(
-                thread, partial(self._run_reduction_stage, steps, job, tag + stage, staging)
+                thread, partial(self._run_next_scatter_or_gather, collectives, job, tag + stage, staging)
             )
         return job
 
-    def _run_reduction_stage(
-        self, collectives: Steps, previous: Job, tag: int, staging: PinnedMemoryStager
+    def _run_next_scatter_or_gather(
+        self, collectives: Steps, previous_job: Job, tag: int, staging: PinnedMemoryStager
     ) -> _PendingExchange | None:
         if self._closed:
             raise GroupBrokenError("the group was closed")
-        if flight := previous():
+        if flight := previous_job():
             self.wait_for_works(flight.works)
         with staging.on_side_stream():
             try:
@@ -298,7 +298,7 @@ def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
-def iter_all_reduce_mean_collectives(values: Tensor, hosts: int, wire_dtype: torch.dtype) -> Steps:
+def iter_scatter_gather_for_mean(values: Tensor, hosts: int, wire_dtype: torch.dtype) -> Steps:
     """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts, sent as
     dtype ``wire_dtype``.
 

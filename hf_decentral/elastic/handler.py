@@ -19,13 +19,13 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.codecs.formats import QUANTIZED, get_look_ahead
+from hf_decentral.codecs.formats import QUANTIZED, resolve_look_ahead_setting
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import MessageTag, iter_all_reduce_mean_collectives
+from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
 from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_non_elastic_loop_error
+from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
 from hf_decentral.engine.parameters import get_params
 from hf_decentral.engine.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
@@ -86,27 +86,32 @@ class ElasticHandler(SyncHandler):
         hosts.
         """
         for step in range(
-            self.join(start, stateful, {"the number of steps": total, **shared_settings}), total
+            self.join_run(start, stateful, {"the number of steps": total, **shared_settings}), total
         ):
             if step == total - 1:
                 self.request_replica_check()
             self.begin_step(step)
             yield step
-        self.finish()
+        self.finish_training()
 
-    def join(
-        self, step: int, objects: Mapping[str, Any], run: Mapping[str, object], saved_step: int = 0
+    def join_run(
+        self,
+        step: int,
+        stateful: Mapping[str, Any],
+        shared_settings: Mapping[str, object],
+        saved_step: int = 0,
     ) -> int:
         """Wait for the other hosts, take over their state, and return the step to continue from.
 
         Args:
             step: the number of steps that this host has already trained.
-            objects: further training state to transfer, such as a scheduler, by name.
-            run: further settings that must be equal on all hosts, by their name in error messages.
+            stateful: further training state to transfer, such as a scheduler, by name.
+            shared_settings: further settings that must be equal on all hosts, by their name in error
+                messages.
             saved_step: the step of the checkpoint or model on this host's disk. Joining a run at an earlier
                 step is refused, since it would overwrite them.
         """
-        state = self._state = self._state or self._create_training_state(objects, run)
+        state = self._state = self._state or self._create_training_state(stateful, shared_settings)
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
@@ -116,7 +121,7 @@ class ElasticHandler(SyncHandler):
             )
             if self._local_group.run_on_first_process(lambda: state.received):
                 self._local_group.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
-        for held in objects.values():
+        for held in stateful.values():
             if isinstance(held, GradScaler) and held.is_enabled():
                 held._per_optimizer_states.clear()  # of the step in which this host was left behind
         # All hosts were seeded alike, and would draw the same dropout masks.
@@ -138,7 +143,7 @@ class ElasticHandler(SyncHandler):
                 "--slots": self.elastic.slots,
                 "the topology": self.topology,
                 "the averaging": self.config.averaging,
-                "look_ahead": get_look_ahead(self.config.averaging, self.config.look_ahead),
+                "look_ahead": resolve_look_ahead_setting(self.config.averaging, self.config.look_ahead),
                 "the number of processes": self.config.workers,
                 **state.describe_for_comparison(),
                 "the number of trained weights": sum(p.numel() for p in self._params.values()),
@@ -207,13 +212,13 @@ class ElasticHandler(SyncHandler):
     def _begin_step_on_first_process(self, step: int) -> None:
         self._membership.begin_step(step)
 
-    def backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+    def backward_context(self, sync_gradients: bool) -> AbstractContextManager[None]:
         """Return the context for a backward pass; raise if this host has not joined the run and would train
         alone.
         """
         if not self.joined:
-            raise make_non_elastic_loop_error()
-        return super().backward(sync_gradients)
+            raise make_loop_not_fault_tolerant_error()
+        return super().backward_context(sync_gradients)
 
     def mean(self, value: float) -> float:
         """Return the mean over the processes of all live hosts, bitwise equal on all. Collective."""
@@ -226,7 +231,7 @@ class ElasticHandler(SyncHandler):
             self._membership.wait_for_jobs(
                 [
                     group.start_all_reduce(
-                        iter_all_reduce_mean_collectives(own, group.size, own.dtype), MessageTag.MEAN
+                        iter_scatter_gather_for_mean(own, group.size, own.dtype), MessageTag.MEAN
                     )
                 ]
             )
@@ -234,7 +239,7 @@ class ElasticHandler(SyncHandler):
 
         return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))
 
-    def finish(self) -> None:
+    def finish_training(self) -> None:
         """End training together with the other hosts, so that all have the final weights and agree on which
         one writes the results.
         """
@@ -246,7 +251,7 @@ class ElasticHandler(SyncHandler):
         try:
             self._wait_for_others_to_finish()
         except HostFinishedBeforeMajority:
-            self._membership.leave_and_invalidate_state()
+            self._membership.leave_and_mark_state_outdated()
             logger.warning("Slot %d stops early. The others continue, and publish.", self.elastic.slot)
 
     def _wait_for_others_to_finish(self) -> None:
@@ -269,10 +274,10 @@ class ElasticHandler(SyncHandler):
             del self._membership
         atexit.unregister(self.leave)
 
-    def reset(self) -> None:
+    def release_models_and_optimizers(self) -> None:
         """Leave the run, and drop the references to models and optimizers."""
         self.leave()
-        super().reset()
+        super().release_models_and_optimizers()
 
     def read_traffic_counters(self) -> TrafficCounters:
         """Return this host's bytes sent and seconds waited, and for comparison what DDP would send per byte

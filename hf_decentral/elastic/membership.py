@@ -34,7 +34,7 @@ from hf_decentral.elastic.group import (
     HostGroup,
     Job,
     MessageTag,
-    iter_all_reduce_mean_collectives,
+    iter_scatter_gather_for_mean,
 )
 from hf_decentral.elastic.monitor import QuorumMonitor
 from hf_decentral.elastic.quorum import Commit, HostStatus, NextGroupPlan, list_hosts_ready_to_join
@@ -112,7 +112,7 @@ class HostMembership:
         try:
             self.form_new_group(between_steps=True)
         except BaseException:
-            self.leave_and_invalidate_state()  # the caller may live on, and the others must not wait for it
+            self.leave_and_mark_state_outdated()  # the caller may live on; the others must not wait for it
             self.status.group = self.status.request = ""
             raise
         return self.status.step, self.status.committed[1] == 0
@@ -124,7 +124,7 @@ class HostMembership:
         self._monitor.active_at = self._waiting_since = time.monotonic()
         self.status.compute_seconds = float(self._tally.get_totals().compute_seconds)
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
-        self._monitor.joins.record_lost_joiners_as_failed(step, self.slots)
+        self._monitor.joins.record_hosts_lost_after_join(step, self.slots)
         newcomers = list_hosts_ready_to_join(self._monitor.hosts)
         if newcomers or self._has_member_left() or self.group.size < self.config.min_live_hosts:
             self.form_new_group(between_steps=True)
@@ -180,7 +180,7 @@ class HostMembership:
         members = (host for host in self._monitor.last_seen if host.name in self._names)
         return {host.slot for host in members if host.step > self.status.step}
 
-    def leave_and_invalidate_state(self) -> None:
+    def leave_and_mark_state_outdated(self) -> None:
         """Leave the group and mark this host's training state as outdated, so that the next :meth:`join`
         receives another host's.
         """
@@ -202,7 +202,7 @@ class HostMembership:
         ``collective_fn`` must leave its inputs unchanged.
         """
         while True:
-            commit = self._make_next_commit_id(self.status.step, self.status.committed)
+            commit = self._make_next_collective_id(self.status.step, self.status.committed)
             try:
                 result = collective_fn()
                 self._confirm_collective_on_all_hosts(commit)
@@ -213,7 +213,7 @@ class HostMembership:
             if commit in self._adopted:
                 return result
 
-    def _make_next_commit_id(self, step: int, last_commit: Commit) -> Commit:
+    def _make_next_collective_id(self, step: int, last_commit: Commit) -> Commit:
         return [step, last_commit[1] + 1 if last_commit else 0, self.status.group]
 
     def _confirm_collective_on_all_hosts(self, commit: Commit) -> None:
@@ -239,7 +239,7 @@ class HostMembership:
         while True:
             self.group.close()
             if cause:
-                self._leave_if_failing_since_join(cause)
+                self._leave_if_join_caused_failures(cause)
             self._monitor.request_new_group(between_steps, self._waiting_since)
             asked = time.monotonic()
             plan = self._wait_for_group_plan(began)
@@ -260,14 +260,14 @@ class HostMembership:
                 began = time.monotonic()
         self._log_membership_change(plan, cause, time.monotonic() - paused_at)
 
-    def _leave_if_failing_since_join(self, cause: str) -> None:
+    def _leave_if_join_caused_failures(self, cause: str) -> None:
         """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
         since.
 
         The new host is the likely cause, so it gives up before the other hosts do.
         """
         if self._attempts + 1 >= _NEWCOMER_ATTEMPTS and self._monitor.joins.has_just_joined(self.config.slot):
-            self.leave_and_invalidate_state()
+            self.leave_and_mark_state_outdated()
             self.status.group = ""
             raise LaunchError(
                 f"step {self.status.step} failed {self._attempts + 1} times since slot {self.config.slot} "
@@ -298,7 +298,7 @@ class HostMembership:
         if isinstance(answer, DecentralizedError):
             raise answer
         if answer is None:
-            self.leave_and_invalidate_state()
+            self.leave_and_mark_state_outdated()
             raise LeftBehind(
                 f"the run has continued without slot {self.config.slot} since step {self.status.step}",
                 f"a host answers within comm_timeout ({self.config.comm_timeout:g} s)",
@@ -317,12 +317,12 @@ class HostMembership:
         group = self.group = HostGroup(rank, len(self._names), self.config.comm_timeout)
         address = split_host_port(status.store)[0]
         self.wait_for_jobs(
-            [group.run_in_background(partial(group.connect, plan.donor.store, plan.name, address))]
+            [group.run_in_background(partial(group.connect, plan.donor.store, plan.group_id, address))]
         )
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
-        self._confirm_collective_on_all_hosts(self._make_next_commit_id(plan.step, plan.committed))
+        self._confirm_collective_on_all_hosts(self._make_next_collective_id(plan.step, plan.committed))
         if plan.committed:
             self._monitor.joins.record_join_step((host.slot for host in plan.joiners), plan.step)
         self.formed_at = plan.step
@@ -337,7 +337,7 @@ class HostMembership:
             self.wait_for_jobs(
                 [
                     group.start_all_reduce(
-                        iter_all_reduce_mean_collectives(values, group.size, values.dtype), MessageTag.MEAN
+                        iter_scatter_gather_for_mean(values, group.size, values.dtype), MessageTag.MEAN
                     )
                 ]
             )
@@ -387,7 +387,7 @@ class HostMembership:
             if not plan.committed:
                 raise
             raise GroupBrokenError(f"slot {self.config.slot} cannot send its state: {error!r}") from None
-        channel.notify_idle_hosts(is_done=True)
+        channel.send_progress_to_waiting_hosts(is_done=True)
 
     def _receive_state(self, plan: NextGroupPlan, channel: transfer.InterHostChannel) -> None:
         status, donor = self.status, plan.donor
@@ -469,6 +469,6 @@ def _raise_if_sigterm_received() -> None:
         raise Preempted(128 + number)
 
 
-def _format_host_indices(slots: Iterable[int]) -> str:
-    numbers = sorted(slots)
+def _format_host_indices(host_indices: Iterable[int]) -> str:
+    numbers = sorted(host_indices)
     return f"slot{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers))}"

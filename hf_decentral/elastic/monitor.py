@@ -112,14 +112,14 @@ class QuorumMonitor:
             return
         if me.name in refused:
             if self._refusals[me.name] > _REFUSALS:
-                self._answer_group_request(refused[me.name])
+                self._deliver_group_plan_or_error(refused[me.name])
         elif me.committed and not quorum.has_latest_collective_result(me, hosts):
-            self._answer_group_request(None)
+            self._deliver_group_plan_or_error(None)
         elif (plan := quorum.plan_next_group(hosts)) and me in plan.members:
             if not (refusal := quorum.find_checkpoint_overwrite_error(plan)):
-                self.status.group, self.hosts = plan.name, []  # later quorums show who uses the new group
-            self._answer_group_request(refusal or plan)
+                self.status.group, self.hosts = plan.group_id, []  # later quorums show who uses the new group
+            self._deliver_group_plan_or_error(refusal or plan)
 
-    def _answer_group_request(self, answer: NextGroupPlan | DecentralizedError | None) -> None:
+    def _deliver_group_plan_or_error(self, answer: NextGroupPlan | DecentralizedError | None) -> None:
         self.status.request = ""
         self.answers.put(answer)

@@ -57,7 +57,7 @@ class NextGroupPlan:
     committed: Commit
 
     @property
-    def name(self) -> str:
+    def group_id(self) -> str:
         """A unique id of the group, built from its members' request ids. torchft's own quorum ids would
         repeat after its server restarts.
         """
@@ -208,12 +208,12 @@ def _make_mismatch_error(host: HostStatus, reference: HostStatus) -> MismatchErr
     )
 
 
-def _would_overwrite_later_checkpoint(host: HostStatus, live: HostStatus) -> bool:
+def _would_overwrite_later_checkpoint(host: HostStatus, live_host: HostStatus) -> bool:
     """Return whether joining would overwrite a host's checkpoint: one that it has not loaded, and that is
     from a later step than the live run.
     """
-    reach = live.step + live.slots  # gossiping hosts may be that many steps apart
-    return bool(live.committed) and not host.committed and host.saved > max(host.step, reach)
+    reach = live_host.step + live_host.slots  # gossiping hosts may be that many steps apart
+    return bool(live_host.committed) and not host.committed and host.saved > max(host.step, reach)
 
 
 def find_checkpoint_overwrite_error(plan: NextGroupPlan) -> CheckpointError | None:

@@ -130,7 +130,7 @@ class TrainingState:
         for name, held in self._objects.items():
             tensors: list[Tensor] = []
             with _reraise_as_mismatch_error():
-                state = _replace_placeholders_with_empty(states[name], tensors, held)
+                state = _allocate_tensors_for_placeholders(states[name], tensors, held)
             receive_into(tensors, total)
             with _reraise_as_mismatch_error():
                 if isinstance(held, Optimizer):
@@ -153,7 +153,7 @@ class TrainingState:
             raise make_state_mismatch_error(f"it consists of {list(received_states)}")
         for name, held in self._objects.items():
             if isinstance(held, Optimizer):
-                _check_moment_shapes(held, received_states[name])
+                _check_optimizer_state_shapes(held, received_states[name])
         found: list[_TensorPlaceholder] = []
         _map_nested([received_weights, received_states], _TensorPlaceholder, found.append)
         total = sum(placeholder.shape.numel() * placeholder.dtype.itemsize for placeholder in found)
@@ -222,7 +222,7 @@ def _replace_tensors_with_placeholders(state: Any, tensors: list[Tensor]) -> Any
     return _map_nested(state, Tensor, take)
 
 
-def _replace_placeholders_with_empty(state: Any, tensors: list[Tensor], stateful: Any) -> Any:
+def _allocate_tensors_for_placeholders(state: Any, tensors: list[Tensor], stateful: Any) -> Any:
     """Return a copy of a received state dict with each placeholder replaced by an empty tensor; append those
     to ``tensors``.
     """
@@ -249,7 +249,7 @@ def _replace_placeholders_with_empty(state: Any, tensors: list[Tensor], stateful
     }
 
 
-def _check_moment_shapes(optimizer: Optimizer, state: dict[str, Any]) -> None:
+def _check_optimizer_state_shapes(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Check that the received Adam and momentum buffers have their parameters' shapes, which torch does not
     check.
 

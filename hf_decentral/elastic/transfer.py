@@ -59,19 +59,19 @@ class InterHostChannel:
         """Start non-blocking receives and sends of ``(rank, tensor)`` pairs, and return their work
         handles.
         """
-        self._notify_idle_hosts_if_due()
+        self._send_progress_if_due()
         return self._group.post_sends_and_receives(MessageTag.STATE, inbox, outbox)
 
     def wait_for_works(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed."""
-        self._notify_idle_hosts_if_due()
+        self._send_progress_if_due()
         self._wait(self._group.run_in_background(partial(self._group.wait_for_works, works, timeout)))
 
-    def _notify_idle_hosts_if_due(self) -> None:
+    def _send_progress_if_due(self) -> None:
         if self._idle_ranks and time.monotonic() - self._told_at > self._timeout / 4:
-            self.notify_idle_hosts(is_done=False)
+            self.send_progress_to_waiting_hosts(is_done=False)
 
-    def notify_idle_hosts(self, is_done: bool) -> None:
+    def send_progress_to_waiting_hosts(self, is_done: bool) -> None:
         """Tell the hosts that only wait during a state transfer that it is ``is_done``, or else that it still
         advances.
         """
@@ -110,7 +110,7 @@ class _InFlightMessageLimiter:
         if len(self._posted) == _WINDOW:
             self._channel.wait_for_works(self._posted.popleft())
 
-    def drain(self) -> None:
+    def wait_for_all_messages(self) -> None:
         while self._posted:
             self._channel.wait_for_works(self._posted.popleft())
 
@@ -125,12 +125,12 @@ def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingStat
         theirs = [_make_int_tensor(0) for _ in ranks]
         hashes.append((own, theirs))
         window.post_sends_and_receives(zip(ranks, theirs, strict=True))
-    window.drain()
+    window.wait_for_all_messages()
     outline, sections = state.split_structure_and_tensors(
         [any(int(other) != own for other in theirs) for own, theirs in hashes]
     )
     window.post_sends_and_receives(outbox=[(rank, _make_int_tensor(len(outline))) for rank in ranks])
-    window.drain()
+    window.wait_for_all_messages()
     buffers = allocate_transfer_buffers(_WINDOW, state.get_weights().values())
     for tensors in ([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], *sections):
         for data, chunk in assign_chunks_to_buffers(tensors, buffers):
@@ -139,7 +139,7 @@ def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingStat
             window.post_sends_and_receives(
                 [(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks]
             )
-        window.drain()
+        window.wait_for_all_messages()
 
 
 @torch.no_grad()
@@ -151,7 +151,7 @@ def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> N
     for own in state.iter_weight_hashes():
         window.post_sends_and_receives(outbox=[(donor, _make_int_tensor(own))])
     window.post_sends_and_receives([(donor, header)])
-    window.drain()
+    window.wait_for_all_messages()
     if not 0 < (size := int(header)) <= state.max_bytes:
         raise make_state_mismatch_error(
             f"its outline has {size} bytes, and this model allows {state.max_bytes}"
@@ -186,7 +186,7 @@ class _ChunkReceiver:
                     "Receiving the training state: %.0f of %.0f MB.", self._bytes / 1e6, total / 1e6
                 )
                 self._reported_at = time.monotonic()
-        acknowledgements.drain()
+        acknowledgements.wait_for_all_messages()
 
     def _receive_chunks(self, chunks: Iterable[tuple[Tensor, Chunk]]) -> Iterator[Chunk]:
         posted: deque[tuple[list[Any], Chunk]] = deque()

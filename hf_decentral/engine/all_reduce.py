@@ -33,7 +33,7 @@ from hf_decentral.codecs.tiles import GradientChunk, Shapes, choose_chunk_size
 from hf_decentral.engine.checks import check_parameters
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.engine.reduction import QuantizedReducer, get_bits_per_element
-from hf_decentral.errors import LaunchError, ParameterError, out_of_range
+from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
 from hf_decentral.transport.layout import ShardLayout
@@ -98,11 +98,11 @@ class QuantizedAllReduce:
     ) -> None:
         self._bits = get_bits_per_element(code)
         layout = ShardLayout.from_mesh(mesh)
-        _check_one_host_per_worker(hosts, len(layout.workers))
-        self._shard_group = next(worker for worker in layout.workers if dist.get_rank() in worker)
+        _check_hosts_has_entry_per_worker(hosts, len(layout.ranks_by_worker))
+        self._shard_group = next(worker for worker in layout.ranks_by_worker if dist.get_rank() in worker)
         self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
         self._closed = False
-        self._workers, self._numel, self._bytes_offset = len(layout.workers), 0, 0
+        self._workers, self._numel, self._bytes_offset = len(layout.ranks_by_worker), 0, 0
         self._shapes: Shapes = {}
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
         self._reductions: dict[str, QuantizedReducer] = {}  # by FSDP2's module; DDP has one, named ""
@@ -267,7 +267,7 @@ class QuantizedAllReduce:
         gradients = _split_by_parameter(buffer, sizes)
         for name, parameter in zip(names, bucket.parameters(), strict=True):
             reduction.warn_if_gradient_masked(name, parameter, gradients[name])
-        self._gradients.update(self._add_carried_over_gradients(gradients))
+        self._gradients.update(self._add_unsent_gradients(gradients))
         chunks, self._unsent = self._unsent, []
         for chunk in chunks:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
@@ -328,7 +328,7 @@ class QuantizedAllReduce:
             )
         if module not in self._reductions or self._reductions[module].sizes != sizes:
             self._build_gradient_reduction(module, shapes, buffer.device)
-        reduction, gradients = self._reductions[module], self._add_carried_over_gradients(gradients)
+        reduction, gradients = self._reductions[module], self._add_unsent_gradients(gradients)
         for chunk in reduction.chunks:
             self._pipeline.submit(reduction.iter_all_reduce_collectives(chunk, gradients), buffer)
         self._pipeline.wait()
@@ -342,7 +342,7 @@ class QuantizedAllReduce:
         if not self._step_ended:
             self._step_ended = True
             own = torch.stack([reduction.checksum for reduction in self._reductions.values()]).sum(0)
-            checksums = self._pipeline.gather_shards(own)
+            checksums = self._pipeline.gather_in_shard_group(own)
             for reduction in self._reductions.values():
                 reduction.reset_residuals_on_overflow(checksums)
 
@@ -363,7 +363,7 @@ class QuantizedAllReduce:
             self._stored_residuals = reduction.load_residuals(self._stored_residuals)
         self._reductions[module] = reduction
 
-    def _add_carried_over_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
+    def _add_unsent_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
         """Add to each gradient, in place, the amount that earlier backward passes have not sent yet. That is
         a stored quantization residual (rounding error), or gradients accumulated without All-Reduce.
         """
@@ -381,12 +381,14 @@ class QuantizedAllReduce:
             )
 
 
-def _check_one_host_per_worker(hosts: object, workers: int) -> None:
+def _check_hosts_has_entry_per_worker(hosts: object, workers: int) -> None:
     if hosts is None:
         return
     if isinstance(hosts, str) or not isinstance(hosts, Collection) or len(hosts) != workers:
         expected = f"the number of each worker's host, {workers} in all"
-        raise out_of_range("hosts", hosts, expected, "leave it out if each worker has a host of its own")
+        raise out_of_range_error(
+            "hosts", hosts, expected, "leave it out if each worker has a host of its own"
+        )
     if workers > 1 and len(set(hosts)) == 1 and dist.get_rank() == 0:
         logger.warning("hosts=%s puts all workers on one host, so gradients are not quantized.", hosts)
 

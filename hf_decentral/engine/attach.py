@@ -17,7 +17,7 @@ from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handshake import (
     SettingRows,
     broadcast_from_first_worker,
-    build_and_compare_across_ranks,
+    build_and_check_ranks_agree,
     describe_parameters,
 )
 from hf_decentral.engine.hooks import install_hooks
@@ -28,12 +28,12 @@ from hf_decentral.engine.parameters import (
     reshard_fsdp_modules,
 )
 from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
-from hf_decentral.engine.registry import HANDLE, find_handle, list_handles
+from hf_decentral.engine.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.engine.step import assign_averaging_rules
-from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range
+from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range_error
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts, Topology
-from hf_decentral.transport import InMemoryTransport, ProcessTransport, Transport, find_hosts
+from hf_decentral.transport import InMemoryTransport, ProcessTransport, Transport, find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups
 from hf_decentral.transport.processes import open_transport
 
@@ -86,11 +86,11 @@ def decentralize(
     transport = transport or _open_default_transport(comm_timeout, mesh)
 
     def build() -> Gossip:  # a failure on one worker is raised on all
-        found = hosts or find_hosts(transport)
+        found = hosts or find_host_of_each_worker(transport)
         plan = make_gossip_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
         return _create_gossip_handle(optimizer, model, transport, plan)
 
-    handle = build_and_compare_across_ranks(transport, build, partial(_list_settings_to_compare, model=model))
+    handle = build_and_check_ranks_agree(transport, build, partial(_list_settings_to_compare, model=model))
     _attach_gossip_to_optimizer(handle, model, guard)
     return optimizer
 
@@ -102,7 +102,7 @@ def gossip(optimizer: Any) -> Gossip:
     Raises:
         ParameterError: the optimizer does not gossip.
     """
-    if isinstance(handle := find_handle(optimizer), Gossip):
+    if isinstance(handle := find_gossip_handle(optimizer), Gossip):
         return handle
     raise ParameterError(
         f"this {type(optimizer).__name__} does not gossip",
@@ -140,20 +140,20 @@ def switch_topology(
     """
     handle = optimizer if isinstance(optimizer, Gossip) else gossip(optimizer)
     old, transport = handle.plan, handle.transport
-    found = hosts or find_hosts(transport)
+    found = hosts or find_host_of_each_worker(transport)
 
     def build() -> GossipPlan:
         how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
         plan = make_gossip_plan(topology, *how)
-        _check_same_rule_patterns(plan, old)
+        _check_param_patterns_unchanged(plan, old)
         plan.check_optimizer(handle.optimizer)
         if average:
-            handle.combine_weights()
+            handle.average_with_received_params()
         return plan
 
     # Workers that are about to load a checkpoint may be at different steps.
     now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
-    plan = build_and_compare_across_ranks(
+    plan = build_and_check_ranks_agree(
         transport, build, lambda plan: plan.settings_all_workers_must_share + now
     )
     _create_groups_for_topology(transport, plan.topology)
@@ -163,12 +163,12 @@ def switch_topology(
     return handle
 
 
-def _check_same_rule_patterns(plan: GossipPlan, old_plan: GossipPlan) -> None:
+def _check_param_patterns_unchanged(plan: GossipPlan, old_plan: GossipPlan) -> None:
     """Check that new gossip settings select parameters by the same name patterns (such as ``*.bias``) as the
     old ones. Each pattern has its own averaging method, and the parameters are already grouped by them.
     """
-    if [rule.pattern_and_is_averaged for rule in plan.rules] != [
-        rule.pattern_and_is_averaged for rule in old_plan.rules
+    if [rule.name_pattern_and_averaged_flag for rule in plan.rules] != [
+        rule.name_pattern_and_averaged_flag for rule in old_plan.rules
     ]:
         raise SettingsError(
             f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
@@ -196,7 +196,7 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
             "use gossip(optimizer) to reach its handle",
         )
     if not comm_timeout > 0:
-        raise out_of_range(
+        raise out_of_range_error(
             "comm_timeout", comm_timeout, "seconds, more than 0", "correct it, or leave it out"
         )
 
@@ -311,7 +311,7 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
     optimizer = handle.optimizer
     params = get_params(optimizer)
     own = {id(p) for p in params}
-    for other in list_handles():
+    for other in list_gossip_handles():
         if other is not handle and other.averages_any_of(own):
             other.named = None  # the new handle's rules apply from now on
             if other.lost is None:

@@ -13,8 +13,12 @@ from torch import Tensor
 from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging import Exchange, State
-from hf_decentral.averaging.rules import get_tensor_rule_index
-from hf_decentral.engine.parameters import count_copies_within_worker, is_non_overlapping_and_dense, to_local
+from hf_decentral.averaging.rules import get_tensor_averaging_rule_index
+from hf_decentral.engine.parameters import (
+    count_ranks_holding_same_shard,
+    is_non_overlapping_and_dense,
+    to_local,
+)
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport import PendingExchange, ProcessTransport, Send, Transport
 
@@ -35,7 +39,7 @@ class BucketTransfer:
         step: the optimizer step that this exchange belongs to.
         index: the bucket's position among the optimizer's buckets.
         background: run the generator on a thread or side stream, overlapped with compute.
-        held: send nothing until :meth:`start_if_held` or :meth:`wait` is called.
+        held: send nothing until :meth:`start_if_postponed` or :meth:`wait` is called.
     """
 
     def __init__(
@@ -54,9 +58,9 @@ class BucketTransfer:
         self._pending: PendingExchange | None = None
         self.held = True
         if not held:
-            self.start_if_held()
+            self.start_if_postponed()
 
-    def start_if_held(self) -> None:
+    def start_if_postponed(self) -> None:
         """Start sending the bucket, if the transfer was created with ``held=True`` and has not started."""
         if not self.held:
             return
@@ -71,7 +75,7 @@ class BucketTransfer:
 
     def wait(self) -> None:
         """Wait until the bucket's messages are sent and received, without writing the average yet."""
-        self.start_if_held()
+        self.start_if_postponed()
         if self._join is not None:
             self._join()
         if self._pending is not None:
@@ -127,8 +131,8 @@ class Bucket:
 
     def __init__(self, tied: list[list[Tensor]], stack: int, shard_count: int = 1) -> None:
         self.tied = tied
-        self.copies = count_copies_within_worker(tied[0][0], shard_count)
-        self.rule = get_tensor_rule_index(tied[0][0])
+        self.copies = count_ranks_holding_same_shard(tied[0][0], shard_count)
+        self.rule = get_tensor_averaging_rule_index(tied[0][0])
         self._stack = stack
         params = self._params
         rows, align = stack or 1, max(1, _ALIGN_BYTES // params[0].element_size())
@@ -151,7 +155,7 @@ class Bucket:
         self.transfer: BucketTransfer | None = None
 
     @property
-    def in_flight_step(self) -> int | None:
+    def pending_exchange_step(self) -> int | None:
         """The step of this bucket's exchange that has started but is not applied yet, or None."""
         return None if self.transfer is None else self.transfer.step
 
@@ -205,7 +209,7 @@ class Bucket:
         try:
             with record_function("hf_decentral: combine"):
                 if update_params_fn is None:
-                    self._add_averaging_update(transfer)
+                    self._add_averaging_delta_to_params(transfer)
                 else:
                     average, current = transfer.result(), self.flatten_params()
                     update_params_fn(current, average, state)
@@ -215,7 +219,7 @@ class Bucket:
             raise
         self.transfer = None
 
-    def _add_averaging_update(self, transfer: BucketTransfer) -> None:
+    def _add_averaging_delta_to_params(self, transfer: BucketTransfer) -> None:
         """Add the change that averaging made to the sent copy to each parameter: ``p = (p - sent) +
         average``. A parameter that is unchanged since sending becomes exactly the average.
         """
@@ -281,7 +285,13 @@ def split_into_buckets(
     kinds: dict[tuple[Any, ...], dict[tuple[int, int], list[Tensor]]] = {}
     for k, p in enumerate(reversed(params)):  # in the order of the backward pass
         tied = kinds.setdefault(
-            (p.device, p.dtype, count_copies_within_worker(p, shard_count), get_tensor_rule_index(p)), {}
+            (
+                p.device,
+                p.dtype,
+                count_ranks_holding_same_shard(p, shard_count),
+                get_tensor_averaging_rule_index(p),
+            ),
+            {},
         )
         own = to_local(p)
         tied.setdefault((own.data_ptr(), 0) if own.numel() else (0, k + 1), []).append(p)

@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_map_only
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine.parameters import find_fsdp_modules, is_dtensor, reshard_fsdp_modules, to_local
-from hf_decentral.engine.registry import list_handles
+from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
 
@@ -38,7 +38,7 @@ def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) 
         total += float(squares.mean()) / bucket.copies
     if device is None:
         return 0.0
-    total = sum(transport.gather_shards(total))
+    total = sum(transport.gather_in_shard_group(total))
     squared = torch.full((len(transport.local), 1), total, dtype=torch.float64, device=device)
     return float(transport.average_(squared)[0].sqrt())
 
@@ -57,10 +57,10 @@ def average_within_sharded_worker(values: Tensor, transport: Transport) -> Tenso
     """
     if len(transport.shard_group) < 2:
         return values
-    return torch.stack(transport.gather_shards(values.detach().cpu())).mean(0).to(values)
+    return torch.stack(transport.gather_in_shard_group(values.detach().cpu())).mean(0).to(values)
 
 
-def average_(tensor: Tensor, transport: Transport) -> None:
+def average_over_workers_(tensor: Tensor, transport: Transport) -> None:
     """Replace a single tensor, in place, by its mean over all workers. Collective.
 
     A tensor that is not sharded, such as BatchNorm's statistics, is also averaged over a worker's processes.
@@ -75,13 +75,13 @@ def average_diverged_tensors(model: nn.Module, transport: Transport) -> None:
     BatchNorm's statistics. Collective.
     """
     for tensor in find_diverged_tensors(model, transport):
-        average_(tensor, transport)
+        average_over_workers_(tensor, transport)
 
 
 _SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
 
 
-def average_moments(optimizer: Optimizer, transport: Transport) -> None:
+def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
     """Average an optimizer's state over all workers, for a switch from gossip to All-Reduce. Collective.
 
     Moments are averaged. Adam's second moment is also divided by the number of workers, because it mostly
@@ -151,7 +151,7 @@ def _average_optimizer_state_entry(
     if spec.value is not None:
         local_value.fill_(spec.value)
     elif local_value.is_floating_point() or local_value.is_complex():
-        average_(local_value, transport)
+        average_over_workers_(local_value, transport)
     else:  # quantized moments have no mean
         transport.broadcast_(view_with_worker_axis(local_value, transport))
     return local_value
@@ -168,13 +168,17 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
     """
     if len(transport.local) > 1:
         return []
-    for handle in list_handles():
-        handle.apply_rules()
-    exchanged = set() if whole else {id(p) for handle in list_handles() for p in handle.exchanged_params}
+    for handle in list_gossip_handles():
+        handle.match_params_to_averaging_rules()
+    exchanged = (
+        set() if whole else {id(p) for handle in list_gossip_handles() for p in handle.exchanged_params}
+    )
     # List them again: a module may have replaced its buffers.
     present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
-    checksums = transport.gather(transport.gather_shards(compute_checksums(tensors)))  # [worker][process][k]
+    checksums = transport.gather(
+        transport.gather_in_shard_group(compute_checksums(tensors))
+    )  # [worker][process][k]
 
     def differs(tensor: Tensor, k: int) -> bool:
         sums = [tuple(process[k] for process in worker) for worker in checksums]
@@ -207,17 +211,17 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     fsdp_modules = find_fsdp_modules(model)
     reshard_fsdp_modules(fsdp_modules)
     params = {id(p) for p in model.parameters()}
-    handles = list_handles()
+    handles = list_gossip_handles()
     owners = [handle for handle in handles if handle.averages_any_of(params)]
     with ExitStack() as stack:
         stack.callback(reshard_fsdp_modules, fsdp_modules)
         for owner in owners:
             stack.enter_context(owner.suspend())
-            for bucket in owner.buckets():
+            for bucket in owner.wait_and_get_buckets():
                 own = bucket.flatten_params()
                 stack.callback(bucket.copy_to_params, own)
                 bucket.copy_to_params(owner.transport.average_(own.clone()))
         for tensor in find_diverged_tensors(model, handles[0].transport) if handles else ():
             stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
-            average_(tensor, handles[0].transport)
+            average_over_workers_(tensor, handles[0].transport)
         yield model

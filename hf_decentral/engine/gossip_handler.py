@@ -47,7 +47,9 @@ class GossipHandler(SyncHandler):
             model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
             options = vars(self.config) | self._options()
             del options["workers"], options["look_ahead"]
-            options["averaging"] = rules.drop_rules_of_other_models(options["averaging"], model, models)
+            options["averaging"] = rules.drop_rules_meant_for_other_models(
+                options["averaging"], model, models
+            )
             self._decentralize_optimizer(optimizer, model, options)
             _decentralized.add(optimizer)
         super().prepare_optimizer(optimizer, models)
@@ -65,7 +67,9 @@ class GossipHandler(SyncHandler):
         if self.config.workers == 1 or self.exchanges_parameters(model):
             return
         # The model's optimizer may be prepared later.
-        rules.assign_averaging_rules_to_tensors(model, (), rules.parse_rules(self.config.averaging)[1])
+        rules.assign_averaging_rules_to_tensors(
+            model, (), rules.parse_per_parameter_rules(self.config.averaging)[1]
+        )
         registry.notify_averaging_rules_changed()
         named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
         tensors = {name: tensor for name, tensor in named.items() if not rules.is_worker_local(tensor)}
@@ -106,4 +110,4 @@ class GossipHandler(SyncHandler):
     @property
     def handles(self) -> list[Gossip]:
         """The :class:`Gossip` objects of this handler's optimizers, oldest first."""
-        return [handle for handle in registry.list_handles() if handle.optimizer in self.optimizers]
+        return [handle for handle in registry.list_gossip_handles() if handle.optimizer in self.optimizers]

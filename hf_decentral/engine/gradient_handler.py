@@ -28,7 +28,7 @@ from hf_decentral.engine.handshake import broadcast_from_first_worker
 from hf_decentral.engine.parameters import find_trained_models, get_trainable_params, to_local
 from hf_decentral.engine.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
-from hf_decentral.transport import find_hosts
+from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class AllReduceHandler(SyncHandler):
         As a side effect it always opens the handler's own process groups, so that later small collectives
         have a timeout and use no GPU.
         """
-        found = find_hosts(self.transport) if self.config.workers > 1 else None
+        found = find_host_of_each_worker(self.transport) if self.config.workers > 1 else None
         return self.config.hosts or found
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
@@ -93,10 +93,10 @@ class AllReduceHandler(SyncHandler):
         pass, and repair any difference.
         """
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
-        if not model._join_config.enable and self._count_step_and_is_check_due(model):
+        if not model._join_config.enable and self._advance_replica_check_schedule(model):
             call_after_ddp_backward(partial(self._repair_replicas, model))
 
-    def _count_step_and_is_check_due(self, model: nn.Module) -> bool:
+    def _advance_replica_check_schedule(self, model: nn.Module) -> bool:
         """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
         it.
         """
@@ -134,15 +134,15 @@ class AllReduceHandler(SyncHandler):
                 replicas.warn_replicas_resynchronized(drift, step, f"workers {drift.replicas}", "worker 0")
 
     @contextmanager
-    def backward(self, sync_gradients: bool) -> Iterator[None]:
+    def backward_context(self, sync_gradients: bool) -> Iterator[None]:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker. Under
         FSDP2 it also runs the periodic check that the workers' weights are equal.
         """
-        with super().backward(sync_gradients):
+        with super().backward_context(sync_gradients):
             yield
             if sync_gradients and self.config.mesh is not None:
                 for model in map(_unwrap_compiled, self.models):
-                    if model in self._reducers and self._count_step_and_is_check_due(model):
+                    if model in self._reducers and self._advance_replica_check_schedule(model):
                         self._repair_replicas(model)
 
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
@@ -244,13 +244,13 @@ class AllReduceHandler(SyncHandler):
                 p.itemsize, (self._wire_dtype or p.dtype).itemsize
             )
 
-    def reset(self) -> None:
+    def release_models_and_optimizers(self) -> None:
         """Drop the references to the prepared models and optimizers, and stop counting their gradient
         traffic.
         """
         while self._counters:
             self._counters.pop().remove()
-        super().reset()
+        super().release_models_and_optimizers()
 
     def close(self) -> None:
         """Stop averaging the current models' gradients, and free their quantization residuals and process

@@ -48,7 +48,7 @@ class BucketLearningRates:
         return vector
 
 
-def apply_averaging_gradient_hook(
+def let_averaging_modify_gradients(
     method: Averaging,
     buckets: ParameterBuckets,
     states: Sequence[State],

@@ -15,7 +15,7 @@ from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.bucket import ParameterBuckets
 from hf_decentral.engine.checks import Describe
-from hf_decentral.engine.method_state import WeightLoadDetector
+from hf_decentral.engine.method_state import LoadStateDictDetector
 from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable_params, reshard_fsdp_modules
 from hf_decentral.engine.step import GossipExchangeStatus, GossipStep
 from hf_decentral.errors import checkpoint_mismatch_error
@@ -38,7 +38,7 @@ class Gossip(GossipStep):
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
         self._remove_hooks: Callable[[], None] = lambda: None
-        registry.register_handle(self)
+        registry.register_gossip_handle(self)
 
     def bind_model(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
         """Store the model that the optimizer trains, and the function that :meth:`remove` calls to unregister
@@ -48,11 +48,11 @@ class Gossip(GossipStep):
         self._fsdp_modules = find_fsdp_modules(model)
         self.named = model if self.plan.rules else None
 
-    def flush(self) -> None:
+    def apply_pending_exchange(self) -> None:
         """Wait for the pending exchange with the neighbours and apply it to the parameters now, instead of in
         the next optimizer step.
         """
-        self.combine_weights()
+        self.average_with_received_params()
 
     # ---- the mean of all workers ----
 
@@ -61,7 +61,11 @@ class Gossip(GossipStep):
         """Return the consensus distance: the root mean square of the Euclidean distances between each
         worker's parameters and the mean of all workers. Collective.
         """
-        return 0.0 if self._is_alone else consensus.compute_consensus_distance(self.buckets(), self.transport)
+        return (
+            0.0
+            if self._is_alone
+            else consensus.compute_consensus_distance(self.wait_and_get_buckets(), self.transport)
+        )
 
     def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
@@ -73,7 +77,7 @@ class Gossip(GossipStep):
         if self._is_alone:
             return
         with torch.inference_mode(False):
-            self.combine_weights()
+            self.average_with_received_params()
             self.discard_exchange()
             reshard_fsdp_modules(self._fsdp_modules)
             buckets = self._rebuild_buckets_if_stale()
@@ -84,9 +88,9 @@ class Gossip(GossipStep):
             self._states.reset(buckets)
             self._loads = None
 
-    def buckets(self) -> ParameterBuckets:
+    def wait_and_get_buckets(self) -> ParameterBuckets:
         """Wait for pending messages, and return the buckets that group the exchanged parameters."""
-        self.finish_exchange()
+        self.wait_for_exchange()
         if self._buckets is not None and self._phase is GossipExchangeStatus.IN_FLIGHT:
             return self._buckets
         with torch.inference_mode(False), torch.no_grad():
@@ -116,7 +120,7 @@ class Gossip(GossipStep):
         return self.plan.topology
 
     @property
-    def round(self) -> Round:
+    def current_round(self) -> Round:
         """The gossip round of the current step: who averages with whom, and with which mixing weights."""
         return self.topology(self.step) if self._schedule is None else self._schedule.peek_round(self.step)
 
@@ -147,7 +151,7 @@ class Gossip(GossipStep):
         """
         self.discard_exchange()
         self._retired = True
-        registry.unregister_handle(self)
+        registry.unregister_gossip_handle(self)
 
     def remove(self) -> None:
         """Remove gossip from the optimizer, so that its steps are purely local again.
@@ -157,11 +161,11 @@ class Gossip(GossipStep):
         every worker.
         """
         if self.lost is None:
-            self.combine_weights()
+            self.average_with_received_params()
             self.discard_exchange()
         self._remove_hooks()
         delattr(self.optimizer, registry.HANDLE)
-        registry.unregister_handle(self)
+        registry.unregister_gossip_handle(self)
 
     # ---- checkpoints ----
 
@@ -170,7 +174,7 @@ class Gossip(GossipStep):
         method can restart if the load changes them.
         """
         if self.plan.method.restart is not None and not self._suspended:
-            self._loads = self._loads or WeightLoadDetector()
+            self._loads = self._loads or LoadStateDictDetector()
             self._loads.record_checksums(self._buckets or ())
 
     def after_weights_load(self) -> None:
@@ -189,10 +193,10 @@ class Gossip(GossipStep):
         # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
         for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
             # Save what was sent only if it may differ from the parameters, which are saved anyway.
-            if bucket.in_flight_step is not None and (
+            if bucket.pending_exchange_step is not None and (
                 self.plan.extra_delay_steps or bucket.params_changed_since_send()
             ):
-                in_flight[index] = {"begun": bucket.in_flight_step, "sent": bucket.x}
+                in_flight[index] = {"begun": bucket.pending_exchange_step, "sent": bucket.x}
         return {
             "step": self.step,
             "combined": combined,
@@ -228,12 +232,12 @@ class Gossip(GossipStep):
         self.step = int(state.get("step", 0))
         self.skipped = int(state.get("skipped", 0))
         self._to_resend = {int(k): {**saved, "sent": saved["sent"].clone()} for k, saved in in_flight.items()}
-        self._loads = WeightLoadDetector(list(state.get("replaced", ())))
+        self._loads = LoadStateDictDetector(list(state.get("replaced", ())))
         if self._schedule is not None:
             self._schedule.load_state_dict(state.get("schedule", {}))
         self._states.load_state_dict(state.get("states"))
         if self._states.is_missing_from_checkpoint:
             self._buckets = None  # new buckets start from the mean of all workers
         elif self._buckets is not None:
-            self._states.create_or_validate(self._buckets)
+            self._states.create_or_check_loaded_states(self._buckets)
         self._phase = GossipExchangeStatus.COMBINED if state.get("combined") else GossipExchangeStatus.READY

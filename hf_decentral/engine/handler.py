@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
-from hf_decentral.codecs.formats import get_look_ahead
+from hf_decentral.codecs.formats import resolve_look_ahead_setting
 from hf_decentral.engine import consensus, registry, replicas
 from hf_decentral.engine.parameters import find_trained_models, get_trainable_params
 from hf_decentral.engine.tally import StepStatistics, TrafficCounters
@@ -26,7 +26,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_docs_page_path
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
-from hf_decentral.transport import ProcessTransport, find_hosts, messages
+from hf_decentral.transport import ProcessTransport, find_host_of_each_worker, messages
 from hf_decentral.transport.lost import WorkerStatusStore, is_connection_error, summarize_distributed_error
 from hf_decentral.transport.processes import (
     compute_ring_traffic_factor,
@@ -69,7 +69,7 @@ class _CumulativeTrafficCounter:
     def get_total(self, senders: Sequence[object]) -> float:
         return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
 
-    def accumulate_before_drop(self, senders: Sequence[object]) -> None:
+    def keep_totals_of_removed_senders(self, senders: Sequence[object]) -> None:
         self._kept = self.get_total(senders)
         self._included.update({sender: getattr(sender, self._counter) for sender in senders})
 
@@ -135,13 +135,13 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        from hf_decentral.engine.look_ahead import clear_offsets, configure_look_ahead
+        from hf_decentral.engine.look_ahead import configure_look_ahead, zero_look_ahead_offsets
 
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
-        share = get_look_ahead(self.config.averaging, self.config.look_ahead)
+        share = resolve_look_ahead_setting(self.config.averaging, self.config.look_ahead)
         self._step_hooks.append(configure_look_ahead(optimizer, share, self))
-        self._clear_offsets = clear_offsets
+        self._clear_offsets = zero_look_ahead_offsets
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
         """Return whether this optimizer's gradients are quantized between hosts."""
@@ -153,7 +153,7 @@ class SyncHandler:
         registry.notify_averaging_rules_changed()
         self.models.append(model)
 
-    def reset(self) -> None:
+    def release_models_and_optimizers(self) -> None:
         """Drop the references to models and optimizers. Their hooks stay, so the caller can train on."""
         self._accumulate_traffic_totals()
         while self._step_hooks:
@@ -164,7 +164,7 @@ class SyncHandler:
         """Stop synchronizing the current models, and free the threads and process groups. New models may be
         prepared afterwards.
         """
-        self.reset()
+        self.release_models_and_optimizers()
         if self._transport is not None:
             self._transport.release()
             self._transport = None
@@ -187,14 +187,16 @@ class SyncHandler:
         nothing by default.
         """
 
-    def backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+    def backward_context(self, sync_gradients: bool) -> AbstractContextManager[None]:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker;
         ``sync_gradients`` is False while gradients only accumulate.
         """
         return self.translate_errors()
 
-    def discard_incomplete_mean(self, workers: int) -> bool:
-        """Return whether the last gradient mean lacks one of ``workers`` workers; it must then be redone."""
+    def discard_gradients_if_worker_lost(self, expected_workers: int) -> bool:
+        """Return whether the last gradient mean lacks one of ``expected_workers`` workers; it must then be
+        redone.
+        """
         return False
 
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
@@ -273,8 +275,8 @@ class SyncHandler:
         """Add the bytes sent and seconds waited by the current optimizers and reducers to the running totals,
         before those objects are dropped.
         """
-        self._sent.accumulate_before_drop(self._list_traffic_sources())
-        self._waited.accumulate_before_drop(self._list_traffic_sources())
+        self._sent.keep_totals_of_removed_senders(self._list_traffic_sources())
+        self._waited.keep_totals_of_removed_senders(self._list_traffic_sources())
 
     # ---- checkpoints ----
 
@@ -326,7 +328,9 @@ class SyncHandler:
 
     def find_worker_hosts(self) -> Hosts:
         """Return the number of the host (machine) that each worker runs on. Collective."""
-        return self.config.hosts or (find_hosts(self.transport) if self.config.workers > 1 else None)
+        return self.config.hosts or (
+            find_host_of_each_worker(self.transport) if self.config.workers > 1 else None
+        )
 
     def gather(self, value: Any) -> list[Any]:
         """Gather a Python value from every process; raise :class:`PeerLost` if one does not answer.
@@ -373,7 +377,7 @@ def describe_workers(workers: int, processes: int) -> str:
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 
 
-def make_non_elastic_loop_error() -> LaunchError:
+def make_loop_not_fault_tolerant_error() -> LaunchError:
     """Return the error for fault-tolerant training with a loop that does not take its step numbers from
     ``plugin.steps()`` or ``plugin.batches()``.
     """

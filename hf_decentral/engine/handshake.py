@@ -62,7 +62,7 @@ def check_worker_settings_match(
     """
     problem = None if error is None else str(error) or type(error).__name__
     reports: list[tuple[SettingRows, str | None]] = transport.gather(
-        _merge_shard_reports(transport.gather_shards((settings, problem)))
+        _merge_shard_settings_and_errors(transport.gather_in_shard_group((settings, problem)))
     )
     if error is not None:
         raise error
@@ -82,7 +82,9 @@ def check_worker_settings_match(
         raise disagreement
 
 
-def _merge_shard_reports(processes: list[tuple[SettingRows, str | None]]) -> tuple[SettingRows, str | None]:
+def _merge_shard_settings_and_errors(
+    processes: list[tuple[SettingRows, str | None]],
+) -> tuple[SettingRows, str | None]:
     """Merge the ``(settings, error text)`` reports of the processes of one sharded worker into a single
     report; differing settings count as an error.
     """
@@ -92,7 +94,7 @@ def _merge_shard_reports(processes: list[tuple[SettingRows, str | None]]) -> tup
     return processes[0][0], problems[0] if problems else own
 
 
-def build_and_compare_across_ranks(
+def build_and_check_ranks_agree(
     transport: Transport, build_fn: Callable[[], T], list_settings: Callable[[T], SettingRows]
 ) -> T:
     """Call ``build_fn`` on every rank, and return its result or raise on all of them. Collective.

@@ -125,7 +125,7 @@ class GossipHooks:
         caller = find_optimizer_step_frame()
         if self._outermost is not None and _is_called_from(caller, self._outermost):
             return  # step() of a class that calls super().step(): one step, one round
-        if not optimizer.state and _is_state_initialization_step(caller):
+        if not optimizer.state and _is_dummy_checkpoint_init_step(caller):
             return
         if self._gossip.workers > 1 and (kwargs.get("closure") or any(a is not None for a in args[1:2])):
             raise ParameterError(
@@ -136,7 +136,7 @@ class GossipHooks:
             )
         self._outermost = caller
         if self._skips_nonfinite_gradients() and not all(
-            self._gossip.transport.gather_shards(all_finite(get_gradients(optimizer)))
+            self._gossip.transport.gather_in_shard_group(all_finite(get_gradients(optimizer)))
         ):
             self._skip_local_update()
         with torch.no_grad():
@@ -185,7 +185,7 @@ def find_optimizer_step_frame() -> FrameType:
     return frame
 
 
-def _is_state_initialization_step(frame: FrameType | None) -> bool:
+def _is_dummy_checkpoint_init_step(frame: FrameType | None) -> bool:
     """Return whether a stack frame belongs to the dummy optimizer step with which
     torch.distributed.checkpoint creates optimizer state.
     """

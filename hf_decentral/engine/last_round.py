@@ -20,7 +20,7 @@ def abort_slow_exchanges(seconds: float) -> None:
     """Abort the gossip exchanges for which an optimizer step has waited at least ``seconds``, so that a run
     can save its checkpoint after a stop signal. Call it from another thread.
     """
-    for handle in registry.list_handles():
+    for handle in registry.list_gossip_handles():
         since = handle.waiting_since
         if since is not None and time.monotonic() - since >= seconds and handle.can_abandon_exchanges:
             _interrupt_transport(handle)
@@ -38,7 +38,7 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     Workers learn of a signal at different times. If any worker has started an exchange, all start it, since
     it could not finish otherwise. If any worker has abandoned one, all abandon it.
     """
-    handles = registry.get_handles_by_id()
+    handles = registry.get_gossip_handles_by_id()
     transfers = {
         (n, k): own for n, handle in handles.items() for k, own in handle.in_flight_transfers.items()
     }
@@ -60,4 +60,4 @@ def agree_on_pending_exchanges(gather: Callable[[Any], list[Any]]) -> None:
     for number, handle in handles.items():
         for index, transfer in handle.in_flight_transfers.items():
             if (number, index) in anywhere:
-                transfer.start_if_held()
+                transfer.start_if_postponed()

@@ -27,11 +27,11 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.engine.hooks import (
     _is_called_from,
-    _is_state_initialization_step,
+    _is_dummy_checkpoint_init_step,
     find_optimizer_step_frame,
 )
 from hf_decentral.engine.parameters import find_trained_models, get_params, is_dtensor, to_local
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.log import print_status, warn_once
 
 OFFSET = "look_ahead_offset"
@@ -62,7 +62,7 @@ class LookAhead:
         self, optimizer: Optimizer, share: float, is_active: Callable[[Optimizer], bool] = lambda _: True
     ) -> None:
         if not 0 <= share <= 1:
-            raise out_of_range("share", share, "a number from 0 to 1", "start with 0.5")
+            raise out_of_range_error("share", share, "a number from 0 to 1", "start with 0.5")
         optimizer = _unwrap_optimizer(optimizer)
         if earlier := vars(optimizer).get(_ATTACHED):
             earlier.remove()
@@ -71,8 +71,8 @@ class LookAhead:
         self._frame: FrameType | None = None
         self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
         self._taken: Tensor | None = None
-        before = optimizer.register_step_pre_hook(self._step_back)
-        after = optimizer.register_step_post_hook(self._step_ahead)
+        before = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
+        after = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
         # Innermost, so that the user's hooks read and write the weights that the model keeps.
         vars(optimizer)["register_step_pre_hook"] = partial(_register_hook_before, before.id, self._optimizer)
         optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)  # type: ignore[attr-defined]
@@ -87,52 +87,54 @@ class LookAhead:
             del vars(optimizer)[_ATTACHED], vars(optimizer)["register_step_pre_hook"]
 
     @_disable_dynamo
-    def _step_back(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
+    def _undo_look_ahead_before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> _Call | None:
         frame = find_optimizer_step_frame()
-        if any(outer._encloses(frame, optimizer) for outer in _stepping):
+        if any(outer._is_outer_optimizer_step(frame, optimizer) for outer in _stepping):
             return None
         self._frame, self._buffers = None, {}  # left over if the last step raised
         if not self._is_active(optimizer):
             self._cleaner.drop_offsets(optimizer)
             return None
-        if not optimizer.state and _must_create_no_offsets(frame):
+        if not optimizer.state and _may_load_checkpoint_without_offsets(frame):
             return None
         self._cleaner.is_due = True
         self._frame = frame
         _stepping.add(self)
         closure = kwargs.get("closure") or next(filter(callable, args[1:2]), None)
-        if reason := _find_obstacle(optimizer, closure is not None):
+        if reason := _find_unsupported_reason(optimizer, closure is not None):
             warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
             return None
-        _announce(self._share)
+        _print_look_ahead_notice(self._share)
         call = None if closure is None else _evaluate_closure(closure, args, kwargs)
         stepped = dict.fromkeys(get_params(optimizer))  # a tied weight may be listed twice
-        self._buffers = {p: _pop_offset(optimizer, p) for p in stepped if p.grad is not None}
+        self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped if p.grad is not None}
         # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
         found_inf = getattr(optimizer, "found_inf", None)
         self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
-        for params, buffers in self._group_local_tensors():
-            _move_back(params, buffers, self._taken)
+        for params, buffers in self._group_by_device_and_dtype():
+            _subtract_offsets_from_params(params, buffers, self._taken)
         return call
 
     @_disable_dynamo
-    def _step_ahead(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+    def _apply_look_ahead_after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if find_optimizer_step_frame() is not self._frame:
             return
-        for params, buffers in self._group_local_tensors():
-            _move_ahead(params, buffers, self._taken, self._share)
+        for params, buffers in self._group_by_device_and_dtype():
+            _extrapolate_params(params, buffers, self._taken, self._share)
         for p, offset in self._buffers.items():
             optimizer.state[p][OFFSET] = offset
         self._frame, self._buffers = None, {}
         _stepping.discard(self)
 
-    def _encloses(self, frame: FrameType, optimizer: Optimizer) -> bool:
+    def _is_outer_optimizer_step(self, frame: FrameType, optimizer: Optimizer) -> bool:
         """Return whether a step on the same parameters runs inside this one's, as ``super().step()`` does."""
         if self._frame is None or not _is_called_from(frame, self._frame):
             return False
         return not self._buffers or any(p in self._buffers for p in get_params(optimizer))
 
-    def _group_local_tensors(self) -> list[tuple[list[Tensor], list[Tensor]]]:
+    def _group_by_device_and_dtype(self) -> list[tuple[list[Tensor], list[Tensor]]]:
         """Return this process's parameters and buffers by device and dtype, as foreach kernels need them."""
         groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
         for p, buffer in self._buffers.items():
@@ -156,7 +158,7 @@ class _OffsetCleaner:
 
     def drop_offsets(self, optimizer: Optimizer) -> None:
         """Drop the offsets once, but not in the dummy step that comes before loading a checkpoint."""
-        if self.is_due and not _is_state_initialization_step(sys._getframe()):
+        if self.is_due and not _is_dummy_checkpoint_init_step(sys._getframe()):
             self.is_due = False
             for state in optimizer.state.values():
                 if isinstance(state, dict):
@@ -168,7 +170,7 @@ class _OffsetCleaner:
             self.drop_offsets(inner)
 
 
-class _Handler(Protocol):
+class _SyncHandlerProtocol(Protocol):
     """The part of a ``SyncHandler`` that decides in which steps an optimizer looks ahead."""
 
     config: Any
@@ -180,7 +182,9 @@ class _Handler(Protocol):
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool: ...
 
 
-def configure_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> RemovableHandle:
+def configure_look_ahead(
+    optimizer: Optimizer, share: float, handler: _SyncHandlerProtocol
+) -> RemovableHandle:
     """Replace an earlier run's look-ahead by this run's, unless the script has attached its own.
 
     Returns:
@@ -197,7 +201,7 @@ def configure_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) 
     return optimizer.register_step_pre_hook(_OffsetCleaner())
 
 
-def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> LookAhead:
+def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _SyncHandlerProtocol) -> LookAhead:
     """Make an optimizer look ahead in the steps in which ``handler`` averages its gradients.
 
     A format's default applies only where gradients are really quantized.
@@ -207,7 +211,7 @@ def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> 
     """
     if not handler.reduces_gradients:
         raise SettingsError(
-            f"look_ahead={share} was given to a run that only gossips",
+            f"look_ahead={step_fraction} was given to a run that only gossips",
             "only All-Reduce looks ahead",
             "choose topology 'allreduce' or a schedule that ends in it, or set look_ahead to 0",
         )
@@ -219,14 +223,17 @@ def attach_look_ahead(optimizer: Optimizer, share: float, handler: _Handler) -> 
         if (alive := held()) is not None:
             active = alive.keeps_replicas_equal(optimizer) and (
                 given
-                or (alive.quantizes_gradients_of(optimizer) and not _steps_locally(optimizer, alive.models))
+                or (
+                    alive.quantizes_gradients_of(optimizer)
+                    and not _is_stepping_in_no_sync(optimizer, alive.models)
+                )
             )
         return active
 
-    return _RunLookAhead(optimizer, share, is_active)
+    return _RunLookAhead(optimizer, step_fraction, is_active)
 
 
-def clear_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
+def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
     """Zero these parameters' offsets, and return whether they had any.
 
     Replicas whose weights were made equal would otherwise part again in the next step.
@@ -252,19 +259,19 @@ def _register_hook_before(last: int, held: weakref.ref[Any], hook: Callable[...,
     return handle
 
 
-def _steps_locally(optimizer: Optimizer, models: list[nn.Module]) -> bool:
+def _is_stepping_in_no_sync(optimizer: Optimizer, models: list[nn.Module]) -> bool:
     """Return whether the optimizer steps inside DDP's ``no_sync()``, as under ``accelerate.LocalSGD``."""
     unsynced = [model for model in models if not getattr(model, "require_backward_grad_sync", True)]
     return bool(unsynced and find_trained_models(optimizer, unsynced))
 
 
 @cache
-def _announce(share: float) -> None:
+def _print_look_ahead_notice(step_fraction: float) -> None:
     if os.environ.get("RANK", "0") == "0":
-        print_status(f"hf-decentral: the weights are kept {share:g} of a step ahead (look_ahead).")
+        print_status(f"hf-decentral: the weights are kept {step_fraction:g} of a step ahead (look_ahead).")
 
 
-def _find_obstacle(optimizer: Optimizer, has_closure: bool) -> str | None:
+def _find_unsupported_reason(optimizer: Optimizer, has_closure: bool) -> str | None:
     """Return why an optimizer cannot look ahead, or None if it can."""
     if isinstance(optimizer, LBFGS):
         return "it evaluates the model at points of its own"
@@ -275,13 +282,13 @@ def _find_obstacle(optimizer: Optimizer, has_closure: bool) -> str | None:
     return None
 
 
-def _must_create_no_offsets(frame: FrameType) -> bool:
+def _may_load_checkpoint_without_offsets(frame: FrameType) -> bool:
     """Return whether this is a dummy step of torch.distributed.checkpoint whose checkpoint may lack offsets.
 
     That step creates the entries into which a checkpoint is loaded. Others are not loaded, but ``dcp.load``
     raises for an entry that the checkpoint lacks. Only the callers know which checkpoint that is.
     """
-    if not _is_state_initialization_step(frame):
+    if not _is_dummy_checkpoint_init_step(frame):
         return False
     for caller, _ in traceback.walk_stack(frame):
         if caller.f_code.co_name == "_load_optim_state_dict":  # torch's setter accepts missing entries
@@ -303,7 +310,7 @@ def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs:
     return (args[0], lambda: loss, *args[2:]), kwargs
 
 
-def _pop_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
+def _pop_look_ahead_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
     """Take a parameter's offset out of the state, since optimizers initialize a state only if it is empty."""
     offset: Tensor | None = optimizer.state.get(p, {}).pop(OFFSET, None)
     if offset is None or offset.shape != p.shape or is_dtensor(offset) != is_dtensor(p):
@@ -311,33 +318,38 @@ def _pop_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
     return offset if (offset.device, offset.dtype) == (p.device, p.dtype) else offset.to(p.device, p.dtype)
 
 
-def _move_back(params: list[Tensor], buffers: list[Tensor], taken: Tensor | None) -> None:
+def _subtract_offsets_from_params(
+    params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None
+) -> None:
     """Subtract the offsets in ``buffers`` from the parameters, and copy the result into ``buffers``.
 
-    ``taken`` is a boolean scalar on the device; if it is false, nothing changes.
+    ``is_step_taken`` is a boolean scalar on the device; if it is false, nothing changes.
     """
-    if taken is None:
+    if is_step_taken is None:
         torch._foreach_sub_(params, buffers)
         torch._foreach_copy_(buffers, params)
         return
-    gates = [taken.to(params[0])] * len(params)
+    gates = [is_step_taken.to(params[0])] * len(params)
     torch._foreach_addcmul_(params, buffers, gates, -1)
     torch._foreach_lerp_(buffers, params, gates)
 
 
-def _move_ahead(params: list[Tensor], buffers: list[Tensor], taken: Tensor | None, share: float) -> None:
-    """Extend the step from ``buffers`` to ``params`` by ``share``, and leave the offsets in ``buffers``.
+def _extrapolate_params(
+    params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None, step_fraction: float
+) -> None:
+    """Extend the step from ``buffers`` to ``params`` by ``step_fraction``, and leave the offsets in
+    ``buffers``.
 
     The point ahead is rounded first, so an offset is what was really added and bf16 weights do not drift.
     """
-    if taken is None:
-        torch._foreach_lerp_(buffers, params, 1 + share)
+    if is_step_taken is None:
+        torch._foreach_lerp_(buffers, params, 1 + step_fraction)
         torch._foreach_sub_(buffers, params)
         _zero_nonfinite(buffers)
         torch._foreach_add_(params, buffers)
         return
-    gate = taken.to(params[0])
-    torch._foreach_lerp_(buffers, params, [gate * (1 + share)] * len(params))
+    gate = is_step_taken.to(params[0])
+    torch._foreach_lerp_(buffers, params, [gate * (1 + step_fraction)] * len(params))
     torch._foreach_addcmul_(buffers, params, [gate] * len(params), -1)
     _zero_nonfinite(buffers)
     torch._foreach_addcmul_(params, buffers, [gate] * len(params))

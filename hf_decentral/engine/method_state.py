@@ -54,7 +54,7 @@ class PerBucketAveragingStates:
         self.states = []
         self._missing = False
 
-    def create_or_validate(self, buckets: ParameterBuckets) -> None:
+    def create_or_check_loaded_states(self, buckets: ParameterBuckets) -> None:
         """Create each bucket's averaging state, or validate a loaded one. Creating it needs equal weights on
         all workers.
 
@@ -62,7 +62,7 @@ class PerBucketAveragingStates:
             MismatchError: the loaded state belongs to other parameters or to another topology.
             SettingsError: the parameters are complex, and the method needs real ones.
         """
-        plans = [self._plan.get_plan_for_parameter_rule(bucket.rule) for bucket in buckets]
+        plans = [self._plan.get_plan_for_parameter_override(bucket.rule) for bucket in buckets]
         if any(
             plan.method.needs_real_parameters and b.x.is_complex()
             for plan, b in zip(plans, buckets, strict=True)
@@ -96,14 +96,14 @@ class PerBucketAveragingStates:
             for rule in {bucket.rule for bucket in buckets}:
                 pairs = zip(buckets, self.states, strict=True)
                 _warn_if_compression_sends_more(
-                    self._plan.get_plan_for_parameter_rule(rule),
+                    self._plan.get_plan_for_parameter_override(rule),
                     [pair for pair in pairs if pair[0].rule == rule],
                 )
 
     def reset(self, buckets: ParameterBuckets) -> None:
         """Recreate each bucket's averaging state; call it after the workers' weights were made equal."""
         self.clear()
-        self.create_or_validate(buckets)
+        self.create_or_check_loaded_states(buckets)
 
     def state_dict(self) -> list[dict[str, Any]]:
         """Return the averaging method's state of each parameter bucket, for a checkpoint."""
@@ -164,7 +164,7 @@ def _move_state_to_bucket_device(flat_params: Tensor, tensor: Tensor) -> Tensor:
     return tensor.to(flat_params.device)
 
 
-class WeightLoadDetector:
+class LoadStateDictDetector:
     """Detects whether ``model.load_state_dict`` has replaced the weights between two steps.
 
     It compares checksums, so weights that are swapped out and back count as unchanged.

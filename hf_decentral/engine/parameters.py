@@ -32,7 +32,7 @@ def to_local(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def count_copies_within_worker(p: Tensor, shard_count: int) -> int:
+def count_ranks_holding_same_shard(p: Tensor, shard_count: int) -> int:
     """Return how many processes of a sharded worker hold identical data of a parameter: 1 if it is fully
     sharded, ``shard_count`` (the processes per worker) if it is replicated.
     """

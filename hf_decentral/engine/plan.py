@@ -9,9 +9,9 @@ from math import inf
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import GossipPlan
-from hf_decentral.averaging.rules import parse_rules
+from hf_decentral.averaging.rules import parse_per_parameter_rules
 from hf_decentral.codecs.formats import check_gossip_averaging
-from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.topology.combinators import insert_local_steps
@@ -36,22 +36,22 @@ def make_gossip_plan(
     """
     orders = [o.value for o in Order]
     if order not in orders:
-        raise unknown_name("order", order, orders)
+        raise unknown_name_error("order", order, orders)
     if isinstance(topology, str):
         topology = topologies.build(topology, workers, hosts)
     if topology.workers != workers:
         advice = "build the topology for the workers of this run"
-        raise out_of_range(
+        raise out_of_range_error(
             "topology.workers", topology.workers, f"{workers}, the workers of this run", advice
         )
     if not isinstance(bucket_mb, (int, float)) or not 0 < bucket_mb < inf:
-        raise out_of_range("bucket_mb", bucket_mb, "megabytes, more than 0", "leave it out for 4")
-    method, rules = parse_rules(averaging)
+        raise out_of_range_error("bucket_mb", bucket_mb, "megabytes, more than 0", "leave it out for 4")
+    method, rules = parse_per_parameter_rules(averaging)
     for name in (method, *(rule.averaging for rule in rules)):
         check_gossip_averaging(name)
     plan = GossipPlan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
     _check_plan_settings_compatible(plan)
-    return _add_per_rule_subplans(plan)
+    return _add_plans_for_param_patterns(plan)
 
 
 def _check_plan_settings_compatible(plan: GossipPlan) -> None:
@@ -68,7 +68,7 @@ def _check_plan_settings_compatible(plan: GossipPlan) -> None:
         _check_delay(plan, plan.delay)
 
 
-def _add_per_rule_subplans(plan: GossipPlan) -> GossipPlan:
+def _add_plans_for_param_patterns(plan: GossipPlan) -> GossipPlan:
     """Return the gossip settings (``plan``) with a nested plan added for each rule that gives some parameters
     their own averaging method, such as ``*.bias: int8``. Rules that turn averaging off are skipped.
     """

@@ -32,7 +32,7 @@ from hf_decentral.codecs import tiles as tiling
 from hf_decentral.codecs.formats import QUANTIZED, count_hops_between_hosts
 from hf_decentral.codecs.quantizer import Quantizer, TileQuantizer, make_quantizer
 from hf_decentral.codecs.tiles import GradientChunk, Shapes
-from hf_decentral.errors import CheckpointError, SettingsError, unknown_name
+from hf_decentral.errors import CheckpointError, SettingsError, unknown_name_error
 from hf_decentral.transport.collectives import (
     CollectiveKind,
     CollectiveRequest,
@@ -58,7 +58,7 @@ def get_bits_per_element(format_name: str) -> int:
     :class:`SettingsError` for an unknown name.
     """
     if format_name not in QUANTIZED:
-        raise unknown_name("averaging for All-Reduce", format_name, QUANTIZED)
+        raise unknown_name_error("averaging for All-Reduce", format_name, QUANTIZED)
     return QUANTIZED[format_name]
 
 

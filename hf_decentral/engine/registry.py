@@ -25,27 +25,27 @@ _serial = count()
 _handles: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
 
-def register_handle(handle: Any) -> None:
+def register_gossip_handle(handle: Any) -> None:
     """Add a :class:`Gossip` handle to this process's registry, without keeping it alive."""
     _handles[handle] = next(_serial)
 
 
-def unregister_handle(handle: Any) -> None:
+def unregister_gossip_handle(handle: Any) -> None:
     """Remove a :class:`Gossip` handle from this process's registry."""
     _handles.pop(handle, None)
 
 
-def list_handles() -> list[Any]:
+def list_gossip_handles() -> list[Any]:
     """Return the :class:`Gossip` handles of all decentralized optimizers in this process, oldest first."""
     return sorted(_handles, key=_handles.__getitem__)
 
 
-def get_handles_by_id() -> dict[int, Any]:
+def get_gossip_handles_by_id() -> dict[int, Any]:
     """Return this process's :class:`Gossip` handles by creation number, which is the same on every worker."""
-    return {_handles[handle]: handle for handle in list_handles()}
+    return {_handles[handle]: handle for handle in list_gossip_handles()}
 
 
-def find_handle(optimizer: Any) -> Any:
+def find_gossip_handle(optimizer: Any) -> Any:
     """Return an optimizer's :class:`Gossip` handle, or None if it is not decentralized. Wrappers that keep
     the optimizer as ``.optimizer`` are accepted too.
     """
@@ -60,7 +60,7 @@ def notify_averaging_rules_changed() -> None:
     """Make every decentralized optimizer recheck at its next step which parameters it averages, after the
     per-parameter averaging rules have changed.
     """
-    for handle in list_handles():
+    for handle in list_gossip_handles():
         handle.invalidate_parameter_cache()
 
 
@@ -71,7 +71,9 @@ def _close_at_exit() -> None:
     if getattr(sys, "last_type", None) is not None or not dist.is_initialized():
         return  # after an exception the others must see a failure, not a normal end
     # Skip handles that have failed, and those that a forked child has inherited.
-    handles = [handle for handle in list_handles() if handle.lost is None and handle.process == os.getpid()]
+    handles = [
+        handle for handle in list_gossip_handles() if handle.lost is None and handle.process == os.getpid()
+    ]
     for handle in handles:
         handle.transport.shorten_deadline(_EXIT_WAIT_SECONDS)
     for handle in handles:
@@ -79,7 +81,7 @@ def _close_at_exit() -> None:
             if not any(
                 transfer.held for transfer in handle.in_flight_transfers.values()
             ):  # held after a signal
-                handle.finish_exchange()
+                handle.wait_for_exchange()
             handle.transport.close(handle.step)
         except DecentralizedError as error:
             logger.warning("the last exchange did not arrive: %s", error)

@@ -128,7 +128,7 @@ class AdaptiveGossipSchedule:
             self._pending = None
             # Rounding may make the difference slightly negative.
             squared = float((mean[SKETCH_WIDTH] - mean[:SKETCH_WIDTH].square().sum()).clamp(min=0))
-            self.distance = sum(self._transport.gather_shards(squared)) ** 0.5
+            self.distance = sum(self._transport.gather_in_shard_group(squared)) ** 0.5
 
 
 class RandomProjection:

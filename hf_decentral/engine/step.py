@@ -35,13 +35,13 @@ from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import Bucket, BucketTransfer, ParameterBuckets
 from hf_decentral.engine.checks import Describe, check_parameters
-from hf_decentral.engine.gradients import BucketLearningRates, apply_averaging_gradient_hook
+from hf_decentral.engine.gradients import BucketLearningRates, let_averaging_modify_gradients
 from hf_decentral.engine.handshake import (
     broadcast_from_first_worker,
-    build_and_compare_across_ranks,
+    build_and_check_ranks_agree,
     describe_parameters,
 )
-from hf_decentral.engine.method_state import PerBucketAveragingStates, WeightLoadDetector
+from hf_decentral.engine.method_state import LoadStateDictDetector, PerBucketAveragingStates
 from hf_decentral.engine.parameters import get_params, get_trainable_params, reshard_fsdp_modules
 from hf_decentral.engine.plan import make_delay_too_long_error
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
@@ -120,9 +120,9 @@ class GossipStep:
         # A round may start late or be dropped, unless its start changes the weights or the schedule.
         self._can_stop_early = not any(own.method.scales or own.topology.least for own in plans.values())
         self._states = PerBucketAveragingStates(plan, self.transport.local)
-        self._loads: WeightLoadDetector | None = None
+        self._loads: LoadStateDictDetector | None = None
         if self._buckets is not None:
-            self._states.create_or_validate(self._buckets)
+            self._states.create_or_check_loaded_states(self._buckets)
 
     @property
     def workers(self) -> int:
@@ -149,7 +149,7 @@ class GossipStep:
             self.average_with_neighbours()
         buckets = self._rebuild_buckets_if_stale()
         if self.plan.method.gradient is not None:
-            apply_averaging_gradient_hook(
+            let_averaging_modify_gradients(
                 self.plan.method, buckets, self._states.states, stale, self.transport
             )
 
@@ -161,7 +161,7 @@ class GossipStep:
             if self._phase is GossipExchangeStatus.READY:
                 self._rebuild_buckets_if_stale()
                 self.begin_exchange(self.step)
-            self.combine_weights()
+            self.average_with_received_params()
 
     def after_step(self) -> None:
         """Start sending the updated parameters to the neighbours; in the adapt-then-combine order, also wait
@@ -174,9 +174,9 @@ class GossipStep:
                 self.plan.extra_delay_steps
             ):  # apply a delayed round first, since the next may begin in this step
                 self._phase = GossipExchangeStatus.IN_FLIGHT
-                self.combine_weights()
+                self.average_with_received_params()
             self.begin_exchange(self.step)
-            self.combine_weights()
+            self.average_with_received_params()
             self.step += 1
             self._phase = GossipExchangeStatus.READY
         else:
@@ -184,7 +184,7 @@ class GossipStep:
 
     # ---- finish, combine, begin ----
 
-    def finish_exchange(self) -> None:
+    def wait_for_exchange(self) -> None:
         """Wait until all pending gossip messages are sent and received, without changing the parameters.
 
         Raises:
@@ -197,7 +197,7 @@ class GossipStep:
             if self._schedule is not None:
                 self._schedule.wait_for_pending_messages()
 
-    def combine_weights(self) -> None:
+    def average_with_received_params(self) -> None:
         """Average the parameters with those received from the neighbours, each bucket as soon as it has
         arrived. A delayed exchange is applied only once its step is reached.
 
@@ -215,7 +215,8 @@ class GossipStep:
             due = [
                 b
                 for b in buckets
-                if b.in_flight_step is not None and self.step >= b.in_flight_step + plan.extra_delay_steps
+                if b.pending_exchange_step is not None
+                and self.step >= b.pending_exchange_step + plan.extra_delay_steps
             ]
             self._start_postponed_transfers_and_wait(due)
             with self._handle_peer_lost():
@@ -250,7 +251,7 @@ class GossipStep:
         return (
             period[step % len(period)]
             if period
-            else self.plan.get_plan_for_parameter_rule(rule).topology(step)
+            else self.plan.get_plan_for_parameter_override(rule).topology(step)
         )
 
     def _send_bucket(self, bucket: Bucket, index: int, step: int) -> None:
@@ -258,7 +259,7 @@ class GossipStep:
         still in flight.
         """
         plan, round = (
-            self.plan.get_plan_for_parameter_rule(bucket.rule),
+            self.plan.get_plan_for_parameter_override(bucket.rule),
             self._get_gossip_round(bucket.rule, step),
         )
         if bucket.transfer is not None:
@@ -293,7 +294,7 @@ class GossipStep:
         loading other parameters.
         """
         if self.lost is None:
-            self.finish_exchange()
+            self.wait_for_exchange()
         for bucket in self._buckets or ():
             bucket.transfer = None
         self._to_resend.clear()
@@ -331,7 +332,7 @@ class GossipStep:
         if buckets is None or not buckets.matches_param_layout(
             buckets.params if unchanged else get_trainable_params(self.optimizer)
         ):
-            self.apply_rules()
+            self.match_params_to_averaging_rules()
             if buckets is not None:
                 self.discard_exchange()  # a delayed exchange belongs to the old buckets
             buckets = self._buckets = self._build_buckets(get_trainable_params(self.optimizer))
@@ -349,7 +350,7 @@ class GossipStep:
         """
         transport, old, states = self.transport, self._buckets, self._states
         stack = len(transport.local) if len(transport.local) > 1 else 0
-        build_and_compare_across_ranks(
+        build_and_check_ranks_agree(
             transport,
             partial(check_parameters, params, stack, self.describe_parameter, transport.shard_group),
             lambda _: describe_parameters(params, self.describe_parameter),
@@ -357,19 +358,21 @@ class GossipStep:
         kept = set(map(id, params))
         for p in old.params if old is not None else ():
             if id(p) not in kept:
-                consensus.average_(p, transport)
+                consensus.average_over_workers_(p, transport)
         broadcast_from_first_worker(transport, [p for p in params if id(p) not in self._synchronized])
         if (old is not None and not states.stateless) or states.is_missing_from_checkpoint:
             for p in params:  # the method's new state must start from equal weights
-                consensus.average_(p, transport)
+                consensus.average_over_workers_(p, transport)
             states.clear()
         with torch.inference_mode(False), torch.no_grad():
             buckets = ParameterBuckets(params, stack, self.plan.bucket_mb, len(transport.shard_group))
         # A method may refuse the shards of only one process.
-        build_and_compare_across_ranks(transport, partial(states.create_or_validate, buckets), lambda _: ())
+        build_and_check_ranks_agree(
+            transport, partial(states.create_or_check_loaded_states, buckets), lambda _: ()
+        )
         return buckets
 
-    def apply_rules(self) -> None:
+    def match_params_to_averaging_rules(self) -> None:
         """Match the per-parameter averaging rules against the names of the model's parameters and buffers,
         including new ones, and mark each with its rule.
         """
@@ -454,7 +457,7 @@ class GossipStep:
 
         with self._handle_peer_lost():
             for transfer in self.in_flight_transfers.values():
-                transfer.start_if_held()
+                transfer.start_if_postponed()
             if stopping.probe is not None and transfers and self.can_abandon_exchanges:
                 self.waiting_since = time.monotonic()
                 try:  # in the background, since nothing wakes a thread that waits inside gloo
@@ -470,7 +473,7 @@ def assign_averaging_rules(
     that only other optimizers train are skipped.
     """
     own = get_params(optimizer)
-    trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_handles()]
+    trained = [set(map(id, get_params(handle.optimizer))) for handle in registry.list_gossip_handles()]
     others = [params for params in trained if params.isdisjoint(map(id, own))]
     rules.assign_averaging_rules_to_tensors(model, own, averaging_rules, set().union(*others))
     registry.notify_averaging_rules_changed()

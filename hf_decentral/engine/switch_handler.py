@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.codecs.formats import get_gossip_averaging_fallback
+from hf_decentral.codecs.formats import get_gossip_compatible_averaging
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import gossip
 from hf_decentral.engine.gossip_handler import GossipHandler
@@ -49,7 +49,8 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
         begins, active, params = self._switch_step, self._active, {id(p) for p in model.parameters()}
         return lambda: any(
-            h.step >= begins and (h in active or h.averages_any_of(params)) for h in registry.list_handles()
+            h.step >= begins and (h in active or h.averages_any_of(params))
+            for h in registry.list_gossip_handles()
         )
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
@@ -65,7 +66,7 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         phase = {
             "topology": rounds,
             "hosts": hosts,
-            "averaging": get_gossip_averaging_fallback(options["averaging"]),
+            "averaging": get_gossip_compatible_averaging(options["averaging"]),
         }
         super()._decentralize_optimizer(optimizer, model, options | phase)
         schedule_global_average(self._switch_step, optimizer, model)
@@ -75,11 +76,11 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         if gossip(optimizer).step > self._switch_step:
             super()._count_gradient_bytes(optimizer, args, kwargs)
 
-    def reset(self) -> None:
+    def release_models_and_optimizers(self) -> None:
         """Drop the models and optimizers, so that those prepared next start with gossip again."""
         self._active.clear()
         self._scale_is_shared = False
-        super().reset()
+        super().release_models_and_optimizers()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Give all workers the smallest GradScaler scale, once, when training switches from gossip to
@@ -131,7 +132,7 @@ def schedule_global_average(step: int, optimizer: Optimizer, model: nn.Module) -
     def after_step(*_: Any) -> None:
         if due and handle.step == step:  # the count advances only after the outermost of nested steps
             handle.average_parameters(model)
-            consensus.average_moments(optimizer, handle.transport)
+            consensus.average_optimizer_state(optimizer, handle.transport)
 
     optimizer.register_step_pre_hook(before_step)
     optimizer.register_step_post_hook(after_step)

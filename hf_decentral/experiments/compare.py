@@ -86,7 +86,7 @@ def _compute_loss_gaps_by_seed(method_runs: MethodRuns, baseline: MethodRuns) ->
     return [loss / target - 1 for loss, target in pairs if target]
 
 
-def describe_outcomes(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
+def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
     """Return one sentence per method that compares its loss and time with the baseline's, best first.
 
     Only final losses are compared. Comparing losses in mid-run would favour runs with a longer learning rate

@@ -10,7 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import DataError, SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.catalog import Flags
 from hf_decentral.timing.units import parse_bit_rate
@@ -73,13 +73,15 @@ class Experiment:
     def __post_init__(self) -> None:
         self._check_time_limit()
         if parse_bit_rate(self.link) and self.hosts > 1:
-            raise out_of_range("--link", self.link, "no emulated link between real hosts", "add --hosts 1")
+            raise out_of_range_error(
+                "--link", self.link, "no emulated link between real hosts", "add --hosts 1"
+            )
         if self.workers % self.hosts:
             expected = f"a multiple of --hosts {self.hosts}"
-            raise out_of_range("--workers", self.workers, expected, "count the workers of all hosts")
+            raise out_of_range_error("--workers", self.workers, expected, "count the workers of all hosts")
         for name in self.variant_flags:
             if name not in self.variants:
-                raise unknown_name("variant in --set:", name, self.variants)
+                raise unknown_name_error("variant in --set:", name, self.variants)
         for name, instead in _RESERVED.items():
             if any(name in flags for flags in (self.flags, *self.variant_flags.values())):
                 raise SettingsError(
@@ -90,16 +92,20 @@ class Experiment:
         trains = [catalog.get_variant(name).requires_training for name in self.variants]
         if not trains[0] or (self.task != "translation" and not all(trains)):
             expected = "'untouched' only for translation, and after the baseline"
-            raise out_of_range("--variants", ",".join(self.variants), expected, "move it or leave it out")
+            raise out_of_range_error(
+                "--variants", ",".join(self.variants), expected, "move it or leave it out"
+            )
         self._check_data_flags({**self.recipe_values, **self.flags})
 
     def _check_time_limit(self) -> None:
         if self.seconds is None:
             return
         if not 0 < self.seconds < math.inf:
-            raise out_of_range("--seconds", self.seconds, "a number above 0", "give the time of each run")
+            raise out_of_range_error(
+                "--seconds", self.seconds, "a number above 0", "give the time of each run"
+            )
         if self.task != "gpt2":
-            raise out_of_range("--seconds", self.seconds, "it only for gpt2", "give --steps instead")
+            raise out_of_range_error("--seconds", self.seconds, "it only for gpt2", "give --steps instead")
         if any("max_steps" in flags for flags in (self.flags, *self.variant_flags.values())):
             raise SettingsError(
                 "both --seconds and a number of steps were given",

@@ -31,7 +31,7 @@ def describe_tokenizer(tokenizer: Any) -> str:
     return f"{len(tokenizer):,} tokens ({hash_json(tokenizer.get_vocab())})"
 
 
-def describe_pairs(splits: Mapping[str, Any]) -> str:
+def describe_translation_data(splits: Mapping[str, Any]) -> str:
     """Return a short text that identifies translation data: the size of each split, and a hash of sampled
     sentences.
     """
@@ -40,7 +40,7 @@ def describe_pairs(splits: Mapping[str, Any]) -> str:
     return f"{sizes} pairs ({hash_json(sample)})"
 
 
-def describe_text(data: Any) -> str:
+def describe_pretraining_data(data: Any) -> str:
     """Return a short text that identifies pretraining data: token counts and a hash of sampled tokens, or for
     a stream a hash of its first documents.
     """

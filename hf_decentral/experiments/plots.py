@@ -8,7 +8,11 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral import pictures
-from hf_decentral.experiments.compare import describe_outcomes, format_duration, get_final_validation_loss
+from hf_decentral.experiments.compare import (
+    describe_methods_vs_baseline,
+    format_duration,
+    get_final_validation_loss,
+)
 from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
 from hf_decentral.experiments.tables import ROWS, format_metric_cell
 
@@ -52,10 +56,12 @@ def plot_comparison(
         axes["tokens"].set(xlabel="tokens", title="loss per token")
         axes["tokens"].ticklabel_format(axis="x", style="sci", scilimits=(0, 5))
     figure.suptitle(
-        textwrap.fill("".join(describe_outcomes(methods)[:1]), 110), fontweight="bold", parse_math=False
+        textwrap.fill("".join(describe_methods_vs_baseline(methods)[:1]), 110),
+        fontweight="bold",
+        parse_math=False,
     )
     figure.supxlabel(setup_text, fontsize=10, color="0.3", parse_math=False)
-    pictures.save(figure, path)
+    pictures.save_figure(figure, path)
 
 
 def _choose_line_styles(methods: Sequence[MethodRuns]) -> list[Style]:

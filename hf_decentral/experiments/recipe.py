@@ -23,10 +23,10 @@ from hf_decentral.config.options import option
 from hf_decentral.config.settings import get_settings_from_flags
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
 
-__all__ = ["check_minimums", "option", "parse"]
+__all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
 
 logger = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class _HelpFormatter(ArgumentDefaultsHelpFormatter):
         return action.help if action.default is None else super()._get_help_string(action)
 
 
-def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
+def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
     """Parse the command line into a dataclass with one field per flag; flags override ``--recipe``.
 
     Raises:
@@ -64,7 +64,7 @@ def parse(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
     if unknown:
         flag = next((word for word in unknown if word.startswith("-")), unknown[0])
         flags = [name for name in parser._option_string_actions if name.startswith("--")]
-        raise unknown_name("flag", flag.split("=")[0], flags)
+        raise unknown_name_error("flag", flag.split("=")[0], flags)
     if given.recipe is not None:
         types = get_type_hints(kind)
         known = {
@@ -87,7 +87,7 @@ def check_minimums(settings: object, smallest: int, names: Sequence[str]) -> Non
         value = getattr(settings, name)
         if value is not None and not value >= smallest:
             expected = f"a {'whole ' * isinstance(value, int)}number, {smallest} or more"
-            raise out_of_range(f"--{name}", value, expected, "correct the flag or the recipe")
+            raise out_of_range_error(f"--{name}", value, expected, "correct the flag or the recipe")
 
 
 def _read_args_file() -> list[str]:
@@ -151,7 +151,7 @@ def _convert_recipe_values(
     values = {}
     for name, node in nodes.items():
         if name not in flags:
-            raise unknown_name(f"setting in {path}:", name, [*flags, ALLREDUCE])
+            raise unknown_name_error(f"setting in {path}:", name, [*flags, ALLREDUCE])
         if node.tag == f"{_TAG}null" and not node.value:
             logger.warning("%s gives no value for %s; the default is used", path, name)
         try:

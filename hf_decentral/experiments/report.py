@@ -17,7 +17,7 @@ from hf_decentral.experiments.compare import (
     add_estimated_transfer_time,
     add_time_to_baseline_loss,
     describe_equivalent_gpu_cluster,
-    describe_outcomes,
+    describe_methods_vs_baseline,
     list_setup_mismatches,
 )
 from hf_decentral.experiments.results import MethodRuns, read_run
@@ -63,7 +63,7 @@ class MethodComparison:
         """Print tables, conclusions and warnings."""
         computed = self.computed_link is not None
         console.print(tables.build_comparison_table(self.methods, computed))
-        lines = describe_outcomes(self.methods)
+        lines = describe_methods_vs_baseline(self.methods)
         if self.equivalent_gpu_cluster_note:
             lines.append(self.equivalent_gpu_cluster_note)
         if any(method.get_values_per_seed("bleu_p_value") for method in self.methods):
@@ -95,7 +95,7 @@ class MethodComparison:
         content: dict[str, Any] = {
             "about": self.about,
             "times": "computed" if self.computed_link else "measured",
-            "verdict": describe_outcomes(self.methods),
+            "verdict": describe_methods_vs_baseline(self.methods),
             "similar_cluster": self.equivalent_gpu_cluster_note,
             "warnings": [*self.mismatches, *self.notes],
             "methods": [_collect_metric_statistics(method) for method in self.methods],
@@ -123,7 +123,7 @@ def _collect_metric_statistics(method_runs: MethodRuns) -> dict[str, Any]:
 
 
 def compare_run_folders(
-    folders_by_method: Sequence[Group], computed_link: str | None = None
+    folders_by_method: Sequence[Group], assumed_bandwidth: str | None = None
 ) -> MethodComparison:
     """Read each method's run folders, and return their comparison with the first method (the baseline), seed
     by seed.
@@ -131,7 +131,7 @@ def compare_run_folders(
     methods = [
         MethodRuns([read_run(folder, label) for folder in folders]) for label, folders in folders_by_method
     ]
-    if rate := parse_bit_rate(computed_link or "none"):
+    if rate := parse_bit_rate(assumed_bandwidth or "none"):
         for run in (run for method in methods for run in method.runs):
             add_estimated_transfer_time(run, rate)
     add_time_to_baseline_loss(methods)
@@ -148,7 +148,7 @@ def compare_run_folders(
             f"METEOR is missing for {lacking}: no WordNet was found (python -m nltk.downloader wordnet)"
         )
     return MethodComparison(
-        methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), computed_link
+        methods, list(dict.fromkeys(different)), list(dict.fromkeys(notes)), assumed_bandwidth
     )
 
 

@@ -17,7 +17,7 @@ from hf_decentral.config.flag_values import (
     parse_name_list,
 )
 from hf_decentral.config.options import option
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.experiment import Experiment, build_data_flags, build_steps_flags, parse_flags
 
@@ -88,7 +88,7 @@ class ReproduceSettings:
         if self.model is not None:
             if self.task != "translation":
                 advice = "set the shape of GPT-2 instead: -- --n_layer 6 --n_embd 384"
-                raise out_of_range("--model", self.model, "it only for translation", advice)
+                raise out_of_range_error("--model", self.model, "it only for translation", advice)
             flags["model"] = self.model
         return flags | parse_flags(self.script_flags or ())
 
@@ -97,7 +97,9 @@ class ReproduceSettings:
         for text in self.set or ():
             match = re.fullmatch(r"(.+?):(?:--)?([\w-]+=.*)", text)
             if match is None:
-                raise out_of_range("--set", text, "VARIANT:FLAG=VALUE", "write, for example, aer:lr=1e-3")
+                raise out_of_range_error(
+                    "--set", text, "VARIANT:FLAG=VALUE", "write, for example, aer:lr=1e-3"
+                )
             flags.setdefault(match[1], {}).update(parse_flags([f"--{match[2]}"]))
         return flags
 

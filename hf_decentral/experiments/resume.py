@@ -61,7 +61,7 @@ class RunFolderState:
 
     def list_changed_settings(self) -> list[str]:
         """List how the settings of the folder's results or checkpoints differ from the job's."""
-        if not self.finished and not self._checkpoints.list_all():
+        if not self.finished and not self._checkpoints.list_all_checkpoints():
             return []
         try:
             before: dict[str, Any] = dict(json.loads((self.job.folder / RECORD).read_text(encoding="utf-8")))
@@ -96,7 +96,7 @@ class RunFolderState:
         folder = self.job.folder
         try:
             if overwrite and self.list_changed_settings():
-                for checkpoint in self._checkpoints.list_all().values():
+                for checkpoint in self._checkpoints.list_all_checkpoints().values():
                     shutil.rmtree(checkpoint)
             if not self.get_resume_flags():
                 for name in _RESULTS:

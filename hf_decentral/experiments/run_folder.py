@@ -93,7 +93,7 @@ class RunFolder:
                 "continue with --lighthouse, or with --resume and a slot-K folder in it as --output_dir",
             )
         if resume and not complete:
-            broken = ", ".join(path.name for path in self._directory.list_all().values())
+            broken = ", ".join(path.name for path in self._directory.list_all_checkpoints().values())
             raise CheckpointError(
                 f"{str(self._directory.folder)!r} holds no complete checkpoint"
                 + (f" (only incomplete ones: {broken})" if broken else ""),
@@ -104,7 +104,7 @@ class RunFolder:
             self._check_same_settings(settings, immutable_keys)
         elif self.accelerator.is_local_main_process:  # of each host: they may not share the folder
             self.output.mkdir(parents=True, exist_ok=True)
-            self.write("settings.json", settings)
+            self.write_json("settings.json", settings)
 
     def _check_same_settings(self, settings: Mapping[str, Any], immutable_keys: Iterable[str]) -> None:
         """Compare a resumed run's settings with the saved ones. Raise if one named in ``immutable_keys`` has
@@ -139,21 +139,21 @@ class RunFolder:
 
     def list_checkpoints(self) -> list[Path]:
         """Return the complete checkpoints, oldest first."""
-        return list(self._directory.list_complete().values())
+        return list(self._directory.list_complete_checkpoints().values())
 
-    def save(self, step: int) -> Path:
+    def save_checkpoint(self, step: int) -> Path:
         """Save a checkpoint of every worker's model and registered state, keeping the latest two. Collective.
 
         Raises:
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
-        path = self._directory.get_path(step, digits=8)
+        path = self._directory.get_checkpoint_path(step, digits=8)
         self.accelerator.save_state(str(path))
         if self.accelerator.is_local_main_process:
             self._directory.rotate_checkpoints(_KEPT_CHECKPOINTS, candidates=self.list_checkpoints())
         return path
 
-    def load(self, optimizer: Optimizer) -> None:
+    def load_latest_checkpoint(self, optimizer: Optimizer) -> None:
         """Load the latest checkpoint that all workers have. Collective.
 
         The optimizer's hyperparameters come from the checkpoint. Worker 0 warns if the script set other
@@ -185,13 +185,13 @@ class RunFolder:
         """
         return truncate_metrics(self.output, step) if self.accelerator.is_main_process else {}
 
-    def log(self, line: Mapping[str, Any]) -> None:
+    def log_metrics(self, line: Mapping[str, Any]) -> None:
         """Append a line to metrics.jsonl on worker 0, and pass it to the Accelerator's trackers."""
         if self.accelerator.is_main_process:
             append_metrics(self.output, line)
         self.accelerator.log({name: value for name, value in line.items() if name != "step"}, line["step"])
 
-    def write(self, name: str, content: Mapping[str, Any]) -> None:
+    def write_json(self, name: str, content: Mapping[str, Any]) -> None:
         """Write a small JSON file atomically. Non-finite numbers become null."""
         files.write_json(self.output / name, files.to_jsonable(content))
 
@@ -202,7 +202,7 @@ def can_resume(plugin: DecentralizedPlugin, output: str) -> bool:
     return any(plugin.handler.gather(latest is not None))
 
 
-def get_slot_folder(output: str, slot: int | None) -> str:
+def get_host_output_folder(output: str, slot: int | None) -> str:
     """Return the subfolder of ``output`` for the host with index ``slot`` in a fault-tolerant run.
 
     Raise if ``output`` already holds checkpoints of a run without fault tolerance.

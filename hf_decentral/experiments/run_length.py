@@ -12,7 +12,7 @@ from hf_decentral.timing.units import parse_bit_rate
 if TYPE_CHECKING:
     from torch.optim.lr_scheduler import LambdaLR
 
-    from hf_decentral.plugin.meter import Meter
+    from hf_decentral.plugin.meter import ThroughputMeter
     from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 
@@ -58,7 +58,9 @@ class TrainingDuration:
                 return
             yield step
 
-    def update_total_steps(self, step: int, meter: Meter, gather: Callable[[float], list[float]]) -> None:
+    def update_total_steps(
+        self, step: int, meter: ThroughputMeter, gather: Callable[[float], list[float]]
+    ) -> None:
         """Re-estimate how many steps fit into the time limit, if a new estimate is due at ``step``.
 
         Collective.
@@ -66,7 +68,7 @@ class TrainingDuration:
         if self._seconds is None or step < self._next_estimate:
             return
         meter.update_totals(step)
-        totals = meter.totals()
+        totals = meter.get_time_and_byte_totals()
         transfer = 8 * totals["sent_bytes"] / self._rate if self._rate else 0
         spent = gather(totals["seconds"] + transfer)[0]  # worker 0's clock is the one in the summary
         if self._first is None:

@@ -26,7 +26,7 @@ class MetricsLogCallback(StepTimer):
         """Start metrics.jsonl; a resumed run keeps the lines and totals up to its checkpoint."""
         if state.is_world_process_zero:
             mark_unfinished(Path(args.output_dir))
-            self.meter.resume(truncate_metrics(Path(args.output_dir), state.global_step))
+            self.meter.restore_totals(truncate_metrics(Path(args.output_dir), state.global_step))
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Create metrics.jsonl, or truncate it to the checkpoint from which the run resumes."""
@@ -46,5 +46,5 @@ class MetricsLogCallback(StepTimer):
 
     def _append_metrics_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
         if state.is_world_process_zero:
-            line = {"step": state.global_step, **self.meter.totals(), **values}
+            line = {"step": state.global_step, **self.meter.get_time_and_byte_totals(), **values}
             append_metrics(Path(args.output_dir), line)

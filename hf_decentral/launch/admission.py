@@ -68,7 +68,7 @@ class MachineAdmitter:
             return _SUSPECT_SECONDS  # a silent machine probably caused these failures
         return self._offer.silence_seconds
 
-    def _post_membership_decision(self, message: Message, *machine_ids: str) -> None:
+    def _announce_admit_or_drop(self, message: Message, *machine_ids: str) -> None:
         self._decided.update(machine_ids)
         self._session.log.post(message)
 
@@ -98,12 +98,12 @@ class MachineAdmitter:
     def _drop_machine(self, machine: str, reason: str) -> None:
         if machine not in self._lost:
             self._lost.add(machine)
-            self._post_membership_decision(MachineLostNotice(self._first.id, machine, reason), machine)
+            self._announce_admit_or_drop(MachineLostNotice(self._first.id, machine, reason), machine)
 
     def _start_connection_tests(self, machines: list[MachineInfo], new_ids: list[str]) -> None:
         self._checks += 1
         by_rank = sorted(machines, key=lambda machine: machine.rank)
-        self._post_membership_decision(
+        self._announce_admit_or_drop(
             ConnectionTestRequest(self._first.id, secrets.token_hex(4), by_rank, new_ids), *new_ids
         )
 
@@ -156,7 +156,7 @@ class MachineAdmitter:
             ]
             self._start_connection_tests([*present, replace(machine, rank=(former or free)[0])], [machine.id])
         else:
-            self._post_membership_decision(RunFullNotice(self._first.id, machine.id), machine.id)
+            self._announce_admit_or_drop(RunFullNotice(self._first.id, machine.id), machine.id)
 
 
 def _is_same_machine(machine: MachineInfo, other_machine: MachineInfo) -> bool:

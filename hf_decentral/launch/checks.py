@@ -62,14 +62,14 @@ def find_mismatch_and_link_errors(
             problems += _find_script_and_version_mismatches(announcement, first, machine)
             problems += _find_setting_mismatches(announcement, first, machine)
     if len(test_request.machines) == announcement.machines:
-        problems += find_balance_errors(announcement.settings.get("balance", ""), test_request.machines)
+        problems += find_balance_flag_errors(announcement.settings.get("balance", ""), test_request.machines)
     for source, target in permutations(test_request.machines, 2):
         if links.get(source.id, {}).get(target.id, ConnectionTestResult()).problem:
             return [*problems, _make_connection_error(source, target, links)]
     return problems
 
 
-def find_balance_errors(balance: str, machines: Sequence[MachineInfo]) -> Iterator[SettingsError]:
+def find_balance_flag_errors(balance: str, machines: Sequence[MachineInfo]) -> Iterator[SettingsError]:
     """Yield an error if fixed speeds fit neither the machines nor their workers, before any script starts."""
     if balance in ("", EQUAL, SPEED):
         return

@@ -46,7 +46,7 @@ class _OutputRelay:
             self._reader, self.writer = os.pipe()
         threading.Thread(target=self._forward_output, daemon=True).start()
 
-    def drain(self) -> None:
+    def wait_until_forwarded(self) -> None:
         """Wait briefly until the worker's output so far has been forwarded. Its children may keep writing."""
         for _ in range(20):
             time.sleep(_POLL_SECONDS / 5)
@@ -104,8 +104,8 @@ def main(folder: str, *command: str) -> None:
     threading.Thread(target=_kill_group_when_launcher_exits, args=(folder,)).start()
     threading.Thread(target=_forward_signal_from_file, args=(folder,), daemon=True).start()
     status = worker.wait()
-    errors.drain()
-    output.drain()
+    errors.wait_until_forwarded()
+    output.wait_until_forwarded()
     report = {"rank": os.environ["RANK"], "status": status, "output": errors.tail.decode(errors="replace")}
     write_atomically(os.path.join(folder, f"{os.environ['LOCAL_RANK']}.json"), json.dumps(report))
 

@@ -52,7 +52,7 @@ def launch(options: LaunchOptions) -> int:
     for target in options.ssh:
         make_ssh_command(options.ssh_command, target, [])
     addresses.get_socket_ifname_address()
-    for flag in options.launcher_flags_after_script:
+    for flag in options.misplaced_launcher_flags:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )

@@ -6,7 +6,7 @@ import ipaddress
 import math
 from dataclasses import dataclass, field
 
-from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.launch.addresses import PORT
 
 COMPARED = ("versions", "script", "arguments")
@@ -45,20 +45,20 @@ class LaunchOptions:
     def __post_init__(self) -> None:
         self._check_flags_match_machine_role()
         if self.address and not _is_ip_address(self.address):
-            raise out_of_range(
+            raise out_of_range_error(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
             )
         for name, (least, most) in _RANGES.items():
             value = getattr(self, name)
             if value is not None and not least <= value <= most:
                 expected = f"{least} or more" if most == math.inf else f"{least} to {most}"
-                raise out_of_range(_format_flag(name), value, expected, "give another number")
+                raise out_of_range_error(_format_flag(name), value, expected, "give another number")
         if self.num_machines <= len(self.ssh):
             expected = f"at least {len(self.ssh) + 1}: this machine and those of --ssh"
-            raise out_of_range("--machines", self.machines, expected, "leave it out")
+            raise out_of_range_error("--machines", self.machines, expected, "leave it out")
         for name in self.allow_different:
             if name not in COMPARED:
-                raise unknown_name("value of --allow-different", name, COMPARED)
+                raise unknown_name_error("value of --allow-different", name, COMPARED)
 
     @property
     def num_machines(self) -> int:
@@ -73,7 +73,7 @@ class LaunchOptions:
         return PORT if self.port is None else self.port
 
     @property
-    def launcher_flags_after_script(self) -> list[str]:
+    def misplaced_launcher_flags(self) -> list[str]:
         """The launcher's flags that were given after the script's name, where they go to the script
         instead.
         """

@@ -19,7 +19,7 @@ _ELASTIC = ("lighthouse", "slot", "slots")
 _DEFAULT = {f"{_PREFIX}DEFAULT_AVERAGING": "int4"}
 
 
-def parse_set_flags(assignments: Sequence[str]) -> dict[str, str]:
+def parse_name_value_settings(assignments: Sequence[str]) -> dict[str, str]:
     """Parse the ``NAME=VALUE`` arguments of ``--set`` into a dict."""
     settings = {}
     for assignment in assignments:

@@ -24,7 +24,7 @@ from torch.optim.optimizer import (
     _default_to_fused_or_foreach,  # torch's own answer to "loops or foreach here?"
 )
 
-from hf_decentral.errors import ParameterError, out_of_range, unknown_name
+from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
 
 HORIZONS = ("windows", "steps")
 
@@ -97,7 +97,7 @@ class AccumAdam(Optimizer):
             if foreach is None:
                 parameters = [tensor.parameter for tensor in tensors]
                 foreach = _default_to_fused_or_foreach(parameters, differentiable=False, use_fused=False)[1]
-            for step, together in _advance_steps_and_batch_parameters(tensors, foreach):
+            for step, together in _increment_steps_and_group_params(tensors, foreach):
                 rule = _StepCoefficients.for_step(step, group, self._decoupled)
                 if foreach:
                     _multi_tensor_step(rule, *map(list, zip(*together, strict=True)))
@@ -201,7 +201,7 @@ class _StepCoefficients(NamedTuple):
         )
 
 
-def _advance_steps_and_batch_parameters(
+def _increment_steps_and_group_params(
     tensors: list[_ParameterState], foreach: bool
 ) -> Iterator[tuple[int, list[_ParameterState]]]:
     """Increment each parameter's step counter, and yield ``(step, parameters)`` batches for one update call
@@ -281,15 +281,17 @@ def _multi_tensor_step(
 def _check_param_group(group: dict[str, Any], optimizer: str) -> None:
     for name, value in (("lr", group["lr"]), ("eps", group["eps"]), ("weight_decay", group["weight_decay"])):
         if not 0 <= float(value) < float("inf"):
-            raise out_of_range(name, value, "a finite number that is not negative", "give 0 or more")
+            raise out_of_range_error(name, value, "a finite number that is not negative", "give 0 or more")
     betas = group["betas"]
     if len(betas) != 2 or not all(0 <= float(beta) < 1 for beta in betas):
-        raise out_of_range("betas", betas, "two numbers, each in [0, 1)", "Adam's are (0.9, 0.999)")
+        raise out_of_range_error("betas", betas, "two numbers, each in [0, 1)", "Adam's are (0.9, 0.999)")
     accum = group["accum"]
     if isinstance(accum, bool) or not isinstance(accum, int) or accum < 1:
-        raise out_of_range("accum", accum, "a whole number of steps, at least 1", "1 makes it plain Adam")
+        raise out_of_range_error(
+            "accum", accum, "a whole number of steps, at least 1", "1 makes it plain Adam"
+        )
     if group["horizon"] not in HORIZONS:
-        raise unknown_name("horizon", group["horizon"], HORIZONS)
+        raise unknown_name_error("horizon", group["horizon"], HORIZONS)
     for parameter in group["params"]:
         if parameter.is_complex():
             raise ParameterError(

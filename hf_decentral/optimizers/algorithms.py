@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from hf_decentral.averaging import OPTIONAL_CODECS
-from hf_decentral.errors import SettingsError, out_of_range, unsupported_period_error
+from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
 from hf_decentral.names import NameRegistry, split_outside_parentheses
 
 
@@ -43,20 +43,20 @@ class Algorithm:
         """Whether the user chooses the topology; False if the algorithm fixes its own."""
         return "{topology}" in self.topology
 
-    def with_period(self, period: int | None) -> Algorithm:
+    def with_averaging_period(self, period: int | None) -> Algorithm:
         """Return a copy of the algorithm that averages every ``period`` steps; None keeps the current
         period.
         """
         if period is None:
             return self
         if period < 1:
-            raise out_of_range("period", period, "1 or more", "1 is a round in every step")
+            raise out_of_range_error("period", period, "1 or more", "1 is a round in every step")
         if self.alone and period != self.period and "{period}" not in self.topology:
             raise _unchangeable_setting_error(str(self), "period", self.period, period)
         if "{period}" not in self.topology:
             if _get_bare_method_name(self.averaging) == "blend":
                 expected = f"none: {self} averages one fragment in every step"
-                raise out_of_range("period", period, expected, f"write averaging='blend({period})'")
+                raise out_of_range_error("period", period, expected, f"write averaging='blend({period})'")
             own = not self.takes_any_topology
             raise unsupported_period_error(str(self), self.topology if own else "...", period, own)
         return replace(self, period=period)
@@ -94,7 +94,7 @@ class Algorithm:
         """
         return self.topology.format(topology=topology, period=self.period)
 
-    def to_arguments(self, topology: str) -> dict[str, Any]:
+    def to_decentralize_kwargs(self, topology: str) -> dict[str, Any]:
         """Return the keyword arguments of ``decentralize()`` that run this algorithm."""
         return {
             "topology": self.format_topology(topology),

@@ -10,7 +10,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.errors import DecentralizedError, ParameterError, SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import (
+    DecentralizedError,
+    ParameterError,
+    SettingsError,
+    out_of_range_error,
+    unknown_name_error,
+)
 from hf_decentral.names import NameRegistry, import_object
 from hf_decentral.names import RegistryEntry as AnyRow
 
@@ -32,7 +38,7 @@ class OptimizerEntry(AnyRow):
     model_home: str = ""  # the dotted path of the function that builds it from a model
 
     @property
-    def from_model_factory(self) -> Callable[..., Optimizer] | None:
+    def factory_taking_whole_model(self) -> Callable[..., Optimizer] | None:
         """The function that builds this optimizer from a whole model, as Muon needs; None if the usual
         weight-decay param groups are enough.
         """
@@ -63,10 +69,10 @@ def names() -> list[str]:
 
 def get_optimizer_argument_names(name: str) -> frozenset[str]:
     """Return the settings that an optimizer takes, for example ``{"lr", "betas", …}``."""
-    return frozenset(inspect.signature(get_row(name).make).parameters) - {"params"}
+    return frozenset(inspect.signature(get_optimizer_entry(name).make).parameters) - {"params"}
 
 
-def get_row(name: str) -> OptimizerEntry:
+def get_optimizer_entry(name: str) -> OptimizerEntry:
     """Return the registry entry of an optimizer, given its name or an alias."""
     return OPTIMIZERS[_resolve_optimizer_name(name)]
 
@@ -118,13 +124,13 @@ def build(
     check_settings(key, given)
     model = params_or_model if isinstance(params_or_model, nn.Module) else None
     scale = _resolve_embedding_lr_scale(
-        embedding_scale, key, pregrouped=model is None or row.from_model_factory is not None
+        embedding_scale, key, pregrouped=model is None or row.factory_taking_whole_model is not None
     )
     try:
         if model is None:
             optimizer: Optimizer = row.make(params_or_model, **given)
-        elif row.from_model_factory is not None:
-            optimizer = row.from_model_factory(model, **given)
+        elif row.factory_taking_whole_model is not None:
+            optimizer = row.factory_taking_whole_model(model, **given)
         else:
             decay = given.get("weight_decay", inspect.signature(row.make).parameters["weight_decay"].default)
             optimizer = row.make(make_weight_decay_groups(model, decay), **given)
@@ -147,7 +153,7 @@ def _resolve_embedding_lr_scale(scale: float | None, optimizer: str, pregrouped:
     if scale is None or scale == 1:
         return 1.0
     if not scale > 0:
-        raise out_of_range("embedding_scale", scale, "a number above 0", "1 is the rate of the rest")
+        raise out_of_range_error("embedding_scale", scale, "a number above 0", "1 is the rate of the rest")
     if pregrouped:
         raise SettingsError(
             f"embedding_scale was given for {optimizer!r}",
@@ -202,7 +208,7 @@ def _resolve_optimizer_name(name: str) -> str:
     for key, row in OPTIMIZERS.items():
         if typed in (key, *row.aliases):
             return key
-    raise unknown_name("optimizer", name, names())
+    raise unknown_name_error("optimizer", name, names())
 
 
 def find_embeddings_and_head(model: nn.Module) -> set[int]:

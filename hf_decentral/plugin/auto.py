@@ -18,13 +18,13 @@ from torch.optim import Optimizer
 
 from hf_decentral import files
 from hf_decentral.codecs.formats import PLAIN
-from hf_decentral.config.hosts import assign_training_workers_to_hosts
+from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
 from hf_decentral.engine.attach import restore_plan, switch_topology
-from hf_decentral.engine.handshake import build_and_compare_across_ranks
+from hf_decentral.engine.handshake import build_and_check_ranks_agree
 from hf_decentral.engine.plan import make_gossip_plan
-from hf_decentral.engine.registry import list_handles
+from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
 from hf_decentral.log import print_status
 from hf_decentral.plugin.trial import (
@@ -33,15 +33,15 @@ from hf_decentral.plugin.trial import (
     Choices,
     StepTimingTrial,
     build_no_communication_topology,
-    describe_measured_cluster,
+    build_profile_from_trial,
     measure_cluster_after_trial,
 )
-from hf_decentral.timing import choose
+from hf_decentral.timing import recommend_strategy
 from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, serialize_cluster
-from hf_decentral.transport import find_hosts
+from hf_decentral.transport import find_host_of_each_worker
 
 State = dict[str, Any]
 _SINGLE_WORKER_TOPOLOGY = "complete"
@@ -108,7 +108,7 @@ class TopologyChooser:
         """
         self._largest = max_param_bytes
         # Drop the trials of optimizers that were replaced.
-        self._trials = [trial for trial in self._trials if trial.handle in list_handles()]
+        self._trials = [trial for trial in self._trials if trial.handle in list_gossip_handles()]
         trial = StepTimingTrial(optimizer, model, self._switch_topology_when_ready)
         self._trials.append(trial)
         if not trial.is_active:
@@ -163,7 +163,7 @@ class TopologyChooser:
             return plans
 
         transport = self._trials[0].handle.transport
-        build_and_compare_across_ranks(
+        build_and_check_ranks_agree(
             transport, make, lambda plans: (("the plan of the checkpoint", str(plans)),)
         )
         self.chosen = None
@@ -181,7 +181,7 @@ class TopologyChooser:
     ) -> None:
         trial.stop_timing()
         if not is_auto_topology(topology):
-            restore_plan(trial.handle, topology, averaging, hosts=self._get_hosts(trial))
+            restore_plan(trial.handle, topology, averaging, hosts=self._get_host_of_each_worker(trial))
             return
         restore_plan(
             trial.handle, build_no_communication_topology(self._settings.topology, self._workers), PLAIN
@@ -202,7 +202,10 @@ class TopologyChooser:
             self._measure_and_choose_topology()
         if self.chosen is not None:
             switch_topology(
-                trial.handle, self.chosen.topology, self.chosen.averaging, hosts=self._get_hosts(trial)
+                trial.handle,
+                self.chosen.topology,
+                self.chosen.averaging,
+                hosts=self._get_host_of_each_worker(trial),
             )
 
     def _measure_and_choose_topology(self) -> None:
@@ -211,7 +214,7 @@ class TopologyChooser:
             (trial for trial in self._trials if trial.steps_since_trial_end >= 0),
             key=lambda trial: trial.parameter_bytes,
         )
-        transport, hosts = trial.handle.transport, self._get_hosts(trial)
+        transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
         methods = self._get_candidate_topologies(trial)[1] or AVERAGINGS
         writes = self._settings.write_cluster is not None
         if writes:
@@ -224,7 +227,7 @@ class TopologyChooser:
             if transport.local[0] != 0:
                 return None
             try:
-                measured = describe_measured_cluster(trial, measurements)
+                measured = build_profile_from_trial(trial, measurements)
                 self._write_cluster_file(measured)
                 return self._pick_best_topology(measured, trial)
             except DecentralizedError as error:
@@ -238,7 +241,7 @@ class TopologyChooser:
                 )
 
         self._set_chosen_topology(
-            transport.gather(build_and_compare_across_ranks(transport, make, lambda choice: ()))[0]
+            transport.gather(build_and_check_ranks_agree(transport, make, lambda choice: ()))[0]
         )
 
     def _write_cluster_file(self, measurements: ClusterProfile) -> None:
@@ -254,7 +257,7 @@ class TopologyChooser:
 
     def _choose_from_cluster_file(self, trial: StepTimingTrial) -> None:
         """Choose the topology from saved cluster measurements, which must match this run. Collective."""
-        transport, hosts = trial.handle.transport, self._get_hosts(trial)
+        transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
         path = Path(str(self._settings.cluster)).expanduser()
 
         def make() -> AutoTopologyChoice:
@@ -278,7 +281,7 @@ class TopologyChooser:
                 )
             return self._pick_best_topology(measured, trial)
 
-        choice = build_and_compare_across_ranks(
+        choice = build_and_check_ranks_agree(
             transport, make, lambda choice: (("the choice by the cluster file", str(choice)),)
         )
         self._set_chosen_topology(choice)
@@ -288,7 +291,9 @@ class TopologyChooser:
     def _pick_best_topology(self, profile: ClusterProfile, trial: StepTimingTrial) -> AutoTopologyChoice:
         names, averagings = self._get_candidate_topologies(trial)
         order, delay = self._settings.order, self._settings.delay
-        choice = choose(profile, topologies=names, averagings=averagings, order=order, delay=delay)
+        choice = recommend_strategy(
+            profile, topologies=names, averagings=averagings, order=order, delay=delay
+        )
         return AutoTopologyChoice(choice.topology, choice.codec, choice.why)
 
     def _get_candidate_topologies(self, trial: StepTimingTrial) -> Choices:
@@ -326,7 +331,7 @@ class TopologyChooser:
     def _find_settings_conflict(
         self, topology: str, averaging: str, trial: StepTimingTrial
     ) -> Exception | None:
-        s, hosts = self._settings, self._get_hosts(trial)
+        s, hosts = self._settings, self._get_host_of_each_worker(trial)
         try:
             plan = make_gossip_plan(topology, s.order, averaging, self._workers, hosts, s.bucket_mb, s.delay)
             plan.check_optimizer(trial.optimizer)
@@ -337,12 +342,14 @@ class TopologyChooser:
     def _replace_auto_in_topology(self, choice: str) -> str:
         return replace_auto_topology(self._settings.topology, choice)
 
-    def _get_hosts(self, trial: StepTimingTrial) -> tuple[int, ...]:
+    def _get_host_of_each_worker(self, trial: StepTimingTrial) -> tuple[int, ...]:
         """Return the host of each worker. The first call is collective."""
         if self._hosts is None:
             counts = self._settings.hosts
-            known = assign_training_workers_to_hosts(counts, self._workers)
-            self._hosts = known or find_hosts(trial.handle.transport) or tuple(range(self._workers))
+            known = resolve_hosts_setting_for_training(counts, self._workers)
+            self._hosts = (
+                known or find_host_of_each_worker(trial.handle.transport) or tuple(range(self._workers))
+            )
         return self._hosts
 
     def _set_chosen_topology(self, choice: AutoTopologyChoice) -> None:

@@ -19,10 +19,10 @@ from hf_decentral.balance.balancer import (
     BatchBalancer,
     LossInspectionCallbacks,
     WeightedMicroBatch,
-    replace_attributes,
+    temporarily_set_attributes,
 )
-from hf_decentral.balance.losses import count_labels, find_min_rows_per_pass, has_module
-from hf_decentral.balance.order import CannotBalanceError, group_items
+from hf_decentral.balance.losses import contains_module_of_type, count_labels, find_min_trainable_batch_size
+from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
 from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits, summarize_row_shares_by_host
 from hf_decentral.checkpoint.disks import Gather
@@ -47,7 +47,7 @@ def create_batch_balancer(
         SettingsError: fixed shares that fit neither the hosts nor the workers.
     """
     settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
-    if sharding := launch.is_sharded(accelerator):
+    if sharding := launch.get_sharding_backend_name(accelerator):
         raise CannotBalanceError(f"{sharding} needs the same passes on all processes")
     if settings.slots and plugin.gossips:
         raise CannotBalanceError("with a lighthouse, gossiping hosts do not take their steps together")
@@ -68,15 +68,15 @@ def create_batch_balancer(
     return BatchBalancer(accelerator, handler, gather, loss, worker, speeds), reader
 
 
-def is_only_worker(plugin: Plugin) -> bool:
+def is_training_alone(plugin: Plugin) -> bool:
     """Return whether this process trains alone, also counting the other hosts of a lighthouse."""
     return bool(plugin.settings.has_one_worker(plugin.processes))
 
 
-def fall_back_to_equal_shares(plugin: Plugin, reason: CannotBalanceError) -> None:
+def fall_back_to_equal_batch_sizes(plugin: Plugin, reason: CannotBalanceError) -> None:
     """Record that the run reads its loader as DDP does, and tell the user why."""
     plugin.handler.tally.is_balanced = False
-    plugin.report.warn_of_equal_shares(str(reason))
+    plugin.report.warn_of_balancing_fallback(str(reason))
 
 
 def _parse_fixed_worker_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
@@ -137,7 +137,9 @@ class BalancedLoader:
             seed_epoch: a function that seeds the shuffling of an epoch.
         """
         accumulation = self._plugin.accelerator.gradient_accumulation_steps
-        for rounds in group_items(self._iterate_rounds(skip, seed_epoch, accumulation == 1), accumulation):
+        for rounds in iterate_in_chunks(
+            self._iterate_rounds(skip, seed_epoch, accumulation == 1), accumulation
+        ):
             if len(rounds) == accumulation:  # fewer only if the shares have become equal
                 batches = join_rounds(part.batches for part in rounds)
                 yield self._iterate_micro_batches(GlobalBatch(batches, rounds[-1].loaded))
@@ -165,10 +167,10 @@ class BalancedLoader:
                 )
                 balancer, reader = self._started
                 predict = balancer.get_own_row_ranges if prefetch else lambda sizes: []
-                yield from reader.iterate_steps(epoch, skip, accumulation, predict)
+                yield from reader.iterate_global_batches(epoch, skip, accumulation, predict)
         except CannotBalanceError as reason:
             self._is_equal = True
-            fall_back_to_equal_shares(plugin, reason)
+            fall_back_to_equal_batch_sizes(plugin, reason)
 
     def _iterate_micro_batches(self, step: GlobalBatch) -> Iterator[Any]:
         if self._started is None:
@@ -176,7 +178,7 @@ class BalancedLoader:
         accelerator, (balancer, reader) = self._plugin.accelerator, self._started
         for batch in balancer.iterate_batches(reader, step, self._plugin.handler.models):
             guard = _MicroBatchLoopChecker(self._plugin, batch)
-            with replace_attributes(accelerator, **guard.make_accelerator_overrides()):
+            with temporarily_set_attributes(accelerator, **guard.make_accelerator_overrides()):
                 yield send_to_device(batch.inputs, accelerator.device, non_blocking=True)
             guard.check()
 
@@ -185,8 +187,10 @@ class BalancedLoader:
 
     def _find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
         models = self._plugin.handler.models
-        lockstep = has_module(models, nn.SyncBatchNorm)
-        return MicroBatchSplitLimits(LossReduction.MEAN_OVER_LABELS, find_min_rows_per_pass(models), lockstep)
+        lockstep = contains_module_of_type(models, nn.SyncBatchNorm)
+        return MicroBatchSplitLimits(
+            LossReduction.MEAN_OVER_LABELS, find_min_trainable_batch_size(models), lockstep
+        )
 
 
 def _has_causal_lm_loss(model: nn.Module) -> bool:
@@ -264,6 +268,6 @@ def make_speed_balanced_loader(
     settings = plugin.settings
     if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):
         loader = plugin.accelerator.prepare(plugin.shard(loader))
-    if is_only_worker(plugin) or (settings.balance == EQUAL and settings.is_explicitly_set("balance")):
+    if is_training_alone(plugin) or (settings.balance == EQUAL and settings.is_explicitly_set("balance")):
         return loader
     return BalancedLoader(plugin, loader, count_labels)

@@ -13,8 +13,8 @@ from hf_decentral.plugin import launch
 from hf_decentral.startup import find_launcher_config
 
 
-def use_cpu(backend: str | None = None) -> bool:
-    """Return whether this process should train on the CPU: ``Accelerator(cpu=use_cpu())``.
+def should_use_cpu(backend: str | None = None) -> bool:
+    """Return whether this process should train on the CPU: ``Accelerator(cpu=should_use_cpu())``.
 
     True if there is no GPU, or if ``ACCELERATE_USE_CPU`` or the launch file's ``use_cpu`` asks for it. Also
     true, with a warning, if a single-host run has more processes than GPUs, which NCCL would refuse;

@@ -31,7 +31,7 @@ def make_unsupported_error(given: str, reason: str) -> SettingsError:
 
 def reject_sharding_and_custom_topology(accelerator: Accelerator, topology_object: object) -> None:
     """Raise for a sharded model or a ``Topology`` object, which fault-tolerant training does not support."""
-    if given := launch.is_sharded(accelerator) or topology_object:
+    if given := launch.get_sharding_backend_name(accelerator) or topology_object:
         raise make_unsupported_error(str(given), "expected unsharded models, and a topology by its name")
 
 
@@ -39,13 +39,13 @@ def make_elastic_handler(settings: Settings, config: SyncConfig) -> ElasticHandl
     """Return the synchronization handler of a fault-tolerant run; raise if a setting rules it out."""
     timeouts = settings.comm_timeout, settings.join_timeout or JOIN_TIMEOUT
     elastic = ElasticConfig(str(settings.lighthouse), settings.slot or 0, settings.slots or 1, *timeouts)
-    if settings.strategy.gossips:
+    if settings.strategy.uses_gossip:
         _check_elastic_gossip_settings(settings)
         _check_topology_survives_host_loss(settings.topology, elastic)
     require_torchft()
     if elastic.min_live_hosts == elastic.slots:
         warn_once("With fewer than 3 hosts, training pauses until a lost host is back.")
-    return (ElasticGossip if settings.strategy.gossips else ElasticAllReduce)(
+    return (ElasticGossip if settings.strategy.uses_gossip else ElasticAllReduce)(
         config, elastic, settings.topology
     )
 

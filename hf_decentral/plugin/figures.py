@@ -114,7 +114,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
-        "shares": _describe_shares(summary),
+        "shares": _describe_batch_shares(summary),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
     }
@@ -162,7 +162,7 @@ def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) ->
     return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{per_row}"
 
 
-def _describe_shares(summary: RunSummary) -> str:
+def _describe_batch_shares(summary: RunSummary) -> str:
     if not summary.shares:
         return summary.equal_reason and f"equal, because {summary.equal_reason}"
     return (

@@ -76,7 +76,7 @@ def check_world_size(accelerator: Accelerator) -> None:
         warn_once(f"NCCL fails if processes share a GPU, and {shortage}")
 
 
-def is_sharded(accelerator: Accelerator) -> str:
+def get_sharding_backend_name(accelerator: Accelerator) -> str:
     """Return the name of what shards the parameters, such as ``"FSDP"``; empty if nothing does."""
     if accelerator.distributed_type not in _WHOLE:
         return str(accelerator.distributed_type.value)
@@ -106,7 +106,7 @@ def check_device_type_supported(accelerator: Accelerator) -> None:
 
 def check_sharding_supported(accelerator: Accelerator) -> None:
     """Check that every worker holds a whole model, on one device or sharded by FSDP2."""
-    kind = is_sharded(accelerator)
+    kind = get_sharding_backend_name(accelerator)
     if kind and get_replica_mesh(accelerator) is None:
         raise LaunchError(
             f"{kind} shares one model among all {accelerator.num_processes} processes",

@@ -12,7 +12,7 @@ from hf_decentral.log import warn_once
 Plugin = Any  # the DecentralizedPlugin, which imports this module
 
 
-class LoopMixin:
+class TrainingLoopHelpersMixin:
     """Shards and balances a loop's data, counts its steps, and saves its state."""
 
     _shard_was_called = False

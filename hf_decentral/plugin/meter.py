@@ -10,12 +10,12 @@ import torch
 from torch import nn
 
 from hf_decentral.engine import stopping
-from hf_decentral.engine.parameters import count_copies_within_worker, get_params, to_local
+from hf_decentral.engine.parameters import count_ranks_holding_same_shard, get_params, to_local
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
 
-class Meter:
+class ThroughputMeter:
     """A stopwatch for training, with the plugin's counts of bytes and waiting.
 
     It times spans of several steps, because synchronizing a GPU after each step would slow training down.
@@ -47,7 +47,7 @@ class Meter:
     def stop(self, step: int) -> None:
         """Pause the clock, after waiting for pending gossip communication so that it is timed too."""
         for handle in () if stopping.is_saving_after_signal() else self._plugin.handles:
-            handle.finish_exchange()
+            handle.wait_for_exchange()
         self.update_totals(step)
 
     def count_averaging_bytes(self, model: nn.Module) -> None:
@@ -61,7 +61,7 @@ class Meter:
         )
         self._extra_bytes += 2 * (workers - 1) / workers * size
 
-    def totals(self) -> dict[str, float]:
+    def get_time_and_byte_totals(self) -> dict[str, float]:
         """Return this worker's ``seconds``, ``sent_bytes`` and ``waited_seconds`` since the run began."""
         return {
             "seconds": self._seconds,
@@ -69,8 +69,8 @@ class Meter:
             "waited_seconds": self._waited_seconds,
         }
 
-    def resume(self, saved: Mapping[str, Any]) -> None:
-        """Continue counting from the :meth:`totals` of a checkpoint."""
+    def restore_totals(self, saved: Mapping[str, Any]) -> None:
+        """Continue counting from the :meth:`get_time_and_byte_totals` of a checkpoint."""
         self._seconds, self._waited_seconds = saved.get("seconds", 0.0), saved.get("waited_seconds", 0.0)
         self._extra_bytes = saved.get("sent_bytes", 0.0) - self._plugin.sent_bytes
 
@@ -88,7 +88,7 @@ class Meter:
 
 
 @torch.no_grad()
-def estimate_distance(plugin: DecentralizedPlugin) -> float:
+def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
     """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
 
     The exact value would take an All-Reduce of the whole model. The estimate reduces only 2 kB, and does not
@@ -111,7 +111,7 @@ def estimate_distance(plugin: DecentralizedPlugin) -> float:
                 to_local(p).flatten()[None],
                 number,
                 sketch,
-                count_copies_within_worker(p, len(transport.shard_group)) ** -0.5,
+                count_ranks_holding_same_shard(p, len(transport.shard_group)) ** -0.5,
             )
     squared = (sketch - transport.average_(sketch.clone())).square().sum(1, keepdim=True)
-    return float(sum(transport.gather_shards(float(transport.average_(squared)))) ** 0.5)
+    return float(sum(transport.gather_in_shard_group(float(transport.average_(squared)))) ** 0.5)

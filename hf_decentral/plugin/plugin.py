@@ -27,8 +27,8 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED, get_look_ahead
-from hf_decentral.config.hosts import assign_training_workers_to_hosts
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED, resolve_look_ahead_setting
+from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, SyncStrategy
@@ -38,7 +38,7 @@ from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.loop_mixin import LoopMixin
+from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.wrapping import AcceleratorPatches
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 _PLUGIN = "_hf_decentral_plugin"
 
 
-class DecentralizedPlugin(LoopMixin):
+class DecentralizedPlugin(TrainingLoopHelpersMixin):
     """Synchronizes the workers of an Accelerator by gossip, or by compressed All-Reduce.
 
     A setting that is not given here is taken from the environment (``DECENTRAL_TOPOLOGY``, ...), the file
@@ -146,7 +146,7 @@ class DecentralizedPlugin(LoopMixin):
         AcceleratorPatches(
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
         )
-        if self.axis is not None or not launch.is_sharded(accelerator):
+        if self.axis is not None or not launch.get_sharding_backend_name(accelerator):
             accelerator.save_state, accelerator.load_state = self._save_loop_state, self._load_loop_state
         self._preemption = AccelerateLoopSignalHandler(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
@@ -157,7 +157,7 @@ class DecentralizedPlugin(LoopMixin):
         """Return the handler that synchronizes this run's workers, and the class of its final report."""
         run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
         workers = processes if self.axis is None else int(self.axis.size())
-        hosts = assign_training_workers_to_hosts(run.hosts, processes)
+        hosts = resolve_hosts_setting_for_training(run.hosts, processes)
         hosts = hosts and hosts[:: processes // workers]
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
         config = replace(config, look_ahead=run.look_ahead)
@@ -166,7 +166,7 @@ class DecentralizedPlugin(LoopMixin):
 
             elastic.reject_sharding_and_custom_topology(accelerator, self._topology_object)
             return elastic.make_elastic_handler(run, config), elastic.ElasticRunReport
-        if not strategy.gossips:
+        if not strategy.uses_gossip:
             return AllReduceHandler(config), RunReport
         if strategy.switch_step is None:
             from hf_decentral.engine.gossip_handler import GossipHandler
@@ -188,10 +188,10 @@ class DecentralizedPlugin(LoopMixin):
         """Raise a MismatchError on all workers unless they synchronize in the same way. Collective."""
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return
-        hosts = assign_training_workers_to_hosts(self.settings.hosts, dist.get_world_size())
+        hosts = resolve_hosts_setting_for_training(self.settings.hosts, dist.get_world_size())
         own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
         own["the balance"] = self.settings.balance
-        own["look_ahead"] = str(get_look_ahead(self.averaging, self.settings.look_ahead))
+        own["look_ahead"] = str(resolve_look_ahead_setting(self.averaging, self.settings.look_ahead))
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
         calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
         check_same_on_all_workers("what to do next", calls)
@@ -283,7 +283,7 @@ class DecentralizedPlugin(LoopMixin):
     @property
     def gossips(self) -> bool:
         """Whether the workers gossip, at least in their first steps."""
-        return self._strategy.gossips
+        return self._strategy.uses_gossip
 
     @property
     def processes(self) -> int:

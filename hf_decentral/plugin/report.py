@@ -134,21 +134,21 @@ class RunReport:
                     _all_reduce_mean_, len(places), max(sizes), get_comm_device(device)
                 )
 
-    def warn_of_equal_shares(self, reason: str) -> None:
+    def warn_of_balancing_fallback(self, reason: str) -> None:
         """Say once, and again in the final report, why the workers keep equal shares despite ``balance``."""
         if not self._equal_reason and not self._rank:
             logger.warning("balance: all workers keep equal shares, because %s.", reason)
         self._equal_reason = self._equal_reason or reason
 
-    def warn_if_unbalanced(self) -> None:
+    def warn_if_balance_setting_unused(self) -> None:
         """Warn if several workers train a loop on which the ``balance`` setting has no effect."""
         is_alone = self._settings.has_one_worker(len(self._units))
         if self._settings.balance != EQUAL and not self._tally.is_balanced and not is_alone:
-            self.warn_of_equal_shares("this loop does not call plugin.balance(loader)")
+            self.warn_of_balancing_fallback("this loop does not call plugin.balance(loader)")
 
-    def _add_shares(self, run: RunSummary) -> RunSummary:
+    def _add_batch_shares_to_summary(self, run: RunSummary) -> RunSummary:
         """Add each host's share of the rows to a summary, or the reason why the shares are equal."""
-        self.warn_if_unbalanced()
+        self.warn_if_balance_setting_unused()
         if self._equal_reason or not self._tally.rows:
             return replace(run, equal_reason=self._equal_reason)
         from hf_decentral.plugin.balance import add_row_shares
@@ -157,7 +157,7 @@ class RunReport:
         return add_row_shares(run, self._tally.rows, units)
 
     @property
-    def hosts(self) -> int:
+    def num_hosts(self) -> int:
         """The number of hosts, once the report has started."""
         return len(set(self._units)) if self._unit == "host" else 1
 
@@ -177,7 +177,7 @@ class RunReport:
             self._result = {}, ""
             with _suppress_errors():
                 if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
-                    figures = compute_run_metrics(run := self._add_shares(run))
+                    figures = compute_run_metrics(run := self._add_batch_shares_to_summary(run))
                     self._result = figures, format_report(run, figures)
         return self._result[0]
 

@@ -34,7 +34,7 @@ def format_start_line(sentence: str, settings: Settings) -> str:
 
 def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
     """Return a phrase for how the workers synchronize, such as ``"gossip on ring"``."""
-    if not strategy.gossips:
+    if not strategy.uses_gossip:
         return _describe_all_reduce(strategy, several_hosts)
     gossip = f"gossip on {strategy.gossip_topology}" + (
         " (yet to be chosen)" if strategy.has_auto_topology else ""

@@ -104,7 +104,7 @@ class StepTimingTrial:
     def stop_timing(self) -> None:
         """Stop timing, and remove the timer's hooks."""
         if self.timer is not None:
-            self.timer.remove()
+            self.timer.remove_hooks()
             self.timer = None
 
     @_disable_dynamo
@@ -161,7 +161,7 @@ def measure_cluster_after_trial(
     )
 
 
-def describe_measured_cluster(trial: StepTimingTrial, measurements: RawClusterMeasurements) -> ClusterProfile:
+def build_profile_from_trial(trial: StepTimingTrial, measurements: RawClusterMeasurements) -> ClusterProfile:
     """Convert raw step and network measurements to the cluster description that the planner reads.
 
     Raises:

@@ -30,9 +30,9 @@ from hf_decentral.engine.gradient_handler import AllReduceHandler, may_span_mult
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.hooks import find_optimizer_step_frame
 from hf_decentral.engine.parameters import count_trained_bytes, find_trained_models
-from hf_decentral.engine.registry import find_handle
+from hf_decentral.engine.registry import find_gossip_handle
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
-from hf_decentral.plugin.launch import is_sharded
+from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.report import RunReport
 
 if TYPE_CHECKING:
@@ -68,11 +68,11 @@ class AcceleratorPatches:
         self._new_models: list[nn.Module] = []
         self._average = True
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
-        if handler.config.mesh is not None or not is_sharded(accelerator):
+        if handler.config.mesh is not None or not get_sharding_backend_name(accelerator):
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _get_patches_notified_of_steps()[self] = None
+            _get_optimizer_step_listeners()[self] = None
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -95,7 +95,7 @@ class AcceleratorPatches:
 
     def _check_settings_and_start_report(self, model: nn.Module) -> None:
         self._check_agreement()
-        sharding = is_sharded(self._accelerator) if self._handler.config.mesh is None else ""
+        sharding = get_sharding_backend_name(self._accelerator) if self._handler.config.mesh is None else ""
         self._report.start(model, self._accelerator.device, sharding)
 
     @contextmanager
@@ -123,9 +123,9 @@ class AcceleratorPatches:
 
     @_disable_dynamo
     def _backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        self._report.warn_if_unbalanced()
+        self._report.warn_if_balance_setting_unused()
         self._handler.before_backward(loss, self._accelerator.scaler)
-        with self._handler.backward(self._accelerator.sync_gradients):
+        with self._handler.backward_context(self._accelerator.sync_gradients):
             self._original["backward"](loss, **kwargs)
 
     def _prepare_model(
@@ -135,7 +135,7 @@ class AcceleratorPatches:
         if not evaluation_mode and not self._depth:
             self._check_settings_and_start_report(model)
         wraps = handler.reduces_gradients and not evaluation_mode
-        if wraps and handler.config.workers > 1 and not is_sharded(accelerator):
+        if wraps and handler.config.workers > 1 and not get_sharding_backend_name(accelerator):
             self._clear_already_prepared_flag(model)
         own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if wraps and not handler.uses_stock_all_reduce:
@@ -179,9 +179,9 @@ class AcceleratorPatches:
         """Register an optimizer with the synchronization handler; return True if this made it gossip."""
         if optimizer in self._handler.optimizers:
             return False
-        before, models = find_handle(optimizer), self._accelerator._models
+        before, models = find_gossip_handle(optimizer), self._accelerator._models
         self._handler.prepare_optimizer(optimizer, models)
-        if find_handle(optimizer) is before:
+        if find_gossip_handle(optimizer) is before:
             return False
         if self._auto is not None:
             others = (prepared.optimizer for prepared in self._accelerator._optimizers)
@@ -198,7 +198,7 @@ class AcceleratorPatches:
 
         @_disable_dynamo
         def mark_skipped(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-            handle = find_handle(optimizer)
+            handle = find_gossip_handle(optimizer)
             if handle is not None and handle.overflowed and self._handler.keeps_replicas_equal(optimizer):
                 prepared_optimizer._accelerate_step_called = False
 
@@ -223,7 +223,7 @@ class AcceleratorPatches:
     def _free_memory(self, *objects: Any) -> Any:
         self._average_parameters()  # scripts often save the model right after this call
         self._report.finish()
-        self._handler.reset()
+        self._handler.release_models_and_optimizers()
         if self._auto is not None:
             self._auto.reset()
         return self._original["free_memory"](*objects)
@@ -313,7 +313,7 @@ def build_ddp_kwargs(
 
 
 @cache
-def _get_patches_notified_of_steps() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
+def _get_optimizer_step_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
     """Return the weak set of ``AcceleratorPatches`` to notify when an unregistered optimizer steps.
 
     The first call installs the global optimizer hook that notifies them.
@@ -323,7 +323,9 @@ def _get_patches_notified_of_steps() -> weakref.WeakKeyDictionary[AcceleratorPat
     @_disable_dynamo
     def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if find_handle(optimizer) is None and not _is_nested_optimizer_step(find_optimizer_step_frame()):
+            if find_gossip_handle(optimizer) is None and not _is_nested_optimizer_step(
+                find_optimizer_step_frame()
+            ):
                 wrapping._register_unprepared_optimizer(optimizer)
 
     # Never removed: removal during garbage collection could happen while torch iterates over its hooks.

@@ -25,11 +25,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.errors import no_traceback
-from hf_decentral.run.deferred import call_before_first_installed_import
+from hf_decentral.errors import exit_without_traceback
+from hf_decentral.run.deferred import call_before_first_library_import
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
-from hf_decentral.startup import mark_running_under_run_module
+from hf_decentral.startup import mark_worker_as_already_wrapped
 
 if TYPE_CHECKING:
     from hf_decentral.run.patches import ScriptPatches
@@ -105,16 +105,16 @@ def _patch_libraries_for_script(
         from hf_decentral.run.patches import ScriptPatches
 
         patch_trainer_classes()
-        with no_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
+        with exit_without_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
             return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
-    mark_running_under_run_module()
+    mark_worker_as_already_wrapped()
     wrap_method(argparse.ArgumentParser, "parse_known_args", record)
     wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
     if script_dir is None:
         patch()
     else:
-        call_before_first_installed_import(str(script_dir), patch)
+        call_before_first_library_import(str(script_dir), patch)
     try:
         yield
     except SystemExit as end:
@@ -187,7 +187,7 @@ def main(words: Sequence[str] | None = None) -> None:
     own = 1 + (words[:1] == ["-m"])  # the script may have flags that are also written here
     chosen = parser.parse_args(words[:own])
     log_to_stderr()
-    with no_traceback():
+    with exit_without_traceback():
         if chosen.m:
             run_module(chosen.SCRIPT, words[own:], options)
         else:

@@ -19,12 +19,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
-from hf_decentral.codecs.formats import get_look_ahead
-from hf_decentral.config.hosts import assign_training_workers_to_hosts
+from hf_decentral.codecs.formats import resolve_look_ahead_setting
+from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_non_elastic_loop_error
+from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
@@ -109,8 +109,8 @@ class DDPPatches:
         self._flags.export_flags()
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:
-            raise make_non_elastic_loop_error()
-        if run.strategy.gossips:
+            raise make_loop_not_fault_tolerant_error()
+        if run.strategy.uses_gossip:
             raise SettingsError(
                 f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a script that "
                 "wraps its model in DistributedDataParallel",
@@ -118,11 +118,11 @@ class DDPPatches:
                 "use the topology allreduce with the averaging int4, or replace the wrapper by "
                 "hf_decentral.decentralize(optimizer)",
             )
-        hosts = assign_training_workers_to_hosts(run.hosts, workers)
+        hosts = resolve_hosts_setting_for_training(run.hosts, workers)
         check_same_on_all_workers(
             "the averaging and hosts", gather_from_all_ranks(f"{run.averaging}, {hosts}")
         )
-        share = get_look_ahead(run.averaging, run.look_ahead)
+        share = resolve_look_ahead_setting(run.averaging, run.look_ahead)
         check_same_on_all_workers("look_ahead", gather_from_all_ranks(str(share)))
         _warn_if_no_shared_filesystem()
         config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb)

@@ -15,7 +15,7 @@ from typing import Any
 _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to set their variables
 
 
-def call_before_first_installed_import(folder: str, callback: Callable[[], object]) -> None:
+def call_before_first_library_import(folder: str, callback: Callable[[], object]) -> None:
     """Call ``callback`` once, just before the script's code imports an installed package.
 
     Imports made by other libraries do not trigger it. The callback may import transformers, which could then

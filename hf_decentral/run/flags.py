@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from hf_decentral.config import settings
 from hf_decentral.config.sources import read_raw_settings_with_sources
-from hf_decentral.errors import unknown_name
+from hf_decentral.errors import unknown_name_error
 from hf_decentral.log import warn_once
 
 NAMES = ("optim", *settings.NAMES)
@@ -35,7 +35,7 @@ class DecentralFlagExtractor:
         self._parsers = parsers
         for name in options:
             if name not in NAMES:
-                raise unknown_name("option", f"--{name}", [f"--{known}" for known in NAMES])
+                raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
         self.applied = dict(options)
         self._unclaimed: dict[str, str] = {}
         for word, following in zip(script_args, [*script_args[1:], ""], strict=False):

@@ -83,7 +83,7 @@ class WeightCopyTracker:
         for key, copy in changed.values():
             for tensor, weight in copy:
                 mean = tensor.detach().to(weight.device, copy=True)
-                consensus.average_(mean, transport)
+                consensus.average_over_workers_(mean, transport)
                 tensor.data.copy_(mean)
             known[key] = _compute_checksums(copy)
         return True

@@ -29,10 +29,10 @@ from hf_decentral.run.rendezvous import AllRanksCallDetector, get_call_site_id
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
-_Ref = weakref.ref["UnmodifiedLoopPlugin"]
+_Ref = weakref.ref["UnmodifiedScriptPlugin"]
 
 
-class UnmodifiedLoopPlugin(DecentralizedPlugin):
+class UnmodifiedScriptPlugin(DecentralizedPlugin):
     """Averages the replicas at the points where a script written for DDP expects them to be equal."""
 
     _attached = 0
@@ -56,7 +56,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
         if self.workers == 1:
             return self
         if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
-            UnmodifiedLoopPlugin._attached += 1
+            UnmodifiedScriptPlugin._attached += 1
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
             self._rendezvous = AllRanksCallDetector(f"loop {self._attached}", grace)
             self._rendezvous.track_collectives(accelerator, self.handler)
@@ -130,7 +130,7 @@ class UnmodifiedLoopPlugin(DecentralizedPlugin):
                     "copies as models to accelerator.prepare()."
                 )
 
-    def record_newer_accelerator(self) -> None:
+    def mark_accelerator_superseded(self) -> None:
         """Record that the script has created another Accelerator; it may still train with this one."""
         self._superseded_at = self._total_optimizer_steps
 

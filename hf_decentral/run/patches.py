@@ -24,17 +24,17 @@ from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import default_to_all_reduce, read_raw_settings_with_sources
-from hf_decentral.engine.handler import make_non_elastic_loop_error
-from hf_decentral.engine.registry import list_handles
+from hf_decentral.engine.handler import make_loop_not_fault_tolerant_error
+from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.errors import CheckpointError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.devices import use_cpu
+from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
 from hf_decentral.run.ddp import DDPPatches
 from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.loop import UnmodifiedLoopPlugin
+from hf_decentral.run.loop import UnmodifiedScriptPlugin
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
@@ -53,8 +53,8 @@ class ScriptPatches:
         self._flags = flags
         self._seen: weakref.WeakSet[Accelerator] = weakref.WeakSet()
         self._converting: MutableMapping[Accelerator, settings.Settings] = weakref.WeakKeyDictionary()
-        self._plugins: list[weakref.ref[UnmodifiedLoopPlugin]] = []
-        self._latest: UnmodifiedLoopPlugin | None = None
+        self._plugins: list[weakref.ref[UnmodifiedScriptPlugin]] = []
+        self._latest: UnmodifiedScriptPlugin | None = None
         self._checked = False
         self._has_training_args = False
         self._trained_in: int | None = None  # a process id
@@ -91,7 +91,7 @@ class ScriptPatches:
             self.finish_run()
             self._child_finished[0] = True
 
-    def _list_live_plugins(self) -> list[UnmodifiedLoopPlugin]:
+    def _list_live_plugins(self) -> list[UnmodifiedScriptPlugin]:
         return [plugin for ref in self._plugins if (plugin := ref()) is not None]
 
     def _init_training_args(self, original: Method, args: DecentralizedArguments) -> None:
@@ -122,11 +122,11 @@ class ScriptPatches:
 
     def _attach_plugin(self, accelerator: Accelerator) -> bool:
         flags = self._flags.export_flags()
-        if list_handles() and not self._plugins and not self._has_training_args:
+        if list_gossip_handles() and not self._plugins and not self._has_training_args:
             self._warn_if_optim_flag_unused(flags)
             self._checked = False  # the script has called decentralize() itself
             return False
-        plugin = UnmodifiedLoopPlugin()
+        plugin = UnmodifiedScriptPlugin()
         if converts := flags.get("optim", "").lower() in CONVERTIBLE:
             self._converting[accelerator] = plugin.settings
         else:
@@ -134,7 +134,7 @@ class ScriptPatches:
             plugin.settings = default_to_all_reduce(plugin.settings)
         run = plugin.settings
         if run.lighthouse:
-            raise make_non_elastic_loop_error()
+            raise make_loop_not_fault_tolerant_error()
         if not plugin.gossips and plugin.averaging == PLAIN:
             launch.check_world_size(accelerator)
             plugin.check_agreement()
@@ -153,9 +153,9 @@ class ScriptPatches:
         if not self._plugins:
             wrap_method(nn.Module, "eval", self._set_eval_mode)
             for name in ("state_dict", "__getstate__"):
-                wrap_method(nn.Module, name, self._warn_and_get_state_dict)
+                wrap_method(nn.Module, name, self._get_state_dict_warn_if_unaveraged)
         for earlier in self._list_live_plugins():
-            earlier.record_newer_accelerator()
+            earlier.mark_accelerator_superseded()
         self._plugins.append(weakref.ref(plugin))  # a sweep must be able to free its earlier models
         self._latest = plugin
         return True
@@ -179,7 +179,9 @@ class ScriptPatches:
             plugin.record_eval_call(model)
         return original(model)
 
-    def _warn_and_get_state_dict(self, original: Method, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    def _get_state_dict_warn_if_unaveraged(
+        self, original: Method, module: nn.Module, *args: Any, **kwargs: Any
+    ) -> Any:
         if "destination" not in kwargs:  # state_dict() passes it to submodules
             for plugin in self._list_live_plugins():
                 plugin.warn_if_state_dict_unaveraged(module)
@@ -261,7 +263,7 @@ def _init_partial_state(original: Method, state: PartialState, cpu: bool = False
 
     The choice is made this late because the script may set CUDA_VISIBLE_DEVICES first.
     """
-    if not cpu and not PartialState._shared_state and use_cpu(kwargs.get("backend")):
+    if not cpu and not PartialState._shared_state and should_use_cpu(kwargs.get("backend")):
         cpu = True
         kwargs.pop("backend", None)
     original(state, cpu, **kwargs)

@@ -21,7 +21,7 @@ from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk, warn_if_disks_not_shared
-from hf_decentral.config.hosts import assign_training_workers_to_hosts
+from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
@@ -44,7 +44,7 @@ class PlainDDPLoopPatches:
 
     def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
         processes = accelerator.num_processes
-        hosts = assign_training_workers_to_hosts(settings.hosts, processes)
+        hosts = resolve_hosts_setting_for_training(settings.hosts, processes)
         self._accelerator = accelerator
         self._handler = AllReduceHandler(
             SyncConfig(
@@ -52,7 +52,7 @@ class PlainDDPLoopPatches:
             )
         )
         self._report = RunReport(self._handler, settings, make_tracker_logger(accelerator))
-        self._unsharded = not launch.is_sharded(accelerator)
+        self._unsharded = not launch.get_sharding_backend_name(accelerator)
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
@@ -79,7 +79,7 @@ class PlainDDPLoopPatches:
             if (
                 wrapped or accelerator.num_processes == 1 or not self._unsharded
             ) and model not in handler.models:
-                self._report.start(model, accelerator.device, launch.is_sharded(accelerator))
+                self._report.start(model, accelerator.device, launch.get_sharding_backend_name(accelerator))
                 handler.prepare_model(model)
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
@@ -88,13 +88,13 @@ class PlainDDPLoopPatches:
 
     @_disable_dynamo
     def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
-        self._report.warn_if_unbalanced()
+        self._report.warn_if_balance_setting_unused()
         self._handler.before_backward(loss, self._accelerator.scaler)
         original(loss, **kwargs)
 
     def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._report.finish()
-        self._handler.reset()
+        self._handler.release_models_and_optimizers()
         return original(*objects)
 
     def _end_training(self, original: Method) -> None:
@@ -113,7 +113,7 @@ class PlainDDPLoopPatches:
         """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
-        if self._report.hosts == 1 or not (automatic or output_dir is not None):
+        if self._report.num_hosts == 1 or not (automatic or output_dir is not None):
             return original(output_dir, *args, **kwargs)
         if not self._is_called_on_all_ranks("save"):
             warn_once(
@@ -142,7 +142,7 @@ class PlainDDPLoopPatches:
 
     def _check_hosts_load_same_checkpoint(self, models: list[nn.Module], folder: str) -> None:
         """Raise if hosts are about to load differently numbered checkpoints."""
-        if self._report.hosts > 1 and self._is_called_on_all_ranks("load"):
+        if self._report.num_hosts > 1 and self._is_called_on_all_ranks("load"):
             name = Path(folder).name
             numbered_name = (
                 name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"

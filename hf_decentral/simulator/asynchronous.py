@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.event_rules import AsyncMessagingAlgorithm, ParameterServer, parse_async_algorithm
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
@@ -47,7 +47,7 @@ def _build_neighbour_topology(settings: SimulationSettings) -> Topology:
     if graph.least or graph.phases or "every(" in graph.name.replace("every(1,", ""):
         expected = f"one without a schedule: {settings.algorithm} has no global step to follow it by"
         advice = "name a graph such as 'ring'; for local steps use swarm_sgd with a period"
-        raise out_of_range("topology", graph.name, expected, advice)
+        raise out_of_range_error("topology", graph.name, expected, advice)
     return graph
 
 
@@ -108,7 +108,7 @@ class AsyncSimulation:
         loss.
         """
         if self._loss is None:
-            workers = [w for w in range(self.setup.workers) if w not in self._pairs.absent]
+            workers = [w for w in range(self.setup.workers) if w not in self._pairs.absent_workers]
             losses, _, _ = self._compute_gradients(
                 self._get_live_worker_parameters(), workers, [0] * len(workers)
             )
@@ -128,9 +128,9 @@ class AsyncSimulation:
         self.between_steps = True
 
     @property
-    def absent(self) -> frozenset[int]:
+    def absent_workers(self) -> frozenset[int]:
         """The workers that are dead or have not joined yet."""
-        return self._pairs.absent
+        return self._pairs.absent_workers
 
     @property
     def seconds(self) -> float:
@@ -183,7 +183,7 @@ class AsyncSimulation:
 
     def _get_live_worker_parameters(self) -> Tensor:
         """Return the flat parameters of the live workers, ``[workers, parameters]``."""
-        absent = self._pairs.absent
+        absent = self._pairs.absent_workers
         return self._x[[w for w in range(self.setup.workers) if w not in absent]] if absent else self._x
 
     def _find_layer_slices(self) -> list[slice]:

@@ -61,7 +61,7 @@ class Problem:
                 )
 
     @property
-    def samples(self) -> int:
+    def num_train_samples(self) -> int:
         """The number of training samples."""
         return len(self.train[0])
 

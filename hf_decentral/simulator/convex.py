@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.simulator.base import Problem
 
 DIRECTIONS, GROUPS = 8, 10  # of the samples of quadratics
@@ -38,7 +38,7 @@ def build_logistic_problem(
     """
     for name, value, least in (("dim", dim, 1), ("classes", classes, 2), ("samples", samples, 1)):
         if value < least:
-            raise out_of_range(name, value, f"a whole number, {least} or more", "raise it")
+            raise out_of_range_error(name, value, f"a whole number, {least} or more", "raise it")
     generator = torch.Generator().manual_seed(seed)
     centers = torch.randn(classes, dim, generator=generator, dtype=torch.float64) * separation / dim**0.5
     targets = torch.randint(0, classes, (samples + valid,), generator=generator)
@@ -122,7 +122,7 @@ def build_quadratic_problem(
     """
     for name, value in (("dim", dim), ("samples", samples), ("condition", condition), ("unequal", unequal)):
         if not value >= 1:
-            raise out_of_range(name, value, "1 or more", "raise it")
+            raise out_of_range_error(name, value, "1 or more", "raise it")
     generator = torch.Generator().manual_seed(seed)
     basis = torch.randn(DIRECTIONS, dim, generator=generator, dtype=torch.float64) / DIRECTIONS**0.5
     groups = torch.arange(samples) * GROUPS // samples

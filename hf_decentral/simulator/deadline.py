@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing.cluster import Cluster, Vector
 
@@ -20,9 +20,9 @@ class DeadlineCluster(Cluster):
 
     deadline: float = math.inf
 
-    def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
+    def draw_compute_seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Return each worker's compute time, at most the deadline."""
-        return np.minimum(super().seconds(workers, step, seed), self.deadline)
+        return np.minimum(super().draw_compute_seconds(workers, step, seed), self.deadline)
 
     def draw_step_seconds(self, workers: int, steps: int, seed: int = 0) -> Vector:
         """Return each worker's compute time in each step, at most the deadline."""
@@ -30,7 +30,9 @@ class DeadlineCluster(Cluster):
 
     def count_finished_samples(self, settings: SimulationSettings, step: int) -> list[int]:
         """Return how many samples of its batch each worker finishes before the deadline."""
-        shares = np.minimum(1, self.deadline / super().seconds(settings.workers, step, settings.seed))
+        shares = np.minimum(
+            1, self.deadline / super().draw_compute_seconds(settings.workers, step, settings.seed)
+        )
         return [int(share * settings.batch + 1e-9) for share in shares]  # 0.1 / 0.3 of 3 samples is one
 
 
@@ -47,15 +49,19 @@ def apply_compute_deadline(
             return cluster
         deadline = cluster.distribution.mean
     if setup.algorithm.alone:
-        raise out_of_range("deadline", deadline, f"none: {setup.algorithm} has no global step", "omit it")
+        raise out_of_range_error(
+            "deadline", deadline, f"none: {setup.algorithm} has no global step", "omit it"
+        )
     if cluster is None:
-        raise out_of_range("deadline", deadline, "compute times as well", "give --compute, or a Cluster")
+        raise out_of_range_error(
+            "deadline", deadline, "compute times as well", "give --compute, or a Cluster"
+        )
     sample = (
         cluster.distribution.mean * min(cluster.slow.get(w, 1.0) for w in range(setup.workers)) / setup.batch
     )
     if not sample <= deadline < math.inf:
         expected = f"at least {sample:.3g} seconds, the fastest worker's mean time for one sample"
-        raise out_of_range(
+        raise out_of_range_error(
             "deadline", deadline, expected, f"give deadline={max(cluster.distribution.mean, 2 * sample):.3g}"
         )
     return DeadlineCluster(**asdict(cluster), deadline=deadline)

@@ -10,7 +10,7 @@ from torch import Tensor
 from hf_decentral.simulator.gradients import WorkerGradientComputer
 
 
-def measure_disagreement_effects(
+def measure_consensus_error_effects(
     gradient_computer: WorkerGradientComputer,
     worker_params: Mapping[str, Tensor],
     worker_samples: Tensor,

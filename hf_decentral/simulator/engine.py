@@ -12,14 +12,14 @@ from typing import Any, TypedDict
 
 from typing_extensions import Unpack
 
-from hf_decentral.errors import SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
 from hf_decentral.simulator import problems
 from hf_decentral.simulator.asynchronous import AsyncSimulation
 from hf_decentral.simulator.base import Problem, hash_tensors, repr_without_addresses
 from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.diagnostics import measure_disagreement_effects
+from hf_decentral.simulator.diagnostics import measure_consensus_error_effects
 from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import MetricsPoint, SimulationResult, SimulationSettings
@@ -201,7 +201,7 @@ def _step_and_yield_durations(
             # The distance first: it waits for the messages in flight, whose bytes are then known.
             distance = simulation.measure_consensus_distance()
             sent, clock = simulation.sent_bytes, simulation.seconds
-            extra = _measure_live_disagreement_effects(simulation) if simulation.setup.diagnostics else {}
+            extra = _compute_live_worker_diagnostics(simulation) if simulation.setup.diagnostics else {}
             points.append(MetricsPoint(step, train_loss, loss, accuracy, distance, sent, clock, **extra))
         if step == steps:
             return
@@ -210,13 +210,13 @@ def _step_and_yield_durations(
         yield computed + perf_counter() - begun
 
 
-def _measure_live_disagreement_effects(
+def _compute_live_worker_diagnostics(
     simulation: LockstepSimulation | AsyncSimulation,
 ) -> dict[str, float | None]:
     setup, gradients = simulation.setup, simulation.gradients
-    present = sorted(set(range(setup.workers)) - simulation.absent)
+    present = sorted(set(range(setup.workers)) - simulation.absent_workers)
     x = {name: p.detach()[present] for name, p in simulation.params.items()}
-    return measure_disagreement_effects(
+    return measure_consensus_error_effects(
         gradients, x, gradients.draw_sample_indices(simulation.done)[present], setup.algorithm.lr
     )
 
@@ -225,15 +225,15 @@ def _build_algorithm_with_overrides(
     name_or_algorithm: str | Algorithm, overrides: AlgorithmOverrides
 ) -> Algorithm:
     if unknown := overrides.keys() - AlgorithmOverrides.__annotations__.keys():
-        raise unknown_name("setting of an algorithm", min(unknown), AlgorithmOverrides.__annotations__)
+        raise unknown_name_error("setting of an algorithm", min(unknown), AlgorithmOverrides.__annotations__)
     algorithm = (
         algorithms.build(name_or_algorithm) if isinstance(name_or_algorithm, str) else name_or_algorithm
     )
     if (delay := overrides.get("delay")) is not None:
         if algorithm.alone:
-            raise out_of_range("delay", delay, f"none: {algorithm} has no global step", "omit it")
+            raise out_of_range_error("delay", delay, f"none: {algorithm} has no global step", "omit it")
         algorithm = replace(algorithm, delay=delay)
-    algorithm = algorithm.with_period(overrides.get("period")).with_settings(
+    algorithm = algorithm.with_averaging_period(overrides.get("period")).with_settings(
         overrides.get("order"), overrides.get("averaging")
     )
     lr = overrides.get("lr")
@@ -244,9 +244,9 @@ def _check_simulate_arguments(counts_by_name: dict[str, int], seed: int, nan_pol
     for name, value in {**counts_by_name, "seed": seed}.items():
         least = 0 if name == "seed" else 1
         if not isinstance(value, int) or value < least:
-            raise out_of_range(name, value, f"a whole number, {least} or more", "correct it")
+            raise out_of_range_error(name, value, f"a whole number, {least} or more", "correct it")
     if nan_policy not in NAN:
-        raise unknown_name("NaN policy", nan_policy, NAN)
+        raise unknown_name_error("NaN policy", nan_policy, NAN)
 
 
 def _build_membership_schedule(
@@ -275,7 +275,7 @@ def _collect_run_identity(
         "parameters": sum(p.numel() for p in problem.model.parameters()),
         "model and start": hash_tensors(problem.model.state_dict().values(), problem.model),
         "loss": repr_without_addresses(problem.loss),
-        "samples": problem.samples,
+        "samples": problem.num_train_samples,
         "data": problem.data_fingerprint,
         **{
             f.name: repr(getattr(algorithm, f.name)) for f in fields(algorithm) if f.name not in _NOT_COMPARED

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.names import NameRegistry, ParsedCallExpression, RegistryEntry, parse_call_expression
 from hf_decentral.simulator.pairs import NO_PARTNER, PairwiseGossipSimulator, Replicas
 from hf_decentral.timing.links import NetworkCostModel
@@ -255,7 +255,9 @@ class ParameterServer(AsyncMessagingAlgorithm):
         self._quorum, self._rate, self._threads = arguments
         self._server = workers = len(self._x)
         if self._quorum > workers:
-            raise out_of_range("quorum", self._quorum, f"at most {workers}, the workers", "try 'server(1)'")
+            raise out_of_range_error(
+                "quorum", self._quorum, f"at most {workers}, the workers", "try 'server(1)'"
+            )
         self.model, self._version = self._x[0].clone(), 0
         self._fetched = [self.model] * workers
         self._recent = [[self.model] for _ in range(workers)]
@@ -352,7 +354,7 @@ def parse_async_algorithm(text: str) -> tuple[RegistryEntry, tuple[Any, ...]]:
     arguments, with defaults filled in.
     """
     row = TABLE[text.partition("(")[0].strip()]
-    error = out_of_range("averaging", text, row.summary, "correct the arguments, or leave them out")
+    error = out_of_range_error("averaging", text, row.summary, "correct the arguments, or leave them out")
     try:
         given = [
             a.name if isinstance(a, ParsedCallExpression) else a

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.simulator.base import Problem
 from hf_decentral.simulator.convex import GROUPS, SAMPLES
 
@@ -46,7 +46,7 @@ def build_bilinear_game(
     deviation ``spread`` between groups and ``noise`` within one.
     """
     if dim < 1:
-        raise out_of_range("dim", dim, "1 or more", "raise it")
+        raise out_of_range_error("dim", dim, "1 or more", "raise it")
     generator = torch.Generator().manual_seed(seed)
     shapes = (2, dim), (GROUPS, 2), (SAMPLES, 2)
     start, centers, offsets = (torch.randn(shape, generator=generator, dtype=dtype) for shape in shapes)

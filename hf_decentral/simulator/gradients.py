@@ -56,7 +56,7 @@ class WorkerGradientComputer:
         )
         self._losses = torch.zeros(shards.workers)
         self.bad: list[int] = []  # workers whose loss or gradient was not finite in the last call
-        _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.samples)])
+        _check_buffers_unchanged(self._model, problem.train[0][: min(2, problem.num_train_samples)])
         self.chunk = chunk or max(1, min(shards.workers, CHUNK_BYTES // max(1, self.forward_backward_bytes)))
 
     def __call__(self, step: int, absent: Collection[int] = ()) -> Tensor:

@@ -12,18 +12,18 @@ from torch import Tensor, nn
 from hf_decentral import topology as topologies
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
-from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range
+from hf_decentral.errors import DecentralizedError, SettingsError, out_of_range_error
 from hf_decentral.simulator import footprint, per_worker, shards
 from hf_decentral.simulator.deadline import DeadlineCluster
 from hf_decentral.simulator.gradients import WorkerGradientComputer, stack_parameters
-from hf_decentral.simulator.members import Members, find_donors, find_neighbours
+from hf_decentral.simulator.members import Members, find_neighbours, find_workers_to_copy_from
 from hf_decentral.simulator.results import (
     SimulationSettings,
     compute_consensus_distance,
     compute_valid_loss_and_accuracy,
     make_optimizer_factory,
 )
-from hf_decentral.timing import Clock, Cluster
+from hf_decentral.timing import Cluster, SimulatedClock
 from hf_decentral.timing.clock import RoundTraffic
 from hf_decentral.transport import InMemoryTransport, PendingExchange, Send
 
@@ -74,8 +74,8 @@ class ByteCountingTransport(InMemoryTransport):
         return pending
 
     def get_step_traffic(self, step: int) -> list[list[RoundTraffic]]:
-        """Return a step's traffic for :meth:`Clock.build_exchange`: a list of sequential phases, each a list
-        of the transfers that run concurrently.
+        """Return a step's traffic for :meth:`SimulatedClock.build_exchange`: a list of sequential phases,
+        each a list of the transfers that run concurrently.
         """
         return [list(phase.values()) for phase in self._rounds.get(step, ())]
 
@@ -123,10 +123,10 @@ class LockstepSimulation:
         plan = self.handle.plan
         self.topology = self.handle.topology
         self.transport.history = plan.extra_delay_steps + 1
-        self._clock: Clock | None = None
+        self._clock: SimulatedClock | None = None
         if cluster is not None:
             order, late_by = plan.order.value, plan.extra_delay_steps
-            self._clock = Clock(cluster, setup.workers, order, setup.seed, late_by, self.topology)
+            self._clock = SimulatedClock(cluster, setup.workers, order, setup.seed, late_by, self.topology)
         self.between_steps = True  # `state_dict` is valid only then
         self._sent = 0.0
         self._losses: Tensor | None = None
@@ -143,13 +143,15 @@ class LockstepSimulation:
                 self.between_steps = False
                 self.handle.average_with_neighbours()
                 self.between_steps = True
-            losses = self.gradients(self.done, self.absent)
-            bad, present = self.gradients.bad, self.setup.workers - len(self.absent)
+            losses = self.gradients(self.done, self.absent_workers)
+            bad, present = self.gradients.bad, self.setup.workers - len(self.absent_workers)
             if bad and (not self.setup.skip or len(bad) == present):
                 raise make_non_finite_error(bad, present, self.done)
             if isinstance(self._cluster, DeadlineCluster):
                 self.gradients.recompute_on_partial_batches(
-                    self.done, self._cluster.count_finished_samples(self.setup, self.done), self.absent
+                    self.done,
+                    self._cluster.count_finished_samples(self.setup, self.done),
+                    self.absent_workers,
                 )
             self._losses = losses
         return self._losses
@@ -166,17 +168,17 @@ class LockstepSimulation:
         if self._clock is not None:
             # The round whose result was applied in this step.
             sent = self.transport.get_step_traffic(self.done - self.handle.plan.extra_delay_steps)
-            self._clock.advance(self._clock.build_exchange(sent), absent=self.absent)
+            self._clock.advance(self._clock.build_exchange(sent), absent=self.absent_workers)
         self.done += 1
         self.between_steps = True
 
     @property
-    def absent(self) -> frozenset[int]:
+    def absent_workers(self) -> frozenset[int]:
         """The workers that sit out the next step, because they are dead or have not joined yet."""
         return self._members.get_absent_workers(self.done)
 
     def _get_live_worker_indices(self) -> list[int] | slice:
-        absent = self.absent
+        absent = self.absent_workers
         return [w for w in range(self.setup.workers) if w not in absent] if absent else slice(None)
 
     @torch.no_grad()
@@ -190,10 +192,11 @@ class LockstepSimulation:
     @torch.no_grad()
     def measure_consensus_distance(self) -> float:
         """Return the consensus distance: the RMS distance of the live workers' parameters from their mean."""
-        if not self.absent:
+        if not self.absent_workers:
             return self.handle.distance()
         return compute_consensus_distance(
-            bucket.flatten_params()[self._get_live_worker_indices()] for bucket in self.handle.buckets()
+            bucket.flatten_params()[self._get_live_worker_indices()]
+            for bucket in self.handle.wait_and_get_buckets()
         )
 
     @property
@@ -206,8 +209,9 @@ class LockstepSimulation:
         optimizer state.
         """
         for worker in self._members.get_joining_workers(self.done):
-            self.handle.combine_weights()  # finish the exchange in flight, which carries older parameters
-            near = list(find_donors(worker, self._neighbours, self.absent))
+            # Finish the exchange in flight, which carries older parameters.
+            self.handle.average_with_received_params()
+            near = list(find_workers_to_copy_from(worker, self._neighbours, self.absent_workers))
             for p in self.params.values():
                 x = p.detach()
                 x[worker] = x[near or [worker]].mean(0)
@@ -221,9 +225,12 @@ class LockstepSimulation:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the run, as tensors and plain values."""
-        self.handle.finish_exchange()
+        self.handle.wait_for_exchange()
         # A round that is still in flight is sent again on resume.
-        sent_again = any(bucket.in_flight_step == self.transport.latest for bucket in self.handle.buckets())
+        sent_again = any(
+            bucket.pending_exchange_step == self.transport.latest
+            for bucket in self.handle.wait_and_get_buckets()
+        )
         return {
             "done": self.done,
             "skipped": self.skipped,
@@ -253,7 +260,7 @@ def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
     """Return the arguments of ``decentralize()`` for a run, with the topology built."""
     algorithm, topology = settings.algorithm, settings.topology
     if isinstance(topology, str):
-        arguments = algorithm.to_arguments(topology)
+        arguments = algorithm.to_decentralize_kwargs(topology)
         rounds = topologies.build(arguments["topology"], settings.workers, settings.hosts, settings.seed)
         return {**arguments, "topology": rounds}
     if algorithm.topology != "{topology}":
@@ -265,8 +272,10 @@ def make_decentralize_arguments(settings: SimulationSettings) -> dict[str, Any]:
         )
     if topology.workers != settings.workers:
         advice = "build the topology for the workers of this run"
-        raise out_of_range("topology.workers", topology.workers, f"{settings.workers}, as workers", advice)
-    return {**algorithm.to_arguments(topology.name), "topology": topology}
+        raise out_of_range_error(
+            "topology.workers", topology.workers, f"{settings.workers}, as workers", advice
+        )
+    return {**algorithm.to_decentralize_kwargs(topology.name), "topology": topology}
 
 
 def _build_elastic_gossip_plan(arguments: dict[str, Any], members: Members) -> GossipPlan:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from hf_decentral.errors import SettingsError, TopologyError, no_workers_left_error, out_of_range
+from hf_decentral.errors import SettingsError, TopologyError, no_workers_left_error, out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import without
@@ -25,7 +25,7 @@ def find_neighbours(topology: Topology) -> tuple[tuple[int, ...], ...]:
     near: list[set[int]] = [set() for _ in range(topology.workers)]
     for round in topology.list_repeating_rounds() or topology.rounds():
         for i in range(round.workers):
-            for j in round.senders(i):
+            for j in round.get_in_neighbours(i):
                 near[i].add(j)
                 near[j].add(i)
     return tuple(tuple(sorted(others)) for others in near)
@@ -68,15 +68,17 @@ class Members:
         for name, times in (("deaths", self.deaths), ("joins", self.joins)):
             if not all(0 <= worker < self.workers for worker in times):
                 advice = "workers are numbered from 0; those that join later are counted too"
-                raise out_of_range(name, dict(times), f"workers of 0 to {self.workers - 1}", advice)
+                raise out_of_range_error(name, dict(times), f"workers of 0 to {self.workers - 1}", advice)
             if not all(0 <= time < math.inf for time in times.values()):
-                raise out_of_range(
+                raise out_of_range_error(
                     name, dict(times), "times of 0 or more", "omit workers that never leave or join"
                 )
         for worker, time in self.deaths.items():
             if self.joins.get(worker) == time:
                 advice = "let it join later than it dies, or die later than it joins"
-                raise out_of_range("joins", dict(self.joins), f"not time {time} for worker {worker}", advice)
+                raise out_of_range_error(
+                    "joins", dict(self.joins), f"not time {time} for worker {worker}", advice
+                )
         for time in (0, *self.change_times):
             if len(self.get_absent_workers(time)) == self.workers:
                 raise no_workers_left_error(self.workers)
@@ -104,7 +106,7 @@ class Members:
         for name, times in (("deaths", self.deaths), ("joins", self.joins)):
             if any(time != int(time) for time in times.values()):
                 advice = "only algorithms without a global step, such as 'ad_psgd', count in seconds"
-                raise out_of_range(name, dict(times), "whole numbers of steps", advice)
+                raise out_of_range_error(name, dict(times), "whole numbers of steps", advice)
         if topology.least:
             raise SettingsError(
                 f"deaths or joins were given with topology {topology.name!r}",
@@ -137,7 +139,9 @@ class Members:
         return time < dies or time >= joins > -math.inf
 
 
-def find_donors(worker: int, neighbours: Neighbours, absent: Collection[int]) -> tuple[int, ...]:
+def find_workers_to_copy_from(
+    worker: int, neighbours: Neighbours, absent: Collection[int]
+) -> tuple[int, ...]:
     """Return the workers from which a joining worker may copy its parameters.
 
     These are its live neighbours or, if it has none, all other live workers.

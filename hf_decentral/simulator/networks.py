@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from hf_decentral.errors import DataError, out_of_range
+from hf_decentral.errors import DataError, out_of_range_error
 from hf_decentral.simulator.base import Data, Problem, seed_torch
 from hf_decentral.text.corpus import open_corpus
 
@@ -188,7 +188,7 @@ def build_char_gpt(
         SettingsError: ``dim`` is not a multiple of ``heads``.
     """
     if dim < 1 or heads < 1 or dim % heads:
-        raise out_of_range("dim", dim, f"a multiple of heads={heads}", "change one of them")
+        raise out_of_range_error("dim", dim, f"a multiple of heads={heads}", "change one of them")
     corpus = open_corpus(None if data is None else str(data))
     text = "\n".join(corpus.documents(0))
     vocabulary = {character: k for k, character in enumerate(sorted(set(text)))}

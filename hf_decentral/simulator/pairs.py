@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.errors import out_of_range
-from hf_decentral.simulator.members import Members, Neighbours, find_donors, find_partners
+from hf_decentral.errors import out_of_range_error
+from hf_decentral.simulator.members import Members, Neighbours, find_partners, find_workers_to_copy_from
 from hf_decentral.timing.cluster import Cluster, RandomStreamId, draw_uniform
 from hf_decentral.timing.links import NetworkCostModel
 
@@ -167,7 +167,7 @@ class PairwiseGossipSimulator:
         self._begun = False
 
     @property
-    def absent(self) -> frozenset[int]:
+    def absent_workers(self) -> frozenset[int]:
         """The workers that are dead or have not joined yet."""
         return frozenset(self._absent)
 
@@ -190,7 +190,7 @@ class PairwiseGossipSimulator:
         """
         if seconds == updates == math.inf:
             advice = "give either, such as updates=500 * workers"
-            raise out_of_range("seconds", seconds, "an end, in seconds or in updates", advice)
+            raise out_of_range_error("seconds", seconds, "an end, in seconds or in updates", advice)
         if not self._begun:
             self._begun = True
             for worker in range(len(self.steps)):
@@ -312,7 +312,7 @@ class PairwiseGossipSimulator:
         ]
 
     def _on_worker_join(self, worker: int, replicas: Replicas) -> None:
-        near = find_donors(worker, self._neighbours, self._absent)
+        near = find_workers_to_copy_from(worker, self._neighbours, self._absent)
         if near:
             u = draw_uniform(self._seed, self._lives[worker], worker, RandomStreamId.GIVER)
             replicas.adopt(worker, near[int(u * len(near))])

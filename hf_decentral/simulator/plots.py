@@ -87,7 +87,7 @@ def plot_runs(runs: Runs, folder: Path, title: str, num_seeds: int) -> list[Path
             curves = [curve for curve in drawn if curve is not None]
             if curves:
                 path = folder / f"{y_axis.name}_{x_axis.name}.png"
-                pictures.save(_build_subplot_grid(curves, styles, x_axis, y_axis, title), path, "png")
+                pictures.save_figure(_build_subplot_grid(curves, styles, x_axis, y_axis, title), path, "png")
                 written.append(path)
     return written
 

@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.simulator.base import Problem
 
 DECILES = 10
@@ -61,7 +61,7 @@ def split_samples_among_workers(
             that are served last get the remaining samples.
         seed: seeds the split and the batches.
     """
-    samples = problem.samples
+    samples = problem.num_train_samples
     if samples < workers:
         raise SettingsError(
             f"problem {problem.name!r} has {samples} training samples for {workers} workers",
@@ -69,7 +69,9 @@ def split_samples_among_workers(
             f"simulate {samples} workers at most, or give more data",
         )
     if skew is not None and not 0 < skew < float("inf"):
-        raise out_of_range("skew", skew, "a number above 0", "0.1 is strong, 10 weak; leave it out for none")
+        raise out_of_range_error(
+            "skew", skew, "a number above 0", "0.1 is strong, 10 weak; leave it out for none"
+        )
     rng = np.random.default_rng((_SPLIT_STREAM, seed))
     mixed = rng.permutation(samples)
     starts = np.arange(workers + 1, dtype=np.int64) * samples // workers

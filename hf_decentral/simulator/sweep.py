@@ -27,7 +27,7 @@ from hf_decentral.errors import (
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, footprint, problems, simulate
 from hf_decentral.simulator.sweep_settings import SweepSettings
-from hf_decentral.simulator.tables import format_skew
+from hf_decentral.simulator.tables import format_data_skew
 
 _SHARED_FLAGS = (
     *("problem", "dim", "steps", "batch_size", "averaging", "order", "period", "nan", "record"),
@@ -50,7 +50,7 @@ class SweepCombination:
     def __str__(self) -> str:
         """Return a label for progress messages."""
         where = f"{self.algorithm}, {self.topology}, {self.workers} workers"
-        return f"{where}, {format_skew(self.skew)}, seed {self.seed}"
+        return f"{where}, {format_data_skew(self.skew)}, seed {self.seed}"
 
 
 def list_combinations(settings: SweepSettings) -> list[SweepCombination]:

@@ -18,12 +18,12 @@ from hf_decentral.config.flag_values import (
     parse_hosts_flag,
     parse_list,
     parse_name_list,
+    parse_per_worker_values,
     parse_positive_float,
     parse_whole_numbers,
-    parse_worker_number_pairs,
 )
 from hf_decentral.config.options import option
-from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
 from hf_decentral.names import split_outside_parentheses
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
@@ -143,14 +143,14 @@ class SweepSettings:
             self.dirichlet_alphas,
         )
         for name in self.topology_names:
-            self._check_any_worker_count_builds(partial(topology.build, name))
-        self._check_any_worker_count_builds(self.build_cluster)
+            self._check_some_worker_count_is_valid(partial(topology.build, name))
+        self._check_some_worker_count_is_valid(self.build_cluster)
         if self.averaging is not None and not rule:
             from hf_decentral import averaging
 
             averaging.build(self.averaging)  # checks its numeric arguments
 
-    def _check_any_worker_count_builds(self, build_for_workers: Callable[[int], object]) -> None:
+    def _check_some_worker_count_is_valid(self, build_for_workers: Callable[[int], object]) -> None:
         """Check that ``build_for_workers(workers)`` accepts at least one of the sweep's worker counts;
         otherwise re-raise its SettingsError.
         """
@@ -245,7 +245,7 @@ class SweepSettings:
 
     def parse_death_or_join_times(self, flag_name: str) -> dict[int, float]:
         """Parse ``--deaths`` or ``--joins`` into the time at which each listed worker leaves or joins."""
-        return parse_worker_number_pairs(f"--{flag_name}", getattr(self, flag_name), "3=100")
+        return parse_per_worker_values(f"--{flag_name}", getattr(self, flag_name), "3=100")
 
     def build_cluster(self, workers: int) -> Cluster | None:
         """Build the timing model (compute times, network links and hosts) of a cluster of ``workers`` from
@@ -257,7 +257,7 @@ class SweepSettings:
             return None
         from hf_decentral.timing.cluster import Cluster
 
-        slow = parse_worker_number_pairs("--slow-worker", self.slow_worker, "3=2,5=1.5")
+        slow = parse_per_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5")
         return Cluster(slow=slow, hosts=parse_hosts_flag(self.hosts, workers), **given)  # type: ignore[arg-type]
 
     def get_lr(self, algorithm: str) -> float:
@@ -278,11 +278,11 @@ class SweepSettings:
         for part in split_outside_parentheses(text or ""):
             name, _, number = part.rpartition("=")
             if name and name not in self.algorithm_names:
-                raise unknown_name(f"algorithm in --{flag}", name, self.algorithm_names)
+                raise unknown_name_error(f"algorithm in --{flag}", name, self.algorithm_names)
             try:
                 numbers[name] = parse_positive_float(number)
             except ValueError:
-                raise out_of_range(f"--{flag}", part, expected, advice) from None
+                raise out_of_range_error(f"--{flag}", part, expected, advice) from None
         if text is not None and not numbers:
-            raise out_of_range(f"--{flag}", text, expected, advice)
+            raise out_of_range_error(f"--{flag}", text, expected, advice)
         return numbers.get(algorithm, numbers.get(""))

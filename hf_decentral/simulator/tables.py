@@ -47,7 +47,7 @@ def compute_excess_loss(run: Mapping[str, Any], loss: float | None) -> float | N
     return None if loss is None or optimum is None else loss - float(optimum)
 
 
-def format_skew(skew: float | None) -> str:
+def format_data_skew(skew: float | None) -> str:
     """Format a data skew (a Dirichlet alpha) as the flag ``--skew`` takes it; None becomes ``iid``."""
     return "iid" if skew is None else f"{skew:g}"
 
@@ -120,7 +120,7 @@ def build_results_table(runs: Runs, title: str, num_seeds: int) -> Table:
         table.add_column(heading, justify="right")
     for group in groups:
         cells = [group.algorithm, group.topology, str(group.workers)]
-        cells += [format_skew(group.skew)] * skewed + [f"{group.lr:g}"]
+        cells += [format_data_skew(group.skew)] * skewed + [f"{group.lr:g}"]
         cells += [f"{len(group.runs)} of {num_seeds}"] * diverged
         table.add_row(*cells, *(text(group.runs) for text in columns.values()))
     return table
@@ -135,7 +135,7 @@ def build_failures_table(failed_runs: Runs) -> Table:
     rows: dict[str, list[tuple[Any, ...]]] = {}
     for run in failed_runs:
         seed = "all" if run["seed"] is None else run["seed"]
-        cells = (run["algorithm"], run["topology"], run["workers"], format_skew(run["skew"]), seed)
+        cells = (run["algorithm"], run["topology"], run["workers"], format_data_skew(run["skew"]), seed)
         rows.setdefault(" ".join(str(run["reason"]).split()), []).append(cells)
     for reason, cells_of_runs in rows.items():
         columns = zip(*cells_of_runs, strict=True)

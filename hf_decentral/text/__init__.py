@@ -4,7 +4,7 @@ data = load_text("my/folder", "bpe:2048")                        # documents, pa
 batches = data.make_train_batches(block_size=64, batch_size=8, worker=0, workers=4)
 
 pairs = load_pairs("en", "de")                                   # source and target, as text
-vocabulary = load_vocabulary(pairs["train"])                     # a BPE that both languages share
+vocabulary = load_or_train_joint_bpe(pairs["train"])             # a BPE that both languages share
 model = build_transformer("small", vocabulary)                   # a MarianMTModel
 train = tokenize_pairs(pairs["train"], vocabulary)               # input_ids, attention_mask, labels
 batches = TokenBudgetBatchSampler(get_token_counts(train), 4_096, worker=0, workers=4, seed=0)
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     )
     from hf_decentral.text.pairs import load_pairs
     from hf_decentral.text.pretraining import TextData, load_text
-    from hf_decentral.text.tokenizer import load_vocabulary
+    from hf_decentral.text.tokenizer import load_or_train_joint_bpe
 
 __all__ = [
     "SIZES",
@@ -51,6 +51,7 @@ __all__ = [
     "language_id",
     "lengths",
     "load_model",
+    "load_or_train_joint_bpe",
     "load_pairs",
     "load_seq2seq_model_and_tokenizer",
     "load_text",
@@ -72,7 +73,7 @@ _EXPORTS = {
     "transformer",
     "pairs": "load_pairs",
     "pretraining": "TextData load_text",
-    "tokenizer": "load_vocabulary",
+    "tokenizer": "load_or_train_joint_bpe load_vocabulary",
 }
 __getattr__ = make_lazy_getattr(
     __name__, {name: module for module, names in _EXPORTS.items() for name in names.split()}

@@ -21,7 +21,7 @@ import numpy.typing as npt
 import torch
 from torch.utils.data import Sampler
 
-from hf_decentral.errors import DataError, out_of_range
+from hf_decentral.errors import DataError, out_of_range_error
 from hf_decentral.text.corpus import Corpus
 from hf_decentral.text.packing import Tokens, tokenize
 
@@ -254,9 +254,9 @@ class TokenBudgetBatchSampler(Sampler[list[int]]):
             SettingsError: ``max_tokens`` or ``worker`` is out of range.
         """
         if max_tokens < 1:
-            raise out_of_range("max_tokens", max_tokens, "at least 1", "4096 is usual")
+            raise out_of_range_error("max_tokens", max_tokens, "at least 1", "4096 is usual")
         if not 0 <= worker < workers:
-            raise out_of_range("worker", worker, f"0 to {workers - 1}", "pass this worker's rank")
+            raise out_of_range_error("worker", worker, f"0 to {workers - 1}", "pass this worker's rank")
         longest = np.asarray(lengths, dtype=np.int64)
         longest = longest.max(axis=1) if longest.ndim == 2 else longest
         rows = np.arange(len(longest))

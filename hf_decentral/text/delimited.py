@@ -73,7 +73,7 @@ class _DelimitedFile:
                 'write """Save"" it" for "Save" it, or use tab-separated values, which need no quoting',
             ) from error
 
-    def has_stray_quote_joining_rows(self, lines: list[str]) -> bool:
+    def has_rows_merged_by_stray_quote(self, lines: list[str]) -> bool:
         """Return whether an unmatched quote may have made the CSV parser read several rows as one.
 
         The sign is a multi-line row whose first and last lines each have enough separators for a whole row.
@@ -118,7 +118,7 @@ def read_rows(path: Path, columns: ColumnSelection, warn: Warn) -> Iterator[list
         if len(cells) < needed:
             warn_once(number, f"rows have too few {table.separator!r}; their missing cells are read as blank")
             cells += [""] * needed
-        if table.has_stray_quote_joining_rows(lines):
+        if table.has_rows_merged_by_stray_quote(lines):
             warn_once(number, "a quoted cell spans lines that look like rows; check for an unclosed quote")
         if not quoted and '""' in lines[0] and any(map(_has_escaped_quotes, cells)):
             warn_once(number, "only some rows are quoted as in CSV, so all quotes are kept as text")
@@ -210,7 +210,7 @@ def _uses_csv_quoting(table: _DelimitedFile, warn: Warn) -> bool:
             if not well_formed.fullmatch(text):
                 return False
             first = first or number
-            if table.has_stray_quote_joining_rows(lines) or len(cells) < len(table.names):
+            if table.has_rows_merged_by_stray_quote(lines) or len(cells) < len(table.names):
                 like_excel = False
             elif any(mark in "".join(cells) for mark in ('"', "\n", table.separator)):
                 necessary = True

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.text import packing
 
 logger = logging.getLogger(__name__)
@@ -103,7 +103,7 @@ def tokenize_pairs(
     least = tokenizer.num_special_tokens_to_add() + 1
     for name, length in longest.items():
         if length < least:
-            raise out_of_range(name, length, f"at least {least}", "256 is enough for most sentences")
+            raise out_of_range_error(name, length, f"at least {least}", "256 is enough for most sentences")
     settings: dict[str, Any] = {"prefix": prefix, **longest}
     digest = _fingerprint_tokenizer(tokenizer)
     # A tokenizer pickles differently after use, so the default fingerprint would miss the cache.

@@ -25,7 +25,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import DataError, SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
 
 __all__ = ["BleuScore", "bleu", "find_wordnet", "get_metric_script_path", "meteor"]
 
@@ -61,7 +61,7 @@ def get_metric_script_path(metric: str) -> str:
         SettingsError: the metric is unknown.
     """
     if metric not in ("bleu", "meteor"):
-        raise unknown_name("metric", metric, ("bleu", "meteor"))
+        raise unknown_name_error("metric", metric, ("bleu", "meteor"))
     return str(Path(__file__).resolve().parent / f"decentral_{metric}.py")
 
 
@@ -161,7 +161,7 @@ def choose_bleu_tokenizer(target_lang: str | None) -> str:
 def _build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
     metric = _import_optional("sacrebleu.metrics.bleu").BLEU
     if tokenizer not in metric.TOKENIZERS:
-        raise unknown_name("tokenizer of BLEU", tokenizer, metric.TOKENIZERS)
+        raise unknown_name_error("tokenizer of BLEU", tokenizer, metric.TOKENIZERS)
     models = _import_optional("sacrebleu.tokenizers.tokenizer_spm").SPM_MODELS
     if tokenizer in models:  # which sacrebleu would download at this point
         folder = Path(_import_optional("sacrebleu.utils").SACREBLEU_DIR) / "models"
@@ -215,7 +215,7 @@ def meteor(
     for name, value in weights.items():
         if not 0.0 <= value < math.inf or (name != "beta" and value > 1):
             expected = "a number of at least 0" if name == "beta" else "a number from 0 to 1"
-            raise out_of_range(name, value, expected, "alpha=0.9, beta=3 and gamma=0.5 are usual")
+            raise out_of_range_error(name, value, expected, "alpha=0.9, beta=3 and gamma=0.5 are usual")
     hypotheses, lists = validate_inputs(predictions, references)
     synonyms = _load_wordnet(wordnet)
     from nltk.tokenize import word_tokenize

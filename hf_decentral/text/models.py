@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from hf_decentral.errors import CheckpointError, SettingsError, out_of_range, unknown_name
+from hf_decentral.errors import CheckpointError, SettingsError, out_of_range_error, unknown_name_error
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +104,7 @@ def build_transformer(
 
     Args:
         size: a name in `SIZES`.
-        tokenizer: from `load_vocabulary`, or any other that has pad and eos.
+        tokenizer: from `load_or_train_joint_bpe`, or any other that has pad and eos.
         dropout: the dropout rate after each sublayer and on the embeddings; None takes the size's default.
         max_positions: the maximum length of a source or a target, in tokens.
         inner_dropout: the dropout rate on the attention weights and inside the feed-forward layers. None uses
@@ -116,15 +116,17 @@ def build_transformer(
     import transformers  # slow to import
 
     if size not in SIZES:
-        raise unknown_name("transformer size", size, SIZES)
+        raise unknown_name_error("transformer size", size, SIZES)
     row = SIZES[size]
     rate = row.dropout if dropout is None else dropout
     inner = rate if inner_dropout is None else inner_dropout
     for name, value in (("dropout", rate), ("inner_dropout", inner)):
         if not 0 <= value < 1:
-            raise out_of_range(name, value, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
+            raise out_of_range_error(name, value, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
     if max_positions < 2:
-        raise out_of_range("max_positions", max_positions, "at least 2", "512 is enough for most sentences")
+        raise out_of_range_error(
+            "max_positions", max_positions, "at least 2", "512 is enough for most sentences"
+        )
     model: Any = transformers.MarianMTModel(_build_marian_config(row, rate, inner, max_positions, tokenizer))
     new_generation: Any = transformers.GenerationConfig
     model.generation_config = new_generation(max_length=max_positions, **_get_special_token_ids(tokenizer))

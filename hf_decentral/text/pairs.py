@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import DataError, SettingsError, out_of_range
+from hf_decentral.errors import DataError, SettingsError, out_of_range_error
 from hf_decentral.text import corpus, decoding, folders, hub, packing, parallel, readers
 from hf_decentral.text.columns import ColumnSelection
 
@@ -87,7 +87,7 @@ def load_pairs(
     import datasets  # slow to import
 
     if limit is not None and limit < 1:
-        raise out_of_range("limit", limit, "a number of rows, 1 or more", "leave it out to read all")
+        raise out_of_range_error("limit", limit, "a number of rows, 1 or more", "leave it out to read all")
     columns = _choose_source_target_columns(source_lang, target_lang, source_column, target_column)
     files = _validate_split_paths(dataset_name, columns, train=train, validation=validation, test=test)
     if dataset_name is not None:

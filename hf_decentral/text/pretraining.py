@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.text import packing
 from hf_decentral.text import tokenizer as tokenizers
 from hf_decentral.text.batches import (
@@ -88,7 +88,7 @@ def load_text(
         SettingsError: ``validation_fraction`` is out of range.
     """
     if not 0.0 < validation_fraction <= 0.5:
-        raise out_of_range(
+        raise out_of_range_error(
             "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
         )
     corpus = open_corpus(dataset, text_column, streaming=streaming)

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import DataError, out_of_range
+from hf_decentral.errors import DataError, out_of_range_error
 from hf_decentral.text import packing
 from hf_decentral.text.corpus import READER_VERSION, Corpus, make_empty_dataset_error
 
@@ -128,7 +128,7 @@ def _iter_bpe_training_texts(corpus: Corpus, validation_fraction: float) -> Iter
         raise make_empty_dataset_error(corpus.name)
 
 
-def load_vocabulary(pairs: Any, size: int = 32_000, cache_dir: str | None = None) -> Any:
+def load_or_train_joint_bpe(pairs: Any, size: int = 32_000, cache_dir: str | None = None) -> Any:
     """Train a BPE tokenizer for both languages of the pairs, or load it from the cache.
 
     Args:
@@ -146,7 +146,7 @@ def load_vocabulary(pairs: Any, size: int = 32_000, cache_dir: str | None = None
         DataError: the cache cannot be written.
     """
     if size < MIN_PAIR_VOCABULARY:
-        raise out_of_range(
+        raise out_of_range_error(
             "vocabulary_size",
             size,
             f"at least {MIN_PAIR_VOCABULARY} (256 bytes, 4 special)",

@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING
 from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
-    from hf_decentral.timing.clock import Clock as Clock
+    from hf_decentral.timing.clock import SimulatedClock as SimulatedClock
     from hf_decentral.timing.cluster import Cluster as Cluster
-    from hf_decentral.timing.planning import choose as choose
     from hf_decentral.timing.planning import plan as plan
+    from hf_decentral.timing.planning import recommend_strategy as recommend_strategy
 
 _HOMES = {
-    "clock": ("Clock",),
+    "clock": ("Clock", "SimulatedClock"),
     "cluster": ("Cluster", "Law", "law"),
-    "planning": ("Plan", "PlannerResult", "Recommendation", "choose", "plan"),
+    "planning": ("Plan", "PlannerResult", "Recommendation", "choose", "plan", "recommend_strategy"),
     "predict": ("Prediction",),
     "units": ("bits_per_second", "parse_bit_rate"),
 }

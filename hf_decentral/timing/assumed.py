@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range
+from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range_error
 from hf_decentral.timing.cluster import Cluster, Distribution
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from hf_decentral.timing.units import MODELS
@@ -53,7 +53,7 @@ class NominalClusterSpec:
     dtype: str | None = None  # dtype of the parameters, a key of `DTYPES`
 
 
-def assume_cluster(figures: NominalClusterSpec, model: str = "") -> ClusterProfile:
+def build_nominal_cluster_profile(figures: NominalClusterSpec, model: str = "") -> ClusterProfile:
     """Build the planner's cluster description from user-supplied values, without measuring anything.
 
     The step time is split by assumption. The optimizer (Adam) makes seven passes over the parameters at 600
@@ -135,7 +135,7 @@ def format_lognormal_spec(mean: float, cv: float) -> str:
     if cv == 0:
         return f"{mean:.9g}"
     variance = math.log1p(cv * cv)
-    return Distribution("lognormal", (mean * math.exp(-variance / 2), math.sqrt(variance))).text
+    return Distribution("lognormal", (mean * math.exp(-variance / 2), math.sqrt(variance))).spec_string
 
 
 def matches_model_size(profile: ClusterProfile, parameter_bytes: float) -> bool:
@@ -173,7 +173,7 @@ def _override_step_time(profile: ClusterProfile, overrides: NominalClusterSpec) 
         mean = step - local
         profile = replace(profile, work=replace(work, local_seconds=local))
     cv = overrides.step_cv
-    text = law.scaled(mean / law.mean).text if cv is None else format_lognormal_spec(mean, cv)
+    text = law.scaled(mean / law.mean).spec_string if cv is None else format_lognormal_spec(mean, cv)
     return replace(profile, cluster=replace(profile.cluster, compute=text))
 
 
@@ -234,7 +234,7 @@ def _resolve_host_layout(
     for flag, value in (("--hosts", overrides.hosts), ("--workers-per-host", overrides.workers_per_host)):
         if value is not None and value < 1:
             advice = "count the machines, and the workers on each"
-            raise out_of_range(flag, value, "a whole number, 1 or more", advice)
+            raise out_of_range_error(flag, value, "a whole number, 1 or more", advice)
     default_hosts, default_workers_per_host = (
         overrides.hosts or default_hosts,
         overrides.workers_per_host or default_workers_per_host,

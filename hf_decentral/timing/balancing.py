@@ -18,7 +18,7 @@ MIN_GAIN = 1.03
 """Balancing is planned only if it shortens the slowest worker's compute by this factor."""
 
 
-def set_speeds(profile: ClusterProfile, speeds: Sequence[float]) -> ClusterProfile:
+def replace_worker_speeds(profile: ClusterProfile, speeds: Sequence[float]) -> ClusterProfile:
     """Return the cluster with these relative speeds; the fastest workers have its compute time.
 
     Args:
@@ -34,12 +34,12 @@ def set_speeds(profile: ClusterProfile, speeds: Sequence[float]) -> ClusterProfi
     return replace(profile, cluster=replace(profile.cluster, slow=slow))
 
 
-def list_speeds(profile: ClusterProfile) -> list[float]:
+def list_relative_worker_speeds(profile: ClusterProfile) -> list[float]:
     """Return each worker's relative speed."""
     return [1 / profile.cluster.slow.get(worker, 1.0) for worker in range(profile.workers)]
 
 
-def balance_cluster(profile: ClusterProfile, rows: Sequence[float] | None = None) -> ClusterProfile:
+def apply_batch_balancing(profile: ClusterProfile, rows: Sequence[float] | None = None) -> ClusterProfile:
     """Return the cluster as it runs with ``balance=speed``, or ``profile`` itself if that gains too little.
 
     The time of a pass is taken to be proportional to its rows.
@@ -47,7 +47,7 @@ def balance_cluster(profile: ClusterProfile, rows: Sequence[float] | None = None
     Args:
         rows: each worker's rows of a step; by default they are in exact proportion to the speeds.
     """
-    speeds = list_speeds(profile)
+    speeds = list_relative_worker_speeds(profile)
     rows = rows or speeds
     mean = fmean(rows)
     factors = [count / mean / speed for count, speed in zip(rows, speeds, strict=True)]
@@ -56,7 +56,7 @@ def balance_cluster(profile: ClusterProfile, rows: Sequence[float] | None = None
         return profile
     cluster = replace(
         profile.cluster,
-        compute=profile.cluster.distribution.scaled(longest).text,
+        compute=profile.cluster.distribution.scaled(longest).spec_string,
         slow={worker: factor / longest for worker, factor in enumerate(factors) if factor < longest},
     )
     return replace(profile, cluster=cluster, about={**profile.about, "balance": SPEED})

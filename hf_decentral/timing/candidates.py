@@ -17,7 +17,7 @@ from hf_decentral.codecs.formats import (
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
-    get_gossip_averaging_fallback,
+    get_gossip_compatible_averaging,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
@@ -164,7 +164,7 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     )
     if known := work.gradient_codings.get(fmt) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if known := work.codings.get(get_gossip_averaging_fallback(fmt)):
+    if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
     return CompressionCost(share, *FORMATS[fmt].passes).scaled(work.local_seconds / STEP_PASSES)
 

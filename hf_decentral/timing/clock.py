@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from hf_decentral.engine.plan import Order
-from hf_decentral.errors import no_workers_left_error, out_of_range, unknown_name
+from hf_decentral.errors import no_workers_left_error, out_of_range_error, unknown_name_error
 from hf_decentral.rounds import Round
 from hf_decentral.timing.cluster import Cluster, Vector
 from hf_decentral.timing.links import NetworkCostModel, RoundCosts
@@ -67,7 +67,7 @@ class StepTransfers:
         return at
 
 
-class Clock:
+class SimulatedClock:
     """Tracks the simulated time at which each worker begins its next step.
 
     Args:
@@ -88,9 +88,9 @@ class Clock:
     ) -> None:
         cluster.check(workers)
         if order not in [kind.value for kind in Order]:
-            raise unknown_name("order", order, [kind.value for kind in Order])
+            raise unknown_name_error("order", order, [kind.value for kind in Order])
         if late_by < 0:
-            raise out_of_range("late_by", late_by, "0 or more", "0 means no extra delay")
+            raise out_of_range_error("late_by", late_by, "0 or more", "0 means no extra delay")
         self.step = 0
         self.links = NetworkCostModel(cluster, workers, topology)
         self._cluster, self._seed, self._order = cluster, seed, Order(order)
@@ -111,7 +111,7 @@ class Clock:
         return float(self._times.max())
 
     @property
-    def times(self) -> Vector:
+    def next_step_start_times(self) -> Vector:
         """The simulated time at which each worker begins its next step, ``[W]`` in seconds.
 
         Workers that skipped the last step get the time of the slowest other one.
@@ -129,7 +129,7 @@ class Clock:
             for sent in phase:
                 if sent.round.workers != self.workers:
                     advice = "take the rounds of a topology for the workers of this clock"
-                    raise out_of_range("round.workers", sent.round.workers, f"{self.workers}", advice)
+                    raise out_of_range_error("round.workers", sent.round.workers, f"{self.workers}", advice)
             costs = [(self.links.get_round_costs(sent.round, sent.coded), sent.bytes) for sent in phase]
             transfers.append(
                 [
@@ -150,7 +150,7 @@ class Clock:
             local_seconds: the duration of the optimizer step.
             absent: workers that skip this step; ``exchange`` must already exclude them.
         """
-        computing = self._cluster.seconds(self.workers, self.step, self._seed)
+        computing = self._cluster.draw_compute_seconds(self.workers, self.step, self._seed)
         self.advance_with_compute_times(computing, exchange, local_seconds, absent)
 
     def advance_with_compute_times(

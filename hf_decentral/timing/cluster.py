@@ -18,7 +18,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.names import NameRegistry
 from hf_decentral.timing.units import parse_bit_rate
 from hf_decentral.topology.base import Hosts
@@ -145,7 +145,7 @@ class Distribution:
         return _FAMILIES[self.kind].mean(self.numbers)
 
     @property
-    def text(self) -> str:
+    def spec_string(self) -> str:
         """The distribution as a string that :func:`parse_distribution` reads, such as
         ``"lognormal(0.1, 0.3)"``.
         """
@@ -218,18 +218,20 @@ class Cluster:
         for name in ("latency", "inside_latency"):
             value = getattr(self, name)
             if not 0 <= value < math.inf:
-                raise out_of_range(name, value, "seconds, 0 or more", "0 is a link without latency")
+                raise out_of_range_error(name, value, "seconds, 0 or more", "0 is a link without latency")
         for name in ("collective", "contention", "alone"):
             if not 0 < getattr(self, name) < math.inf:
                 advice = "1 leaves the formula's time unchanged"
-                raise out_of_range(name, getattr(self, name), "a factor above 0", advice)
+                raise out_of_range_error(name, getattr(self, name), "a factor above 0", advice)
         if not 0 <= self.correlation <= 1:
             advice = "0 makes the workers' times independent, and 1 makes them equal"
-            raise out_of_range("correlation", self.correlation, "a number from 0 to 1", advice)
+            raise out_of_range_error("correlation", self.correlation, "a number from 0 to 1", advice)
         for worker, factor in self.slow.items():
             if worker < 0 or not 0 < factor < math.inf:
                 advice = "2.0 makes a worker twice as slow, 0.5 twice as fast"
-                raise out_of_range("slow", dict(self.slow), "worker indices from 0, factors above 0", advice)
+                raise out_of_range_error(
+                    "slow", dict(self.slow), "worker indices from 0, factors above 0", advice
+                )
 
     @cached_property
     def distribution(self) -> Distribution:
@@ -242,18 +244,18 @@ class Cluster:
         """
         if self.hosts is not None and len(self.hosts) != workers:
             advice = "give the host of each worker, or leave it out for one worker per host"
-            raise out_of_range("hosts", list(self.hosts), f"{workers} entries, one per worker", advice)
+            raise out_of_range_error("hosts", list(self.hosts), f"{workers} entries, one per worker", advice)
         if self.slow and max(self.slow) >= workers:
             advice = f"the workers of this run are 0 to {workers - 1}"
-            raise out_of_range("slow", dict(self.slow), f"workers below {workers}", advice)
+            raise out_of_range_error("slow", dict(self.slow), f"workers below {workers}", advice)
 
-    def seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
+    def draw_compute_seconds(self, workers: int, step: int, seed: int = 0) -> Vector:
         """Draw each worker's random compute time for a step, ``[W]`` in seconds."""
         own = draw_uniform_per_worker(seed, step, workers, RandomStreamId.COMPUTE)
         return self._quantiles_to_compute_seconds(self._correlate_quantiles(own, step, seed))
 
     def draw_step_seconds(self, workers: int, steps: int, seed: int = 0) -> Vector:
-        """Draw :meth:`seconds` for the first ``steps`` steps at once, ``[steps, W]``."""
+        """Draw :meth:`draw_compute_seconds` for the first ``steps`` steps at once, ``[steps, W]``."""
         quantiles = _draw_uniforms_for_all_steps(seed, steps, workers, RandomStreamId.COMPUTE)
         if self.correlation:
             quantiles = self._mix_in_shared_noise(

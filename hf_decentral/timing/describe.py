@@ -67,7 +67,7 @@ def fit_distribution(samples: Sequence[float]) -> str:
     mean, logs = float(times.mean()), np.log(times)
     deviation, sigma = (float(x.std(ddof=1)) if len(x) > 1 else 0.0 for x in (times, logs))
     if deviation < _CONSTANT_CV * mean:
-        return Distribution("constant", (mean,)).text
+        return Distribution("constant", (mean,)).spec_string
     smooth = []
     if mean >= 3.0001 * deviation:  # a bit more than "gaussian" requires, so that rounding keeps it valid
         smooth.append(
@@ -83,8 +83,8 @@ def fit_distribution(samples: Sequence[float]) -> str:
     root = math.sqrt(len(times))
     near = [fitted for fitted in smooth if fitted[0] <= 1.035 / (root - 0.01 + 0.85 / root)]
     if near:
-        return min(near, key=lambda fitted: round(fitted[0], 6))[1].text  # a tie goes to gaussian
-    return Distribution("empirical", _fit_empirical_quantiles(times)).text
+        return min(near, key=lambda fitted: round(fitted[0], 6))[1].spec_string  # a tie goes to gaussian
+    return Distribution("empirical", _fit_empirical_quantiles(times)).spec_string
 
 
 def _compute_kolmogorov_smirnov_distance(values: Vector) -> float:

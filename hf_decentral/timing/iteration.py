@@ -18,8 +18,8 @@ from functools import cached_property
 import numpy as np
 
 from hf_decentral.codecs.formats import count_hops_between_hosts
-from hf_decentral.errors import out_of_range
-from hf_decentral.timing.clock import Clock, StepTransfers
+from hf_decentral.errors import out_of_range_error
+from hf_decentral.timing.clock import SimulatedClock, StepTransfers
 from hf_decentral.timing.cluster import Cluster, Vector
 from hf_decentral.timing.links import CollectiveCosts, NetworkCostModel, RoundCosts
 from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
@@ -92,7 +92,9 @@ class StepTimeSimulator:
     ) -> None:
         self._cluster, self._work, self._method, self._seed = cluster, work, method, seed
         self._workers = workers
-        self._clock = Clock(cluster, workers, method.order or "awc", seed, method.late_by, method.topology)
+        self._clock = SimulatedClock(
+            cluster, workers, method.order or "awc", seed, method.late_by, method.topology
+        )
         self._transfers: dict[int, tuple[RoundCosts | None, StepTransfers | None]] = {}
         self._all_reduce_stages: list[tuple[float, float, float]] = []  # seconds to encode, send and decode
         self._all_reduce = self._clock.links.estimate_all_reduce_costs() if method.topology is None else None
@@ -103,7 +105,7 @@ class StepTimeSimulator:
     def simulate_end_times(self, steps: int) -> Vector:
         """Return when each worker ends each step, ``[steps + 1, W]`` in seconds, starting from 0."""
         if steps < 1:
-            raise out_of_range("steps", steps, "1 or more", "take a few periods of the topology")
+            raise out_of_range_error("steps", steps, "1 or more", "take a few periods of the topology")
         ends = np.zeros((steps + 1, self._workers))
         copies = 0.0
         for step, computing in enumerate(self._cluster.draw_step_seconds(self._workers, steps, self._seed)):
@@ -111,7 +113,7 @@ class StepTimeSimulator:
             copies += 0.0 if costs is None else costs.mean_payload_copies_sent
             if self._method.order is not None:
                 self._clock.advance_with_compute_times(computing, exchange, self._work.local_seconds)
-                ends[step + 1] = self._clock.times
+                ends[step + 1] = self._clock.next_step_start_times
             elif costs is None or exchange is None:
                 ends[step + 1] = ends[step] + computing + self._work.local_seconds
             else:

@@ -172,7 +172,7 @@ class NetworkCostModel:
             if len(group) > 2 and group[0] not in shards
         ]
         together = {worker for group in whole for worker in group} | shards.keys()
-        rows = [() if i in together else round.senders(i) for i in range(round.workers)]
+        rows = [() if i in together else round.get_in_neighbours(i) for i in range(round.workers)]
         crossing = self._count_cross_host_groups(whole)
         collectives = [(group, self._estimate_ring_and_tree_costs(group, crossing)) for group in whole]
         pairs = {frozenset(part.inside + part.across): part for part in shards.values()}

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.files import read_config_dict, write_json
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import NetworkCostModel
@@ -153,7 +153,7 @@ class CompressionCost:
     def __post_init__(self) -> None:
         for name, value in asdict(self).items():
             if not 0 <= value < math.inf:
-                raise out_of_range(name, value, "a finite number, 0 or more", "calibrate again")
+                raise out_of_range_error(name, value, "a finite number, 0 or more", "calibrate again")
 
     def scaled(self, factor: float) -> CompressionCost:
         """Return a copy with the encoding and decoding times of a model ``factor`` times as large."""
@@ -185,23 +185,23 @@ class ModelWorkload:
     def __post_init__(self) -> None:
         if not 0 < self.parameter_bytes < math.inf:
             advice = "count 4 bytes a parameter in float32"
-            raise out_of_range("parameter_bytes", self.parameter_bytes, "bytes, more than 0", advice)
+            raise out_of_range_error("parameter_bytes", self.parameter_bytes, "bytes, more than 0", advice)
         if not 0 <= self.forward_share < 1:
             advice = "a third is usual: backward takes twice as long"
-            raise out_of_range("forward_share", self.forward_share, "0 or more, and below 1", advice)
+            raise out_of_range_error("forward_share", self.forward_share, "0 or more, and below 1", advice)
         for name, value in self._phase_seconds_by_name.items():
             if not 0 <= value < math.inf:
-                raise out_of_range(name, value, "seconds, 0 or more", "use 0 to ignore this cost")
+                raise out_of_range_error(name, value, "seconds, 0 or more", "use 0 to ignore this cost")
         shares = [share for _, share in self.pieces]
         times = [time for time, _ in self.pieces]
         ascend = all(before <= after for before, after in pairwise([0.0, *times, 1.0]))
         if not (ascend and abs(sum(shares) - 1) <= 1e-6 and min(shares) >= 0):
             expected = "ascending shares of backward from 0 to 1, with shares of the bytes that sum to 1"
-            raise out_of_range("pieces", self.pieces, expected, "leave it out for sixteen equal layers")
+            raise out_of_range_error("pieces", self.pieces, expected, "leave it out for sixteen equal layers")
         sides = [side for shape in self.shapes for side in shape]
         if self.shapes and (min(sides, default=0) < 0 or not any(map(math.prod, self.shapes))):
             expected = "no negative length, and at least one parameter"
-            raise out_of_range("shapes", self.shapes, expected, "omit it to assume a transformer")
+            raise out_of_range_error("shapes", self.shapes, expected, "omit it to assume a transformer")
 
     def scaled(self, factor: float) -> ModelWorkload:
         """Return a copy for a model ``factor`` times as large, with its bytes and all times scaled."""
@@ -240,7 +240,7 @@ class ClusterProfile:
 
     def __post_init__(self) -> None:
         if self.workers < 1:
-            raise out_of_range("workers", self.workers, "1 or more", "count the processes")
+            raise out_of_range_error("workers", self.workers, "1 or more", "count the processes")
         self.cluster.check(self.workers)
 
     @property
@@ -258,7 +258,7 @@ class ClusterProfile:
 
         longer = replace(
             c,
-            compute=c.distribution.scaled(compute).text,
+            compute=c.distribution.scaled(compute).spec_string,
             link=scale_rate(c.link, link),
             latency=c.latency * link,
             inside=scale_rate(c.inside, inside),

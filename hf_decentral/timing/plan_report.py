@@ -64,7 +64,7 @@ def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
     ]
 
 
-def describe_balancing(balanced: PlanResult, equal: PlanResult) -> str:
+def describe_batch_balancing_gain(balanced: PlanResult, equal: PlanResult) -> str:
     """Say what the recommendation with balancing gains over the one with equal shares."""
     from hf_decentral.timing.planning import format_launch_flags
 
@@ -152,4 +152,4 @@ def plot_scaling(profile: ClusterProfile, points: Sequence[ScalingPoint], path: 
     left.yaxis.set_minor_formatter("{x:,.0f}")
     pictures.label_line_ends(right, right.lines, 8)
     figure.suptitle(format_cluster_summary(profile), fontsize=9)
-    pictures.save(figure, path)
+    pictures.save_figure(figure, path)

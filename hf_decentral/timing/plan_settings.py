@@ -16,8 +16,8 @@ from hf_decentral.config.flag_values import (
     check_known_name,
     check_topology_spelling,
     parse_list,
+    parse_per_worker_values,
     parse_speeds,
-    parse_worker_number_pairs,
 )
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, missing_flag_error
@@ -117,8 +117,12 @@ class PlanSettings:
         Raises:
             SettingsError: the cluster file or a value is invalid, or a required flag is missing.
         """
-        from hf_decentral.timing.assumed import NominalClusterSpec, assume_cluster, override_measurements
-        from hf_decentral.timing.balancing import set_speeds
+        from hf_decentral.timing.assumed import (
+            NominalClusterSpec,
+            build_nominal_cluster_profile,
+            override_measurements,
+        )
+        from hf_decentral.timing.balancing import replace_worker_speeds
         from hf_decentral.timing.candidates import get_parameter_dtype
         from hf_decentral.timing.measured import read_cluster_file
 
@@ -139,16 +143,16 @@ class PlanSettings:
                 size or (0.0 if known is None else known.work.parameter_bytes)
             ),
             step_cv=self.step_cv,
-            slow=parse_worker_number_pairs("--slow-worker", self.slow_worker, "3=2,5=1.5") or None,
+            slow=parse_per_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5") or None,
             dtype=self.dtype,
         )
         if known is not None:
             profile, notes = override_measurements(known, figures, "--model" if self.model else "--params")
         else:
-            profile = assume_cluster(figures, self.model or f"{self.params} parameters")
+            profile = build_nominal_cluster_profile(figures, self.model or f"{self.params} parameters")
             notes = ["nothing was measured; `hf-decentral calibrate` narrows the uncertainty"]
         if self.speeds is not None:
-            profile = set_speeds(profile, parse_speeds("--speeds", self.speeds))
+            profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
         return profile, notes
 
     def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:

@@ -17,12 +17,12 @@ from hf_decentral.codecs.formats import (
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
-    get_gossip_averaging_fallback,
+    get_gossip_compatible_averaging,
     get_gradient_format_title,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.config.values import EQUAL
-from hf_decentral.errors import missing_flag_error, out_of_range
+from hf_decentral.errors import missing_flag_error, out_of_range_error
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.timing.assumed import (
     MAX_WORKERS,
@@ -136,7 +136,7 @@ def plan(
 
     Args:
         measured: from a file (:func:`hf_decentral.timing.measured.read_cluster_file`) or
-            from nominal figures (:func:`hf_decentral.timing.assumed.assume_cluster`).
+            from nominal figures (:func:`hf_decentral.timing.assumed.build_nominal_cluster_profile`).
         topologies: compare these with All-Reduce; None: the default ones.
         averagings: compare these averaging methods only; None: all formats and the measured codecs.
         steps: the length of the run, to predict its hours.
@@ -150,9 +150,9 @@ def plan(
     """
     for name, value in (("steps", steps), ("global_batch", global_batch)):
         if value is not None and not 0 < value < math.inf:
-            raise out_of_range(name, value, "a number above 0", "leave it out if it is not known")
+            raise out_of_range_error(name, value, "a number above 0", "leave it out if it is not known")
     if price is not None and not 0 <= price < math.inf:
-        raise out_of_range("price", price, "money per worker and hour, 0 or more", "leave it out")
+        raise out_of_range_error("price", price, "money per worker and hour, 0 or more", "leave it out")
     compared, left_out = list_candidates(measured, topologies, averagings)
     own = validate_steps_to_loss_ratios(prices or {})
     rows = predict_candidate_performance(
@@ -167,7 +167,7 @@ def plan(
     )
 
 
-def choose(
+def recommend_strategy(
     measured: ClusterProfile,
     *,
     topologies: Sequence[str] | None = None,
@@ -333,7 +333,10 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
 _COARSEST = min(QUANTIZED, key=QUANTIZED.__getitem__)
-_SCALING_FORMATS = (get_gossip_averaging_fallback(_COARSEST), _COARSEST)  # the coarsest of gossip, and of all
+_SCALING_FORMATS = (
+    get_gossip_compatible_averaging(_COARSEST),
+    _COARSEST,
+)  # the coarsest of gossip, and of all
 
 
 class ScalingPoint(NamedTuple):

@@ -19,11 +19,11 @@ from hf_decentral.codecs.formats import (
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
-    StepsToBaselineLossRatio,
+    RelativeStepsToConverge,
     check_gossip_averaging,
 )
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.errors import SettingsError, TopologyError, out_of_range, unknown_name
+from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
 from hf_decentral.files import read_config_dict
 
 GOSSIP = "gossip"
@@ -31,13 +31,13 @@ MEASURED_ON = "2,000 steps of a 1 M GPT-2"
 """The runs behind :data:`STEP_RATIOS`; other models and run lengths have other ratios."""
 
 
-STEP_RATIOS: Mapping[str, StepsToBaselineLossRatio] = {
+STEP_RATIOS: Mapping[str, RelativeStepsToConverge] = {
     ALLREDUCE: FORMATS[PLAIN].step_ratio,
     **{f"{ALLREDUCE}+{name}": FORMATS[name].step_ratio for name in QUANTIZED},
-    GOSSIP: StepsToBaselineLossRatio(
+    GOSSIP: RelativeStepsToConverge(
         1.3, "1.25 to 1.4", "`complete` and `aer` 3.3 to 4.0 % above All-Reduce's loss, 3 seeds"
     ),
-    "every": StepsToBaselineLossRatio(
+    "every": RelativeStepsToConverge(
         1.4, "1.35 to 1.5", "`every(4, …)` another 1.3 % above, 500 steps, 3 seeds"
     ),
 }
@@ -77,13 +77,13 @@ def validate_steps_to_loss_ratios(step_ratios: Mapping[str, Any]) -> dict[str, f
             with suppress(TopologyError):  # only the syntax can be checked: the number of workers is unknown
                 topologies.build(kind, 1)
         elif kind not in (known := [*STEP_RATIOS, *topologies.names()]):
-            raise unknown_name("step ratio", name, known)
+            raise unknown_name_error("step ratio", name, known)
         if plus and not (kind == ALLREDUCE and averaging in GRADIENT_ONLY):
             check_gossip_averaging(averaging, f"in the step ratio of {name}")
             methods.build(averaging)
         if isinstance(steps, bool) or not isinstance(steps, int | float) or not 0 < steps < math.inf:
             advice = "1.3 means 30 % more steps to reach All-Reduce's loss"
-            raise out_of_range(f"the step ratio of {name}", steps, "a factor above 0", advice)
+            raise out_of_range_error(f"the step ratio of {name}", steps, "a factor above 0", advice)
     return {_strip_whitespace(name): float(steps) for name, steps in step_ratios.items()}
 
 

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.timing.measured import (
@@ -240,7 +240,7 @@ def probe_links(
         return LinkProbeResult(tuple(hosts))
     if len(hosts) != dist.get_world_size():
         expected = f"{dist.get_world_size()} entries, one per worker"
-        raise out_of_range("hosts", list(hosts), expected, "give the host of each worker")
+        raise out_of_range_error("hosts", list(hosts), expected, "give the host of each worker")
     largest = min(max(largest_bytes, LARGE_BYTES), MAX_MESSAGE_BYTES)
     with translate_connection_errors():
         return LinkProbe(hosts, TransferTimer(largest, device), largest, progress).run(seconds)
@@ -270,7 +270,7 @@ class LinkProbe:
         within = self._measure_link(self._inside, seconds * (0.1 if several else 0.5), "links inside hosts")
         half = across is not None and self._is_half_duplex(across, seconds * 0.1)
         contention = self._measure_link_contention(across if len(self._firsts) > 2 else within, seconds * 0.1)
-        alone = 1.0 if across is None else self._measure_single_worker_rate_fraction(across, seconds * 0.1)
+        alone = 1.0 if across is None else self._measure_one_worker_bandwidth_share(across, seconds * 0.1)
         if half:  # a direction that has the link for itself is twice as fast
             across, within = _scale_link_rate(across, 2), _scale_link_rate(within, 2)
         across, backend = _scale_link_rate(across, 1 / alone), self._timer.backend
@@ -338,7 +338,7 @@ class LinkProbe:
         """Return whether the links between hosts are half duplex: a one-way transfer takes about half as long
         as a two-way one.
         """
-        at = _pick_message_timing_within_budget(two_way_link, budget_seconds)
+        at = _pick_largest_affordable_message(two_way_link, budget_seconds)
         alone = self._time_exchange(plan_one_way_transfers(self._firsts), at, budget_seconds, "one way")
         return (
             two_way_link.latency + _compute_transmission_seconds(two_way_link, at)
@@ -350,19 +350,19 @@ class LinkProbe:
         pattern = plan_two_peer_exchange(self._hosts)
         if link is None or not pattern:
             return 1.0
-        at = _pick_message_timing_within_budget(link, budget_seconds / 2)
+        at = _pick_largest_affordable_message(link, budget_seconds / 2)
         both = self._time_exchange(pattern, at, budget_seconds / 2, "two at once")
         return max(
             0.5, (both - link.latency) / (2 * _compute_transmission_seconds(link, at))
         )  # two are never faster than one
 
-    def _measure_single_worker_rate_fraction(self, link: LinkEstimate, budget_seconds: float) -> float:
+    def _measure_one_worker_bandwidth_share(self, link: LinkEstimate, budget_seconds: float) -> float:
         """Measure the fraction of a host's network rate that one of its workers reaches on its own."""
         pattern = plan_cross_host_exchange(self._hosts)
         most = max(len(pattern.keys() & group) for group in group_by_host(len(self._hosts), self._hosts))
         if most == 1:
             return 1.0
-        at = _pick_message_timing_within_budget(link, budget_seconds / most)
+        at = _pick_largest_affordable_message(link, budget_seconds / most)
         took = self._time_exchange(pattern, at, budget_seconds / most, "all workers between hosts")
         return max(1 / most, (took - link.latency) / (most * _compute_transmission_seconds(link, at)))
 
@@ -419,7 +419,7 @@ def choose_message_sizes(max_bytes: int) -> list[int]:
     return [size for size in first if size < last[0] / 2] + last
 
 
-def _pick_message_timing_within_budget(link: LinkEstimate, budget_seconds: float) -> MessageTiming:
+def _pick_largest_affordable_message(link: LinkEstimate, budget_seconds: float) -> MessageTiming:
     """Pick a message size for a follow-up link test, and return its earlier timing.
 
     It is the largest measured size that can be sent several times within ``budget_seconds``. The fallback is

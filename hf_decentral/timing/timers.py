@@ -95,7 +95,7 @@ class _PendingStepTimestamps(NamedTuple):
 
 class StepPhaseTimer:
     """Records the forward, backward and optimizer times of training steps through hooks, until
-    :meth:`remove`.
+    :meth:`remove_hooks`.
 
     Steps that include an evaluation are not recorded. On a GPU it uses stream events, so it does not
     synchronize.
@@ -137,7 +137,7 @@ class StepPhaseTimer:
             self._hooks.append(model.register_forward_hook(CopySafeModuleHook(self._record_forward_end)))
 
     @property
-    def records(self) -> list[StepPhaseTimes]:
+    def recorded_steps(self) -> list[StepPhaseTimes]:
         """The recorded steps, oldest first. Reading this waits for the GPU."""
         while self._unread:
             self._store_step_record(self._unread.popleft())
@@ -149,7 +149,7 @@ class StepPhaseTimer:
         self._records.clear()
         self._started = None
 
-    def remove(self) -> None:
+    def remove_hooks(self) -> None:
         """Stop timing by removing all hooks; the recorded step times are kept."""
         for hook in self._hooks:
             hook.remove()
@@ -162,7 +162,7 @@ class StepPhaseTimer:
         dtype = max(
             self._bytes_by_dtype, key=lambda dtype: self._bytes_by_dtype[dtype], default=torch.float32
         )
-        return replace(summarize_step_records(self.records, self._bytes), dtype=dtype)
+        return replace(summarize_step_records(self.recorded_steps, self._bytes), dtype=dtype)
 
     # A step that raised leaves `_depth` above 0; the next forward pass or gradient resets it.
 

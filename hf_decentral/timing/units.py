@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import Mapping
 
-from hf_decentral.errors import SettingsError, out_of_range
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.names import NameRegistry
 
 MODELS = NameRegistry(
@@ -86,7 +86,7 @@ def normalize_bit_rate_flag(flag: str, text: str) -> str:
         )
     if not 1e3 <= bits <= 3.2e12:
         question = "did you mean gbit?" if bits < 1e3 else f"did you mean {format_rate(bits / 1000)}?"
-        raise out_of_range(flag, text, "1kbit to 3.2tbit in each direction", question)
+        raise out_of_range_error(flag, text, "1kbit to 3.2tbit in each direction", question)
     return known
 
 
@@ -114,10 +114,10 @@ def parse_parameter_count(flag: str, text: str) -> float:
     value = float(re.sub("[_,]", "", match[1])) * _SCALES[match[2].lower()] if match else 0.0
     if value <= 0:
         expected = "a number above 0, optionally followed by k, M, B or T"
-        raise out_of_range(flag, text, expected, "write for example 124M or 1.5B")
+        raise out_of_range_error(flag, text, expected, "write for example 124M or 1.5B")
     if not 1e3 <= value <= 1e13:
         question = f"did you {'mean M where you wrote B' if value > 1e13 else 'leave the M out, as in 124M'}?"
-        raise out_of_range(flag, text, "1,000 to 10 trillion parameters", question)
+        raise out_of_range_error(flag, text, "1,000 to 10 trillion parameters", question)
     return value
 
 
@@ -128,7 +128,7 @@ def check_flag_in_range(
     :class:`SettingsError`.
     """
     if not minimum <= value <= maximum:  # also refuses NaN
-        raise out_of_range(flag, value, f"{minimum:g} to {maximum:,.6g} {unit}".rstrip(), advice)
+        raise out_of_range_error(flag, value, f"{minimum:g} to {maximum:,.6g} {unit}".rstrip(), advice)
     return value
 
 

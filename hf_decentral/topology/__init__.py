@@ -43,7 +43,7 @@ __getattr__ = make_lazy_getattr(__name__, _LAZY)
 
 
 @dataclass(frozen=True)
-class Entry(RegistryEntry):
+class TopologyRegistryEntry(RegistryEntry):
     """One entry of the topology registry; ``make(workers, hosts, *arguments)`` builds the topology."""
 
     # Whether a period ends in the exact mean for any number of workers, with one worker per host.
@@ -57,69 +57,73 @@ class Entry(RegistryEntry):
 TABLE = NameRegistry(
     "topology",
     {
-        "aer": Entry(
+        "aer": TopologyRegistryEntry(
             ".topology.hierarchical.aer",
             "alternating exponential ring: inside hosts and between pairs of hosts in turns",
             exact=True,
         ),
-        "base_graph": Entry(
+        "base_graph": TopologyRegistryEntry(
             ".topology.base_graph.base_graph",
             "Base-(k+1) graph, k peers per round, exact for any number of workers: base_graph(k)",
             (1,),
             exact=True,
         ),
-        "complete": Entry(
+        "complete": TopologyRegistryEntry(
             ".topology.static.complete", "the exact mean of all workers in every round", exact=True
         ),
-        "d_equistatic": Entry(
+        "d_equistatic": TopologyRegistryEntry(
             ".topology.equitopo.d_equistatic",
             "about ln n directed neighbours at random distances: d_equistatic(seed, graphs)",
             (0, 0),
             drawn=True,
         ),
-        "hierarchical": Entry(
+        "hierarchical": TopologyRegistryEntry(
             ".topology.hierarchical.hierarchical",
             "pairs of hosts take their mean; a worker sends only its shard over the network",
             exact=True,
         ),
-        "hypercube": Entry(
+        "hypercube": TopologyRegistryEntry(
             ".topology.static.hypercube",
             "all log2 n neighbours of a hypercube at once; 2^r workers",
             serves=lambda workers: import_object(".topology.static.is_power_of_two")(workers),
         ),
-        "one_peer_exponential": Entry(
+        "one_peer_exponential": TopologyRegistryEntry(
             ".topology.exponential.one_peer_exponential", "one peer per round, at distances 1, 2, 4, ..."
         ),
-        "random_groups": Entry(
+        "random_groups": TopologyRegistryEntry(
             ".topology.redrawn.random_groups",
             "means of groups, reshuffled in every round: random_groups(size, seed)",
             (4, 0),
             drawn=True,
             seed_at=1,
         ),
-        "random_matching": Entry(
+        "random_matching": TopologyRegistryEntry(
             ".topology.redrawn.random_matching",
             "pairs that are redrawn in every round: random_matching(seed)",
             (0,),
             drawn=True,
         ),
-        "random_ring": Entry(
+        "random_ring": TopologyRegistryEntry(
             ".topology.redrawn.random_ring",
             "a ring whose order is redrawn in every round: random_ring(seed)",
             (0,),
             drawn=True,
         ),
-        "ring": Entry(".topology.static.ring", "two neighbours, each with weight 1/3; mixes slowly"),
-        "star": Entry(".topology.static.star", "worker 0 is the only neighbour of every other worker"),
-        "static_exponential": Entry(
+        "ring": TopologyRegistryEntry(
+            ".topology.static.ring", "two neighbours, each with weight 1/3; mixes slowly"
+        ),
+        "star": TopologyRegistryEntry(
+            ".topology.static.star", "worker 0 is the only neighbour of every other worker"
+        ),
+        "static_exponential": TopologyRegistryEntry(
             ".topology.exponential.static_exponential", "all peers at distances 1, 2, 4, ... in every round"
         ),
-        "torus": Entry(
+        "torus": TopologyRegistryEntry(
             ".topology.static.torus",
             "four neighbours on a grid, each with weight 1/5; a x b workers",
             serves=lambda workers: import_object(".topology.static.can_form_torus")(workers),
         ),
-        "u_equistatic": Entry(
+        "u_equistatic": TopologyRegistryEntry(
             ".topology.equitopo.u_equistatic",
             "about 2 ln n neighbours at random distances, symmetric: u_equistatic(seed, graphs)",
             (0, 0),
@@ -130,11 +134,11 @@ TABLE = NameRegistry(
 
 __all__ = [
     "TABLE",
-    "Entry",
     "Hosts",
     "Round",
     "Spectrum",
     "Topology",
+    "TopologyRegistryEntry",
     "above",
     "build",
     "custom",

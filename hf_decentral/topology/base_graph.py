@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import zip_longest
 from typing import NamedTuple
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round, Row
 from hf_decentral.topology.base import Group, Hosts, Topology
 
@@ -37,7 +37,9 @@ def base_graph(workers: int, hosts: Hosts = None, k: int = 1) -> Topology:
         k: the most peers that a worker has in a round; ``k >= workers - 1`` gives the complete graph.
     """
     if k < 1:
-        raise out_of_range("k", k, "1 or more", "base_graph, which is base_graph(1), has one peer per round")
+        raise out_of_range_error(
+            "k", k, "1 or more", "base_graph, which is base_graph(1), has one peer per round"
+        )
     rounds = [_build_round(step, workers) for step in _plan_base_graph_rounds(range(workers), k)]
     return Topology.from_rounds("base_graph", rounds or [Round.identity(workers)])
 

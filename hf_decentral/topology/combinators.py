@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import lru_cache
 from math import gcd, inf
 
-from hf_decentral.errors import SettingsError, no_workers_left_error, out_of_range
+from hf_decentral.errors import SettingsError, no_workers_left_error, out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology, multiply_mixing_matrices
 
@@ -23,11 +23,11 @@ def every(steps: int, topology: Topology) -> Topology:
             (:func:`above`).
     """
     if steps < 1:
-        raise out_of_range("steps", steps, "1 or more", "1 is a round in every step")
+        raise out_of_range_error("steps", steps, "1 or more", "1 is a round in every step")
     _check_no_distance_threshold(topology, "every")
     if steps * (topology.period or 1) > _MAX_PERIOD:
         most = _MAX_PERIOD // (topology.period or 1)
-        raise out_of_range("steps", steps, f"at most {most:,}", "give fewer steps between rounds")
+        raise out_of_range_error("steps", steps, f"at most {most:,}", "give fewer steps between rounds")
     if topology.change:  # rebuild through then(), so that the phases and the switch step stay right
         first, second = (every(steps, phase) for phase in topology.phases)
         whole = then(first, steps * topology.change, second)
@@ -68,7 +68,7 @@ def above(distance: float, topology: Topology) -> Topology:
         SettingsError: ``distance`` is negative or not finite, or ``topology`` has a threshold already.
     """
     if not 0 <= distance < inf:
-        raise out_of_range("distance", distance, "0 or more", "0 is a round in every step")
+        raise out_of_range_error("distance", distance, "0 or more", "0 is a round in every step")
     _check_no_distance_threshold(topology, "above")
     return replace(topology, name=f"above({float(distance)!r}, {topology.name})", least=float(distance))
 
@@ -92,7 +92,9 @@ def rounds(count: int, topology: Topology) -> Topology:
     Building a round multiplies ``[W, W]`` matrices.
     """
     if count < 1:
-        raise out_of_range("rounds", count, "1 or more", "every(8, ring) is a round in every eighth step")
+        raise out_of_range_error(
+            "rounds", count, "1 or more", "every(8, ring) is a round in every eighth step"
+        )
     _check_no_distance_threshold(topology, "rounds")
     period = None if topology.period is None else topology.period // gcd(topology.period, count)
 
@@ -152,12 +154,12 @@ def then(first: Topology, steps: int, second: Topology) -> Topology:
             consensus-distance threshold (:func:`above`).
     """
     if steps < 0:
-        raise out_of_range("steps", steps, "0 or more", "0 leaves the first topology out")
+        raise out_of_range_error("steps", steps, "0 or more", "0 leaves the first topology out")
     for topology in (first, second):
         _check_no_distance_threshold(topology, "then")
     if first.workers != second.workers:
         advice = "build both topologies for the same workers"
-        raise out_of_range("second.workers", second.workers, f"{first.workers} as in the first", advice)
+        raise out_of_range_error("second.workers", second.workers, f"{first.workers} as in the first", advice)
     return Topology(
         f"then({first.name}, {steps}, {second.name})",
         first.workers,
@@ -182,7 +184,7 @@ def without(dead: Iterable[int], topology: Topology) -> Topology:
     workers = topology.workers
     if not gone <= frozenset(range(workers)):
         advice = "workers are numbered from 0"
-        raise out_of_range("dead", sorted(gone), f"workers of 0 to {workers - 1}", advice)
+        raise out_of_range_error("dead", sorted(gone), f"workers of 0 to {workers - 1}", advice)
     if len(gone) == workers:
         raise no_workers_left_error(workers)
     return Topology(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral.errors import TopologyError, out_of_range
+from hf_decentral.errors import TopologyError, out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology, multiply_mixing_matrices
 from hf_decentral.topology.spectrum import spectral_radius
@@ -40,11 +40,11 @@ def from_graph(graph: Any, workers: int | None = None, name: str | None = None) 
     if workers is not None and workers != count:
         if workers < count or not _is_edge_list(graph):
             advice = "leave it out, or give another graph"
-            raise out_of_range("workers", workers, f"{count}, the workers of the graph", advice)
+            raise out_of_range_error("workers", workers, f"{count}, the workers of the graph", advice)
         count = workers
     edges = {(min(i, j), max(i, j)) for i, j in edges if i != j}
     round = build_metropolis_round(count, edges)
-    part = find_reachable_workers([round.senders(worker) for worker in range(count)], 0)
+    part = find_reachable_workers([round.get_in_neighbours(worker) for worker in range(count)], 0)
     if len(part) < count:
         raise _not_connected_error(sorted(part), sorted(set(range(count)) - part))
     return Topology.from_rounds(name or f"graph-{round.fingerprint}", [round])

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from math import ceil, log
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology, build_circulant_round, draw_permutation
 
@@ -43,7 +43,9 @@ def _build_equistatic(
         return Topology.from_rounds(name, [Round.identity(1)])
     if num_offsets > workers - 1:
         advice = f"leave it out for {_default_num_neighbour_offsets(workers)}"
-        raise out_of_range("graphs", num_offsets, f"at most {workers - 1}, one less than workers", advice)
+        raise out_of_range_error(
+            "graphs", num_offsets, f"at most {workers - 1}, one less than workers", advice
+        )
     shifts = _choose_neighbour_offsets(
         name, workers, seed, num_offsets or _default_num_neighbour_offsets(workers), directions
     )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from hf_decentral.errors import SettingsError, unknown_name
+from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.names import ParsedCallExpression, parse_call_expression
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then
@@ -49,10 +49,10 @@ def evaluate_expression(
                 _check_arguments(text, name, arguments, max_arguments_by_name[name])
             return build_topology(name, arguments or ())
         if arguments is None:
-            raise unknown_name("topology", name, max_arguments_by_name)
+            raise unknown_name_error("topology", name, max_arguments_by_name)
         if name not in COMBINATORS:
             taking = [name for name, most in max_arguments_by_name.items() if most]
-            raise unknown_name("combinator of topologies", name, [*COMBINATORS, *taking])
+            raise unknown_name_error("combinator of topologies", name, [*COMBINATORS, *taking])
         make, kinds = COMBINATORS[name]
         if len(arguments) != len(kinds):
             raise _syntax_error(text)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.errors import DataError, out_of_range, unknown_name
+from hf_decentral.errors import DataError, out_of_range_error, unknown_name_error
 from hf_decentral.files import read_text
 from hf_decentral.topology import Topology, custom, from_graph
 
@@ -31,7 +31,7 @@ def read_topology(path: Path, workers: int | None) -> Topology:
     }
     suffix = path.suffix.lower()
     if suffix not in readers:
-        raise unknown_name("extension of a weights file", path.suffix, readers)
+        raise unknown_name_error("extension of a weights file", path.suffix, readers)
     try:
         content = readers[suffix](path)
     except (OSError, ValueError, RuntimeError, EOFError, pickle.UnpicklingError, csv.Error) as error:
@@ -46,7 +46,9 @@ def read_topology(path: Path, workers: int | None) -> Topology:
     topology = custom(content, name=path.name)
     if workers not in (None, topology.workers):
         advice = "leave it out, or give another file"
-        raise out_of_range("--workers", workers, f"{topology.workers}, the workers of {path.name}", advice)
+        raise out_of_range_error(
+            "--workers", workers, f"{topology.workers}, the workers of {path.name}", advice
+        )
     return topology
 
 

@@ -35,7 +35,7 @@ def plot_rounds(topology: Topology, path: Path) -> None:
             axes.set_title(f"round {step}", fontsize=9)
             _draw_round(axes, rounds[step])
     figure.suptitle(f"{topology.name}, {topology.workers} workers")
-    pictures.save(figure, path)
+    pictures.save_figure(figure, path)
 
 
 def _draw_round(axes: Any, round: Round) -> None:
@@ -71,8 +71,8 @@ def _list_lines_and_arrows(round: Round, positions: list[Point]) -> tuple[list[S
             lines += [(positions[i], middle) for i in group]
     if round.groups is None:
         for i in range(round.workers):
-            for j in round.senders(i):
-                if i not in round.senders(j):
+            for j in round.get_in_neighbours(i):
+                if i not in round.get_in_neighbours(j):
                     arrows.append((positions[j], positions[i]))
                 elif i < j:
                     lines.append((positions[i], positions[j]))
@@ -99,4 +99,4 @@ def plot_rounds_to_consensus(rows: Sequence[dict[str, Any]], path: Path) -> None
         )
     axes.set(xscale="log", yscale="log", xlabel="workers", ylabel="rounds to a millionth of the distance")
     pictures.label_line_ends(axes, axes.lines, 8)
-    pictures.save(figure, path)
+    pictures.save_figure(figure, path)

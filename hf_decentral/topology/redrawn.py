@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology, draw_permutation
 from hf_decentral.topology.static import ring
@@ -54,7 +54,7 @@ def random_groups(workers: int, hosts: Hosts = None, size: int = 4, seed: int = 
     distinct group needs its own process group for All-Reduce. ``hosts`` is ignored.
     """
     if size < 3:
-        raise out_of_range("size", size, "3 or more", "use random_matching for pairs")
+        raise out_of_range_error("size", size, "3 or more", "use random_matching for pairs")
     count = max(1, workers // size)
     orders = [draw_permutation(workers, "groups", seed, draw) for draw in range(_DRAWS if count > 1 else 1)]
     rounds = [

@@ -39,12 +39,12 @@ def format_round(round: Round) -> str:
     words = ["{" + ",".join(map(str, group)) + "}" for group in groups]
     idle = 0
     for i, row in enumerate(round.rows):
-        senders = round.senders(i)
+        senders = round.get_in_neighbours(i)
         if i in grouped:
             continue
         if not senders:
             idle += 1
-        elif len(senders) > 1 or round.senders(senders[0]) != (i,):
+        elif len(senders) > 1 or round.get_in_neighbours(senders[0]) != (i,):
             words.append(f"{i} <- " + ", ".join(f"{j} ({weight:.3g})" for j, weight in row if j != i))
         elif i < senders[0]:
             weight = dict(row)[senders[0]]

@@ -27,7 +27,7 @@ def count_model_copies_sent(
     if compressed and round.groups is not None:  # listing the receivers of large groups is slow
         return tuple(groups.get(i, 1) - 1.0 for i in range(round.workers))
     if compressed:
-        return tuple(float(len(round.receivers(i))) for i in range(round.workers))
+        return tuple(float(len(round.get_out_neighbours(i))) for i in range(round.workers))
     return tuple(
         _count_copies_sent_by_worker(round, i, groups.get(i, 0), (shards or {}).get(i))
         for i in range(round.workers)
@@ -53,4 +53,6 @@ def _count_copies_sent_by_worker(
     if shards is not None:
         size = len(shards.inside)
         return (2 * (size - 1) + (1 if shards.across else 0)) / size
-    return 2 * (group_size - 1) / group_size if group_size > 2 else float(len(round.receivers(worker)))
+    return (
+        2 * (group_size - 1) / group_size if group_size > 2 else float(len(round.get_out_neighbours(worker)))
+    )

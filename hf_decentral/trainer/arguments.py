@@ -17,10 +17,10 @@ from transformers.training_args import OptimizerNames
 from hf_decentral.config.options import option
 from hf_decentral.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
-from hf_decentral.errors import SettingsError, unknown_name
+from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.log import warn_once
 from hf_decentral.optimizers import table
-from hf_decentral.plugin.devices import use_cpu
+from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 STOCK = tuple(name.value for name in OptimizerNames)
@@ -60,7 +60,7 @@ class DecentralizedArguments(SettingFlags):
         name = parse_optimizer_name(self.optim)
         resolve_training_settings(self)  # reject conflicting settings early
         if not getattr(self, "use_cpu", False):
-            self.use_cpu = use_cpu(getattr(self, "ddp_backend", None))
+            self.use_cpu = should_use_cpu(getattr(self, "ddp_backend", None))
         ours = is_our_optimizer(name)
         # Transformers would refuse a name that it does not know.
         self.optim = "adamw_torch" if ours else name
@@ -143,7 +143,7 @@ def parse_optimizer_name(optim: Any) -> str:
     """Return an optimizer's name in lower case; raise if it is unknown."""
     name = _get_optimizer_name(optim).lower()
     if name not in STOCK and name not in table.names():
-        raise unknown_name("optimizer --optim", optim, {*STOCK, *table.names()})
+        raise unknown_name_error("optimizer --optim", optim, {*STOCK, *table.names()})
     return name
 
 
@@ -158,16 +158,16 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     Values in ``--optim_args`` override the other training arguments.
     """
     name, run = parse_optimizer_name(args.optim), resolve_training_settings(args)
-    row, known = table.get_row(name), table.get_optimizer_argument_names(name)
+    row, known = table.get_optimizer_entry(name), table.get_optimizer_argument_names(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
-    if not row.from_model_factory:
+    if not row.factory_taking_whole_model:
         values |= {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
         values |= {setting: getattr(run, setting) for setting in table.WINDOW}
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= _parse_optim_args(args.optim_args)
     table.check_settings(name, values)
     # The Trainer treats this as a factory, and calls it with the model.
-    return partial(partial, table.build, name) if row.from_model_factory else row.make, values
+    return partial(partial, table.build, name) if row.factory_taking_whole_model else row.make, values
 
 
 def _parse_optim_args(text: str | None) -> dict[str, Any]:

@@ -28,7 +28,7 @@ class AtomicSaveMixin(TrainerMixin):
     args: Any
     _deferred_errors: list[Exception] | None = None  # a list only while a checkpoint is written
     # From the other mixins:
-    _make_checked_gather: Callable[..., Gather]
+    _make_desync_detecting_gather: Callable[..., Gather]
     _use_averaged_weights: Callable[..., AbstractContextManager[None]]
     _get_checkpoint_folder: Callable[..., Path]
     _has_several_disks: Any
@@ -59,14 +59,17 @@ class AtomicSaveMixin(TrainerMixin):
         Raises:
             CheckpointError: on every worker, if one could not write; earlier checkpoints are kept.
         """
-        gather, diverged = self._make_checked_gather("a checkpoint"), self.plugin.find_diverged(self.model)
+        gather, diverged = (
+            self._make_desync_detecting_gather("a checkpoint"),
+            self.plugin.find_diverged(self.model),
+        )
         folder = self._get_checkpoint_folder(trial)
         # Delete no checkpoint before this one is complete.
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         self._deferred_errors = []
         writing = CheckpointWriter(folder, self.args.process_index, gather, in_place=True)
         try:
-            writing.open()
+            writing.begin_save()
             metadata: dict[str, Any] = {}
             if replicas.must_save_without_averaging(self.plugin.handler):
                 writing.run_on_all_ranks(

@@ -17,8 +17,12 @@ from torch import Tensor
 from hf_decentral.balance.balancer import BatchBalancer, LossInspectionCallbacks, WeightedMicroBatch
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.plugin.balance import create_batch_balancer, fall_back_to_equal_shares, is_only_worker
-from hf_decentral.trainer.loss_trial import TrainerLossInspector, check_trainer_runs_stock_steps
+from hf_decentral.plugin.balance import (
+    create_batch_balancer,
+    fall_back_to_equal_batch_sizes,
+    is_training_alone,
+)
+from hf_decentral.trainer.loss_trial import TrainerLossInspector, check_training_step_not_overridden
 
 Method = Callable[..., Any]
 
@@ -55,7 +59,9 @@ class BalancedTrainerPatches:
         if self._started is not None:
             balancer, reader = self._started
             accumulation = args.gradient_accumulation_steps
-            self._steps = reader.iterate_steps(loop["epoch"], skip, accumulation, balancer.get_own_row_ranges)
+            self._steps = reader.iterate_global_batches(
+                loop["epoch"], skip, accumulation, balancer.get_own_row_ranges
+            )
         try:
             run_epoch(**loop)
         finally:
@@ -63,15 +69,15 @@ class BalancedTrainerPatches:
 
     def _create_batch_balancer(self) -> tuple[BatchBalancer, GlobalBatchReader] | None:
         trainer = self._trainer
-        if is_only_worker(trainer.plugin):
+        if is_training_alone(trainer.plugin):
             return None
         try:
-            check_trainer_runs_stock_steps(trainer)
-            gather = trainer._make_checked_gather("the next batches of the data")
+            check_training_step_not_overridden(trainer)
+            gather = trainer._make_desync_detecting_gather("the next batches of the data")
             loss = LossInspectionCallbacks(self._loss.count_labels, self._loss.find_split_rule)
             return create_batch_balancer(trainer.plugin, self._loader, gather, loss)
         except CannotBalanceError as reason:
-            fall_back_to_equal_shares(trainer.plugin, reason)
+            fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
 
     def _get_batch_samples(self, original: Method, iterator: Any, number: int, device: Any) -> Any:
@@ -79,7 +85,7 @@ class BalancedTrainerPatches:
         try:
             step = None if self._steps is None else next(self._steps, None)
         except CannotBalanceError as reason:
-            fall_back_to_equal_shares(self._trainer.plugin, reason)
+            fall_back_to_equal_batch_sizes(self._trainer.plugin, reason)
             self._started = self._steps = None
         if self._steps is None:
             return original(iterator, number, device)
@@ -107,7 +113,7 @@ class BalancedTrainerPatches:
         for batch in balancer.iterate_batches(reader, inputs.step, [model]):
             if batch.is_first:
                 total, computed = zero, []
-            loss = original(model, batch.inputs, self._make_num_items(batch))
+            loss = original(model, batch.inputs, self._compute_num_items_in_batch(batch))
             if batch.weight:
                 total = total + batch.weight * loss
                 computed.append(batch.inputs)
@@ -120,11 +126,11 @@ class BalancedTrainerPatches:
         """Finish training; ``train_loss`` needs the workers' mean, as each loss is weighted by its share."""
         trainer = self._trainer
         if self._started is not None and not trainer.plugin.handler.replicas_differ:
-            gathered = trainer._make_checked_gather("the end of training")(trainer._tr_loss.item())
+            gathered = trainer._make_desync_detecting_gather("the end of training")(trainer._tr_loss.item())
             trainer._tr_loss.fill_(fmean(gathered))
         return original(*args, **kwargs)
 
-    def _make_num_items(self, batch: WeightedMicroBatch) -> Tensor | None:
+    def _compute_num_items_in_batch(self, batch: WeightedMicroBatch) -> Tensor | None:
         """Return the ``num_items_in_batch`` that these rows would get under DDP."""
         args, slots = self._trainer.args, self._trainer.plugin.settings.slots or 1
         # The Trainer multiplies the loss only by the processes of its own launch.

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 from transformers import TrainerCallback
 
-from hf_decentral.plugin.meter import Meter, estimate_distance
+from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.lockstep import make_desync_detecting_gather
 
@@ -19,7 +19,7 @@ class StepTimer(TrainerCallback):
     """Times a Trainer's steps, without evaluations and checkpoints."""
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
-        self.meter = Meter(plugin)
+        self.meter = ThroughputMeter(plugin)
         self._running = False
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -81,7 +81,7 @@ class WorkerMetrics:
         metrics: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
         self.losses, self._shares, self._steps = [], [], 0
         if with_consensus_distance:
-            metrics["consensus_distance"] = estimate_distance(plugin)
+            metrics["consensus_distance"] = estimate_consensus_distance(plugin)
         metrics["sent_bytes"] = plugin.sent_bytes - self._before[0]
         metrics["waited_seconds"] = plugin.waited_seconds - self._before[1]
         if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged):

@@ -94,7 +94,7 @@ def sync_step_counts_to_shortest_loader(gather: Gather, step_counts: tuple[Any, 
     return (epochs, updates, *step_counts[2:5], count, steps)
 
 
-class StreamEndGuard:
+class EndOfDataSynchronizer:
     """Ends data of unknown length on all workers at the same step, as soon as one runs out.
 
     ``trained`` is True once a step was taken, in this run or in the one that it resumes.

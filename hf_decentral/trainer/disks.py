@@ -34,7 +34,9 @@ class PerDiskSaveMixin(TrainerMixin):
         if plugin.processes == 1:
             return
         writers = elect_one_writer_per_disk(Path(folder), self.args.process_index, plugin.handler.gather)
-        supported = not (plugin.handler.uses_stock_all_reduce and launch.is_sharded(self.accelerator))
+        supported = not (
+            plugin.handler.uses_stock_all_reduce and launch.get_sharding_backend_name(self.accelerator)
+        )
         self._writers = writers if supported else None
         if self.args.process_index == 0 and supported:
             warn_if_disks_not_shared(folder, len(writers), self.args.save_on_each_node)
@@ -42,7 +44,7 @@ class PerDiskSaveMixin(TrainerMixin):
             logger.warning(
                 "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "
                 "shared folder.",
-                *(folder, launch.is_sharded(self.accelerator)),
+                *(folder, launch.get_sharding_backend_name(self.accelerator)),
             )
 
     @property
@@ -85,7 +87,7 @@ class PerDiskSaveMixin(TrainerMixin):
         """Save the model on every rank with ``args.should_save``, not only on the first host."""
         args = self.args
         if not args.should_save or (
-            self.plugin.handler.uses_stock_all_reduce and launch.is_sharded(self.accelerator)
+            self.plugin.handler.uses_stock_all_reduce and launch.get_sharding_backend_name(self.accelerator)
         ):
             super()._save(output_dir, state_dict)
             return

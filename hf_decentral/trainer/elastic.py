@@ -181,7 +181,7 @@ class ElasticTrainerPatches:
         if hasattr(tokenizer, "get_vocab"):
             run["the tokenizer"] = f"vocabulary {compute_json_hash(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
-        step = self._handler.join(state.global_step, objects, run | self._rows, self._saved)
+        step = self._handler.join_run(state.global_step, objects, run | self._rows, self._saved)
         if self._handler.started_run and step == 0 and self._resume:
             logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
@@ -202,7 +202,7 @@ class ElasticTrainerPatches:
         if self._slot_folder in _trained_in or not own.is_dir():
             return 0
         has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
-        return max(self._slot_checkpoints.list_complete(), default=int(has_model))
+        return max(self._slot_checkpoints.list_complete_checkpoints(), default=int(has_model))
 
     def _get_batch_samples(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Return a step's batches, and a token count averaged over hosts to normalize the loss as in DDP."""
@@ -232,7 +232,7 @@ class ElasticTrainerPatches:
 
     def _finalize_training(self, finalize: Method, *args: Any, **kwargs: Any) -> Any:
         if self._handler.joined:
-            self._handler.finish()
+            self._handler.finish_training()
         return finalize(*args, **kwargs)
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
@@ -242,7 +242,7 @@ class ElasticTrainerPatches:
             and self._trainer.control.should_training_stop
             and not self._is_evaluation_scheduled()
         ):
-            self._handler.finish()  # the others may train on, and would not answer
+            self._handler.finish_training()  # the others may train on, and would not answer
         with self._handler.averaged(self._trainer.model):
             return evaluate(*args, **kwargs)
 

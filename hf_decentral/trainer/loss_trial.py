@@ -14,7 +14,7 @@ import torch
 from torch.utils._pytree import tree_map
 
 from hf_decentral.balance import losses
-from hf_decentral.balance.balancer import replace_attributes
+from hf_decentral.balance.balancer import temporarily_set_attributes
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits
@@ -42,7 +42,7 @@ class TrainerLossInspector:
     def count_labels(self, inputs: Any) -> float | None:
         """Count labels as the Trainer does for ``num_items_in_batch``, but on this worker and its CPU."""
         trainer = self._trainer
-        with replace_attributes(trainer.args, average_tokens_across_devices=False):
+        with temporarily_set_attributes(trainer.args, average_tokens_across_devices=False):
             count = trainer._get_num_items_in_batch([inputs], torch.device("cpu"))
         self.uses_num_items = count is not None
         if count is None:
@@ -54,23 +54,25 @@ class TrainerLossInspector:
         trainer = self._trainer
         try:
             with losses.preserve_training_state(trainer.model_wrapped, trainer.args.device):
-                rule = self._try_split_batch(reader, step)
+                rule = self._probe_loss_on_split_batch(reader, step)
         except Exception as error:  # such as a loss that needs autograd, or a collator that needs pairs
-            trainer.plugin.report.warn_of_equal_shares(
+            trainer.plugin.report.warn_of_balancing_fallback(
                 f"a trial of the loss without gradients raised {error!r}"
             )
             return MicroBatchSplitLimits(LossReduction.INDIVISIBLE, lockstep=True)
         if rule.reduction is LossReduction.INDIVISIBLE:
-            self._warn_of_indivisible_batches(rule, is_small=max(step.sizes) < 2 * rule.min_rows)
+            self._warn_of_indivisible_batches(rule, is_small=max(step.micro_batch_sizes) < 2 * rule.min_rows)
         return rule
 
-    def _try_split_batch(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
+    def _probe_loss_on_split_batch(
+        self, reader: GlobalBatchReader, step: GlobalBatch
+    ) -> MicroBatchSplitLimits:
         trainer, model = self._trainer, self._trainer.model_wrapped
-        min_rows = losses.find_min_rows_per_pass([model])
-        whole, *parts = losses.load_batch_and_its_two_parts(reader, step, min_rows)
+        min_rows = losses.find_min_trainable_batch_size([model])
+        whole, *parts = losses.load_loss_probe_batches(reader, step, min_rows)
         compute_loss = self._make_trial_loss_function(whole)
         model.train()
-        with losses.ClassWeightDetector() as detector:
+        with losses.ClassWeightedLossDetector() as detector:
             communicates = losses.calls_any_collective(partial(compute_loss, whole))
         overrides = [
             *_list_method_overrides(trainer, "compute_loss"),
@@ -85,7 +87,7 @@ class TrainerLossInspector:
             with suppress(Exception):  # a model may need batches of one size
                 values = [compute_loss(inputs) for inputs in (whole, *parts)]
                 rows, labels = (
-                    (min_rows, losses.count_trial_rows(step, min_rows) - min_rows),
+                    (min_rows, losses.get_loss_probe_batch_size(step, min_rows) - min_rows),
                     list(map(self.count_labels, parts)),
                 )
                 found = losses.infer_loss_reduction(values, labels, rows, _choose_loss_tolerance(trainer))
@@ -112,16 +114,16 @@ class TrainerLossInspector:
         why = "a micro-batch is too small to split" if is_small else "the loss is not a sum or mean over rows"
         report = self._trainer.plugin.report
         if rule.lockstep:
-            report.warn_of_equal_shares(
+            report.warn_of_balancing_fallback(
                 f"the loss communicates with other workers{f', and {why}' * is_small}"
             )
         elif self._trainer.args.gradient_accumulation_steps == 1:
-            report.warn_of_equal_shares(f"{why}, and a worker has only one micro-batch in a step")
+            report.warn_of_balancing_fallback(f"{why}, and a worker has only one micro-batch in a step")
         elif not is_small:
             warn_once(f"balance: only whole micro-batches are shared out, because {why}.")
 
 
-def check_trainer_runs_stock_steps(trainer: Any) -> None:
+def check_training_step_not_overridden(trainer: Any) -> None:
     """Raise CannotBalanceError if the script or a subclass, such as GRPOTrainer, builds steps itself."""
     for name in ("_run_epoch", "get_batch_samples", "_prepare_inputs", "training_step"):
         for method in _list_method_overrides(trainer, name):

@@ -168,7 +168,9 @@ class SaveOnSignalMixin(TrainerMixin):
         return self._get_checkpoint_folder(trial)
 
     def _get_checkpoint_folder(self, trial: Any) -> Path:
-        return CheckpointDir(self._get_output_dir(trial), TRAINER_PREFIX).get_path(self.state.global_step)
+        return CheckpointDir(self._get_output_dir(trial), TRAINER_PREFIX).get_checkpoint_path(
+            self.state.global_step
+        )
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         super()._save_checkpoint(model, trial)

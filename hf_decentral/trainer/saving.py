@@ -41,7 +41,7 @@ from hf_decentral.checkpoint.folder import (
     WORKER,
     CheckpointWriter,
     UnusableCheckpointError,
-    format_load_error_parts,
+    describe_unreadable_checkpoint,
     has_manifest,
     lacks_averaged_weights,
     make_run_mismatch_error,
@@ -159,7 +159,7 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
         frozen = replicas.load_memory_mapped(folder / _FROZEN)
         snapshot.load_weights_non_strict(plain, frozen["weights"] | (means[frozen["model"]] if means else {}))
 
-    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.format_partial_load_error_parts(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
 
 
 def save_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -180,7 +180,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     def apply_state() -> None:
         plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
 
-    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.format_partial_load_error_parts(folder))
+    run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
 
 
 def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
@@ -212,7 +212,7 @@ def read_full_weights(folder: Path) -> State:
 
 def list_checkpoints(output: Path) -> dict[int, Path]:
     """Return a Trainer's checkpoint folders by step, oldest first, including incomplete ones."""
-    return CheckpointDir(output, TRAINER_PREFIX).list_all()
+    return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
 
 
 def rotate_checkpoints(output: str, limit: int | None, best: str | None) -> None:
@@ -245,7 +245,7 @@ def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> Non
                 f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
             )
 
-    run_on_all_ranks(plugin.handler.gather, check_folder, format_load_error_parts(folder))
+    run_on_all_ranks(plugin.handler.gather, check_folder, describe_unreadable_checkpoint(folder))
 
 
 def resolve_checkpoint(
@@ -321,7 +321,7 @@ def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool
 def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Path:
     """Return the latest checkpoint that is complete on all workers; raise if there is none. Collective."""
     directory = CheckpointDir(output, TRAINER_PREFIX)
-    folders = list(directory.list_all().values())
+    folders = list(directory.list_all_checkpoints().values())
     chosen = directory.find_latest_on_all_ranks(plugin.handler.gather)
     if chosen is None:
         raise SettingsError(

@@ -85,7 +85,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         self._install_stop_signal_hooks()
         save = partial(self._save_on_each_disk, self._save_checkpoint)
         if not self._is_plain_ddp:
-            gather = self._make_checked_gather("a decision of a callback")
+            gather = self._make_desync_detecting_gather("a decision of a callback")
             self.callback_handler = lockstep.SyncedCallbackHandler(
                 self.callback_handler, gather, lambda: self._use_averaged_weights("a checkpoint")
             )
@@ -138,7 +138,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
     def _is_plain_ddp(self) -> bool:
         return self.plugin.handler.uses_stock_all_reduce or self.plugin.workers == 1
 
-    def _make_checked_gather(self, operation: str) -> Gather:
+    def _make_desync_detecting_gather(self, operation: str) -> Gather:
         # Looked up at each call: a hyperparameter search attaches a new plugin for each trial.
         return lambda value: lockstep.make_desync_detecting_gather(self.plugin, operation)(value)
 
@@ -166,7 +166,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
     def set_initial_training_values(self, args: TrainingArguments, dataloader: Any) -> tuple[Any, ...]:
         """Compute the numbers of epochs and steps from the worker with the fewest batches."""
         own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
-        return data.sync_step_counts_to_shortest_loader(self._make_checked_gather("the steps"), own)
+        return data.sync_step_counts_to_shortest_loader(self._make_desync_detecting_gather("the steps"), own)
 
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any
@@ -221,7 +221,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if self._is_plain_ddp:
             with self.plugin.handler.time_communication_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
-        gather = self._make_checked_gather("the next batches of the data")
+        gather = self._make_desync_detecting_gather("the next batches of the data")
         stock_gather = self.accelerator.gather
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
@@ -258,7 +258,9 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
     ) -> Any:
         """Run ``evaluation_loop`` without counting the rows that pad the last batch in the metrics."""
         if not self._is_plain_ddp:
-            data.check_same_eval_data(dataloader, self._make_checked_gather(_ON_CONSENSUS["evaluate"]))
+            data.check_same_eval_data(
+                dataloader, self._make_desync_detecting_gather(_ON_CONSENSUS["evaluate"])
+            )
         # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
         self.gather_function = partial(
             self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
@@ -289,7 +291,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         steps = self.state.global_step - self._globalstep_last_logged
         if self.control.should_log and steps > 0 and not self._is_plain_ddp:
             # Before stock gathers, since this error names the worker that was lost.
-            self._worker_metrics.losses = self._make_checked_gather("a line of the log")(
+            self._worker_metrics.losses = self._make_desync_detecting_gather("a line of the log")(
                 tr_loss.item() / steps
             )
         with self._allow_callback_collectives():
@@ -325,7 +327,11 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if not self._agreed:  # first, since the calls below depend on the settings
             self.plugin.check_agreement()
             self._agreed = True
-        gather = self.plugin.handler.gather if self._is_plain_ddp else self._make_checked_gather("train()")
+        gather = (
+            self.plugin.handler.gather
+            if self._is_plain_ddp
+            else self._make_desync_detecting_gather("train()")
+        )
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
         self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
@@ -341,7 +347,9 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if not self._is_plain_ddp:
             self._residuals.store(self.plugin.handler, None if checkpoint else self.optimizer)
             self._consensus.mark_synchronized(None)
-            self._stream_end = data.StreamEndGuard(self._make_checked_gather("the next batches of the data"))
+            self._stream_end = data.EndOfDataSynchronizer(
+                self._make_desync_detecting_gather("the next batches of the data")
+            )
             self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
         try:
             with self.plugin.translate_errors(), self._watch_stop_signals(*args, **kwargs):

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from hf_decentral._later import make_lazy_getattr
 from hf_decentral.transport.exchange import PendingExchange
-from hf_decentral.transport.processes import ProcessTransport, find_hosts
+from hf_decentral.transport.processes import ProcessTransport, find_host_of_each_worker
 from hf_decentral.transport.wire import Send, Transport
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ __all__ = [
     "Processes",
     "Send",
     "Transport",
-    "find_hosts",
+    "find_host_of_each_worker",
 ]
 
 # Only the simulator and a single worker need it.

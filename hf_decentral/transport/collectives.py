@@ -114,7 +114,7 @@ class CollectivePipeline:
         """Create the process groups within and between hosts, and return a pipeline that uses them.
         Collective.
         """
-        workers, me = len(layout.workers), layout.ranks[layout.shard].index(dist.get_rank())
+        workers, me = len(layout.ranks_by_worker), layout.ranks[layout.shard].index(dist.get_rank())
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
@@ -128,7 +128,7 @@ class CollectivePipeline:
                 for hop in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.GATHER_INSIDE)
             }
         if len(layout.ranks) > 1:
-            groups[CollectiveKind.GATHER_SHARDS] = create_groups_and_get_own(layout.workers, timeout)
+            groups[CollectiveKind.GATHER_SHARDS] = create_groups_and_get_own(layout.ranks_by_worker, timeout)
         notes = WorkerStatusStore(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
@@ -166,7 +166,7 @@ class CollectivePipeline:
         """
         previous: Callable[..., _PendingCollective | None] | None = None
         for lane, thread in enumerate(self._threads):
-            stage = partial(self._advance_reduction, collectives, previous)
+            stage = partial(self._start_next_collective, collectives, previous)
             previous = done = run_on_side_stream(stage, lane) if like.is_cuda else thread.submit(stage)
         if like.is_cuda:
             self._pending.append(partial(self._waiter.time_stream_wait, done))
@@ -183,7 +183,7 @@ class CollectivePipeline:
         for done in pending:
             done()
 
-    def gather_shards(self, tensor: Tensor) -> Tensor:
+    def gather_in_shard_group(self, tensor: Tensor) -> Tensor:
         """Gather a small tensor from all processes that share this worker's sharded model, and return the
         concatenation. Collective.
         """
@@ -211,7 +211,7 @@ class CollectivePipeline:
             destroy_group(self._groups.popitem()[1])
 
     @torch.no_grad()
-    def _advance_reduction(
+    def _start_next_collective(
         self, collectives: Steps, previous: Callable[[], _PendingCollective | None] | None
     ) -> _PendingCollective | None:
         """Advance a reduction's generator by one collective: wait for the previous one, pass its result in,

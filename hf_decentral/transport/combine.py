@@ -119,7 +119,7 @@ def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
     return out
 
 
-def get_result_without_neighbours(request: Send) -> Tensor:
+def get_own_decoded_payload(request: Send) -> Tensor:
     """Return the result of a :class:`Send` for a worker without neighbours in this round: its own payload,
     decoded if it was compressed.
     """

@@ -66,7 +66,7 @@ class TransportGroups:
             mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
             rounds: whether to create the group for gossip messages too.
         """
-        backend, all_workers = get_backend_string_with_gloo(), range(len(layout.workers))
+        backend, all_workers = get_backend_string_with_gloo(), range(len(layout.ranks_by_worker))
         config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
         shared = None
         if "cpu:gloo" in config and "nccl" in config:
@@ -76,7 +76,7 @@ class TransportGroups:
         def new_group(workers: Sequence[int]) -> Any:
             return layout.new_group([workers], timeout, backend)
 
-        shards = create_groups_and_get_own(layout.workers, timeout, small) if sharded else None
+        shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, small) if sharded else None
         for_rounds = new_group(all_workers) if rounds else None
         return cls(
             layout, for_rounds, layout.new_group([all_workers], timeout, small), shards, new_group, shared

@@ -74,7 +74,7 @@ class ShardLayout:
         return cls(ranks, ranks.index(own))
 
     @property
-    def workers(self) -> tuple[tuple[int, ...], ...]:
+    def ranks_by_worker(self) -> tuple[tuple[int, ...], ...]:
         """For each worker (model replica), the ranks of the processes that hold its shards."""
         return tuple(zip(*self.ranks, strict=True))
 

@@ -77,7 +77,7 @@ class InMemoryTransport:
         """Gather a value from all processes; this transport has only one, so return ``[value]``."""
         return [value]
 
-    def gather_shards(self, value: T) -> list[T]:
+    def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a value from a model's shards; simulated workers have only one, so return ``[value]``."""
         return [value]
 

@@ -28,7 +28,7 @@ from hf_decentral.transport.combine import (
     HALF_DTYPES,
     WeightedSumCalculator,
     divide_sum_by_workers,
-    get_result_without_neighbours,
+    get_own_decoded_payload,
     sum_received_payloads,
 )
 from hf_decentral.transport.exchange import DeadlineWaiter, PendingExchange, Waits
@@ -107,11 +107,13 @@ def assign_host_numbers(hostnames_and_node_ranks: Sequence[Place]) -> tuple[int,
     return tuple(numbers.setdefault(place, len(numbers)) for place in hostnames_and_node_ranks)
 
 
-def find_hosts(transport: Transport) -> tuple[int, ...] | None:
+def find_host_of_each_worker(transport: Transport) -> tuple[int, ...] | None:
     """Return each worker's host number, or None if all workers are in one process. Collective."""
     if len(transport.local) == transport.workers:
         return None
-    return assign_host_numbers(transport.gather(transport.gather_shards(get_hostname_and_node_rank())[0]))
+    return assign_host_numbers(
+        transport.gather(transport.gather_in_shard_group(get_hostname_and_node_rank())[0])
+    )
 
 
 class ProcessTransport:
@@ -149,7 +151,7 @@ class ProcessTransport:
         same = self._layout.ranks[self._layout.shard]
         self.workers = len(same)
         self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
-        self.shard_group = self._layout.workers[self.local[0]]
+        self.shard_group = self._layout.ranks_by_worker[self.local[0]]
         self._groups: dict[tuple[int, ...], Any] = {}
         self._shards: dict[str, ShardAssignment] = {}
         self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
@@ -215,7 +217,9 @@ class ProcessTransport:
     def _find_round_peers(self, round: Round) -> _RoundPeers:
         me = self.local[0]
         return _RoundPeers(
-            round.senders(me), round.receivers(me), next((g for g in round.groups or () if me in g), ())
+            round.get_in_neighbours(me),
+            round.get_out_neighbours(me),
+            next((g for g in round.groups or () if me in g), ()),
         )
 
     def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
@@ -225,7 +229,7 @@ class ProcessTransport:
         round, bucket = request.round, bucket if lane is None else lane
         peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
         if not peers.senders and not peers.receivers:
-            return PendingExchange(round, lambda: None, partial(get_result_without_neighbours, request))
+            return PendingExchange(round, lambda: None, partial(get_own_decoded_payload, request))
         if self._shards and round.fingerprint in self._shards and request.codec is None:
             return self._start_hierarchical_average(request, self._shards[round.fingerprint], step, bucket)
         if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
@@ -422,7 +426,7 @@ class ProcessTransport:
         with self._waiter.translate_errors(self._list_other_workers(), -1):
             return gather(value, group)
 
-    def gather_shards(self, value: T) -> list[T]:
+    def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
         among them.
         """
@@ -491,4 +495,4 @@ def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> ProcessTrans
 
 def gather_from_all_processes(transport: Transport, value: Any) -> list[Any]:
     """Gather a Python value from every process, including each shard of a sharded worker. Collective."""
-    return [item for worker in transport.gather(transport.gather_shards(value)) for item in worker]
+    return [item for worker in transport.gather(transport.gather_in_shard_group(value)) for item in worker]

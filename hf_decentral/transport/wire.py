@@ -90,7 +90,7 @@ class Transport(Protocol):
         hold the same shard. Collective, blocking.
         """
 
-    def gather_shards(self, value: T) -> list[T]:
+    def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
         among them, blocking.
         """

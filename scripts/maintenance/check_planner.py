@@ -253,7 +253,7 @@ def plot_results(clusters: dict[str, ClusterResult], path: Path) -> None:
     axes.fill_between(ends, [0.93 * e for e in ends], [1.07 * e for e in ends], color="0.9", label="7 %")
     axes.set(xlabel="measured seconds of a step", ylabel="predicted")
     axes.legend(fontsize=8)
-    pictures.save(figure, path)
+    pictures.save_figure(figure, path)
 
 
 def main() -> None:

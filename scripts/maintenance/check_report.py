@@ -70,7 +70,7 @@ def launch(link: str, workers: list[str]) -> int:
     """Start this script on each host, and return the worst exit status."""
     with NamespaceHosts([link] * len(workers)) as hosts:
         torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nnodes={len(workers)}"]
-        torchrun += [f"--master-addr={hosts.address(0)}", "--master-port=29500"]
+        torchrun += [f"--master-addr={hosts.get_ip_address(0)}", "--master-port=29500"]
         environment = os.environ | {"GLOO_SOCKET_IFNAME": DEVICE, "OMP_NUM_THREADS": "1"}
         commands = [
             hosts.wrap_command(

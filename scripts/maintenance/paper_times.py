@@ -242,7 +242,7 @@ def plot_gains(predictions: list[Prediction], path: Path) -> None:
     axes.set(xlabel="% of the baseline's time that is gained", xlim=(0, 100))
     axes.grid(axis="x", alpha=0.3)
     axes.legend()
-    pictures.save(figure, path)
+    pictures.save_figure(figure, path)
 
 
 def main() -> None:

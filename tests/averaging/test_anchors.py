@@ -91,7 +91,7 @@ def test_the_host_reads_nothing_before_a_round_lands(method):
     training.steps(1)
     with Reads():
         gossip(training.optimizer).after_step()
-        gossip(training.optimizer).finish_exchange()
+        gossip(training.optimizer).wait_for_exchange()
     assert gossip(training.optimizer).sent_bytes and reads and not any(reads)
 
 

@@ -55,8 +55,8 @@ def trained(method: str, megabytes: float) -> tuple[list[Tensor], int]:
             p.grad = 10.0**-k * (p.detach() - target)  # layers differ in the size of their gradients
         gossip(optimizer).loss = torch.arange(WORKERS)
         optimizer.step()
-    gossip(optimizer).combine_weights()
-    return [p.detach() for p in params], len(gossip(optimizer).buckets())
+    gossip(optimizer).average_with_received_params()
+    return [p.detach() for p in params], len(gossip(optimizer).wait_and_get_buckets())
 
 
 def apart(method: str) -> float:

@@ -182,7 +182,7 @@ def test_a_rate_for_each_group() -> None:
             gossip(optimizer).loss = torch.from_numpy(losses(x))
             optimizer.step()
         result = np.concatenate([p.detach().numpy() for p in params], 1)
-        assert len(gossip(optimizer).buckets()) == 1
+        assert len(gossip(optimizer).wait_and_get_buckets()) == 1
         m, expected = matrices("ring")[0], RULES[method](rates)
         x = begin()
         for _ in range(STEPS):
@@ -392,7 +392,7 @@ def test_a_gradient_taken_at_the_average_is_not_corrected() -> None:
     for t in range(STEPS):
         flushed = t % 3 == 2
         if flushed:
-            gossip(training.optimizer).combine_weights()
+            gossip(training.optimizer).average_with_received_params()
             x = m @ x
             same(training.x, x)
         training.step(RATE)

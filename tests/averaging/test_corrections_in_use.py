@@ -75,7 +75,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
                 params = [torch.nn.Parameter(p) for p in parameters(torch.float64)]
                 optimizer = made(params, *case, bucket_mb=TINY, hosts=range(WORKERS), transport=transport)
                 train_one(params, optimizer, 0, STEPS[topology], worker)
-                assert len(gossip(optimizer).buckets()) == 3
+                assert len(gossip(optimizer).wait_and_get_buckets()) == 3
                 results[case] = [p.detach().clone() for p in params]
                 gossip(optimizer).stop_gossip()
     return [results[case] for case in CASES]
@@ -204,6 +204,6 @@ def test_parameters_without_an_element_and_without_a_gradient(method: str) -> No
         params[0].grad, params[1].grad = torch.tensor([[1.0], [-1.0]]).expand(2, 3).clone(), torch.zeros(2, 0)
         gossip(optimizer).loss = torch.tensor([1.0, 1.0])
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     torch.testing.assert_close(params[0].detach().mean(0), torch.ones(3))
     torch.testing.assert_close(params[2].detach(), torch.ones(2, 2))

@@ -24,7 +24,7 @@ def engine(name, rates=RATES, gradient=g):
     algorithm = algorithms.build(name).with_settings(averaging="dadam3(0.5)" if name == "dadam3" else None)
     x = torch.ones(N, SIZE, dtype=torch.float64, requires_grad=True)
     optimizer = decentralize(
-        torch.optim.SGD([x]), transport=InMemoryTransport(N), **algorithm.to_arguments("ring")
+        torch.optim.SGD([x]), transport=InMemoryTransport(N), **algorithm.to_decentralize_kwargs("ring")
     )
     for _, lr in rates:
         optimizer.param_groups[0]["lr"] = lr
@@ -162,7 +162,9 @@ def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
     x = torch.zeros(N, 1, dtype=torch.float64, requires_grad=True)
     optimizer = torch.optim.SGD([x], lr=0.1, maximize=how == "maximize")
     decentralize(
-        optimizer, transport=InMemoryTransport(N), **algorithms.build("ssd_sgd").to_arguments("ring")
+        optimizer,
+        transport=InMemoryTransport(N),
+        **algorithms.build("ssd_sgd").to_decentralize_kwargs("ring"),
     )
     later = {"no gradient": None, "NaN": torch.nan, "maximize": 0.0}[how]
     for value in [1.0, *[later] * 4]:
@@ -173,7 +175,7 @@ def test_the_mean_of_ssd_sgd_moves_by_true_gradients_only(how):
 
 def test_dreamddp_with_more_fragments_still_takes_the_whole_mean():
     x = torch.zeros(N, SIZE, dtype=torch.float64, requires_grad=True)
-    how = algorithms.build("dreamddp").with_settings(averaging="blend(8)").to_arguments("ring")
+    how = algorithms.build("dreamddp").with_settings(averaging="blend(8)").to_decentralize_kwargs("ring")
     optimizer = decentralize(torch.optim.SGD([x], lr=1), transport=InMemoryTransport(N), **how)
     x.grad = -torch.from_numpy(CENTRE)
     optimizer.step()

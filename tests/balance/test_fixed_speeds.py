@@ -6,12 +6,12 @@ import pytest
 
 from hf_decentral.config.flag_values import parse_speeds
 from hf_decentral.config.speeds import assign_speeds_to_workers
-from hf_decentral.config.values import parse_balance
+from hf_decentral.config.values import parse_batch_balance_setting
 from hf_decentral.errors import SettingsError
-from hf_decentral.launch.checks import find_balance_errors
+from hf_decentral.launch.checks import find_balance_flag_errors
 
 
-@pytest.mark.parametrize("parse", [parse_balance, parse_speeds])
+@pytest.mark.parametrize("parse", [parse_batch_balance_setting, parse_speeds])
 @pytest.mark.parametrize("text", ["3,0", "3,nan", "inf", "3,", "fast", "1e300,1e-300", "2000000,1"])
 def test_speeds_out_of_range_are_refused(parse, text):
     with pytest.raises(SettingsError, match=text):
@@ -25,6 +25,6 @@ def test_speeds_are_given_for_workers_or_for_hosts():
 
 def test_one_speed_for_two_machines_is_refused_before_the_scripts_start():
     machine = SimpleNamespace(processes=2)
-    assert not list(find_balance_errors("7", [machine]))
-    (error,) = find_balance_errors("7", [machine] * 2)
+    assert not list(find_balance_flag_errors("7", [machine]))
+    (error,) = find_balance_flag_errors("7", [machine] * 2)
     assert isinstance(error, SettingsError) and "7" in str(error)

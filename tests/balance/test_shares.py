@@ -12,7 +12,7 @@ from hf_decentral.balance.shares import (
     assign_rows_to_workers,
     count_rows_per_worker,
 )
-from hf_decentral.balance.speed import RebalancePolicy, SecondsPerRowEstimator
+from hf_decentral.balance.speed import RebalancePolicy, SecondsPerExampleEstimator
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 
@@ -61,15 +61,15 @@ def simulate(seconds, workers, sizes, steps=200, seed=0, noise=0.0, overhead=0.0
     """Return each step's rows by worker, where ``seconds(step, worker)`` is the time of a row."""
     draw, policy, history = random.Random(seed), RebalancePolicy(), []
     speeds = dict.fromkeys(range(workers), 1.0)
-    estimators = {worker: SecondsPerRowEstimator() for worker in speeds}
+    estimators = {worker: SecondsPerExampleEstimator() for worker in speeds}
 
     def count(speeds):
         return count_rows_per_worker(assign_rows_to_workers(sizes, speeds, MicroBatchSplitLimits()))
 
     for step in range(steps):
-        times = {worker: estimator.estimate() for worker, estimator in estimators.items()}
+        times = {worker: estimator.estimate_seconds_per_example() for worker, estimator in estimators.items()}
         if (chosen := policy.choose_speeds(step, speeds, times, count)) != speeds:
-            speeds, estimators = chosen, {worker: SecondsPerRowEstimator() for worker in speeds}
+            speeds, estimators = chosen, {worker: SecondsPerExampleEstimator() for worker in speeds}
         history.append(list(count(speeds).values()))
         for worker, ranges in assign_rows_to_workers(sizes, speeds, MicroBatchSplitLimits()).items():
             rows = history[-1][worker]

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from hf_decentral.balance.speed import ComputeTimer, SecondsPerRow
+from hf_decentral.balance.speed import ComputeSecondsPerExample, ComputeTimer
 
 
 class Event:
@@ -40,7 +40,7 @@ def test_events_are_read_late_and_waits_do_not_count(monkeypatch):
                 advance(1)
                 model(torch.ones(2, 2)).sum().backward()
             advance(100)  # the All-Reduce
-        assert timer.estimate() == SecondsPerRow()
+        assert timer.estimate_seconds_per_example() == ComputeSecondsPerExample()
     Event.reached = Event.now
-    assert timer.estimate() == SecondsPerRow(2.0, 0.0)
+    assert timer.estimate_seconds_per_example() == ComputeSecondsPerExample(2.0, 0.0)
     assert not any(p._post_accumulate_grad_hooks for p in model.parameters())

@@ -42,11 +42,11 @@ def test_hosts_reach_each_other_at_their_rates_and_count_what_they_send():
             network.wrap_command(1, [sys.executable, "-c", SEND, "take"]), stdout=subprocess.PIPE, text=True
         )
         assert take.stdout is not None and take.stdout.readline() == "ready\n"
-        before = network.sent_bytes(0)
-        told(*network.wrap_command(0, [sys.executable, "-c", SEND, network.address(1)]))
+        before = network.read_sent_bytes(0)
+        told(*network.wrap_command(0, [sys.executable, "-c", SEND, network.get_ip_address(1)]))
         assert take.wait(20) == 0
         take.stdout.close()
-        assert 300_000 < network.sent_bytes(0) - before < 400_000
+        assert 300_000 < network.read_sent_bytes(0) - before < 400_000
         for host, rate in ((0, "100Mbit"), (1, "50Mbit")):
             # Out of the host, and into it at the bridge's port.
             assert f"rate {rate}" in told(*network.wrap_command(host, ["tc", "qdisc", "show", "dev", "eth0"]))
@@ -64,11 +64,11 @@ def test_hosts_in_a_user_namespace_are_shaped_and_leave_nothing():
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as receiver:
             try:
                 assert receiver.stdout.readline() == "ready\n"
-                told(*hosts.wrap_command(0, [sys.executable, "-c", SEND, hosts.address(1)]))
+                told(*hosts.wrap_command(0, [sys.executable, "-c", SEND, hosts.get_ip_address(1)]))
                 assert receiver.wait(20) == 0
             finally:
                 receiver.kill()
-        assert 300_000 < hosts.sent_bytes(0) < 400_000
+        assert 300_000 < hosts.read_sent_bytes(0) < 400_000
         assert "rate 50Mbit" in told(*hosts.wrap_command(1, ["tc", "qdisc", "show", "dev", "eth0"]))
         assert not left_by(os.getpid())  # the machine's own network is untouched
     assert set(psutil.Process().children()) <= before
@@ -130,7 +130,7 @@ def test_two_at_once_have_networks_of_their_own():
         address = other.stdout.readline().strip()
         with NamespaceHosts(["1gbit"]) as network:
             assert left_by(other.pid)
-            assert address and address.rpartition(".")[0] != network.address(0).rpartition(".")[0]
+            assert address and address.rpartition(".")[0] != network.get_ip_address(0).rpartition(".")[0]
         assert left_by(other.pid)
         other.stdin.write("\n")
         other.stdin.flush()
@@ -140,7 +140,7 @@ def test_two_at_once_have_networks_of_their_own():
 
 def test_addresses_are_private_and_differ():
     network = NamespaceHosts(["1gbit"] * namespaces.MAX_HOSTS)
-    outcome = {network.address(host) for host in range(network.hosts)}
+    outcome = {network.get_ip_address(host) for host in range(network.hosts)}
     assert len(outcome) == network.hosts
     assert all(address.startswith("10.") and int(address.split(".")[3]) < 255 for address in outcome)
 

@@ -30,7 +30,7 @@ def printed(table: object) -> str:
 
 
 def test_the_table_shows_units_and_omits_empty_columns():
-    output = printed(report.build_table(RESULT["cases"], "two hosts"))
+    output = printed(report.build_benchmark_results_table(RESULT["cases"], "two hosts"))
     assert "500.0" in output and "1.00" in output
     assert "ddp_tuned (4mb)" in output
     assert "DDP / it" not in output  # there was no ddp

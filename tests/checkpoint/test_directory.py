@@ -14,7 +14,7 @@ from hf_decentral.checkpoint.folder import JIT_MARKER, MANIFEST
 
 
 def write(directory, number, name=MANIFEST, **content):
-    path = directory.get_path(number)
+    path = directory.get_checkpoint_path(number)
     path.mkdir(parents=True, exist_ok=True)
     (path / name).write_text(json.dumps({"token": "a", **content}))
     return path
@@ -32,7 +32,7 @@ def test_lists_numbered_folders_in_numeric_order(tmp_path, prefix, digits, name)
     root = tmp_path / "run [1]"
     directory = CheckpointDir(root, prefix)
     assert (
-        directory.list_all() == {}
+        directory.list_all_checkpoints() == {}
         and directory.find_latest() is None
         and directory.list_host_directories() == []
     )
@@ -40,9 +40,9 @@ def test_lists_numbered_folders_in_numeric_order(tmp_path, prefix, digits, name)
     nine = write(directory, 9)
     (root / f"{prefix}best").mkdir()
     (root / f"{prefix}11").write_text("a file")
-    assert list(directory.list_all().items()) == [(9, nine), (10, root / name)]
-    assert directory.get_path(10, digits) == root / name
-    assert directory.list_complete() == {9: nine}
+    assert list(directory.list_all_checkpoints().items()) == [(9, nine), (10, root / name)]
+    assert directory.get_checkpoint_path(10, digits) == root / name
+    assert directory.list_complete_checkpoints() == {9: nine}
 
 
 def test_latest_skips_interrupted_saves(tmp_path):
@@ -69,7 +69,7 @@ def test_latest_on_all_ranks_comes_from_one_save(tmp_path):
     for number in (1, 2, 5):
         write(other, number)
     write(other, 3, token="another save")
-    assert find() == own.get_path(2)
+    assert find() == own.get_checkpoint_path(2)
 
 
 def test_slots_are_searched_only_on_request_and_the_caller_wins_a_tie(tmp_path):
@@ -95,8 +95,8 @@ def test_rotation_keeps_the_best_and_the_latest_usable_ones(tmp_path, limit, lef
     directory = CheckpointDir(tmp_path, ACCELERATE_PREFIX)
     for number, content in enumerate(({}, {}, {}, {"replicas": {}}, {"finite": False}, {"finite": False}), 1):
         write(directory, number, **content)
-    directory.rotate_checkpoints(limit, best=directory.get_path(1))
-    assert list(directory.list_all()) == left
+    directory.rotate_checkpoints(limit, best=directory.get_checkpoint_path(1))
+    assert list(directory.list_all_checkpoints()) == left
 
 
 @pytest.mark.parametrize(("limit", "left"), [(1, []), (3, [9, 10]), (9, [8, 9, 10])])
@@ -105,4 +105,4 @@ def test_make_room_leaves_space_for_one_more(tmp_path, limit, left):
     for number in (8, 9, 10):
         write(directory, number)
     directory.delete_oldest_to_make_room(limit)
-    assert list(directory.list_all()) == left
+    assert list(directory.list_all_checkpoints()) == left

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 from hf_decentral.checkpoint import preemption, signals
-from hf_decentral.checkpoint.folder import JIT_MARKER, is_complete
+from hf_decentral.checkpoint.folder import JIT_MARKER, is_checkpoint_complete
 from hf_decentral.checkpoint.preemption import Preempted, StopSignalCoordinator
 from hf_decentral.errors import CheckpointError, PeerLost
 from tests.plugin.loops import Run
@@ -66,7 +66,7 @@ def stop_a_trainer(rank, name, how):
     with pytest.raises(Preempted) as stop:
         runs.trainer(name, **settings, callbacks=[SignalAt(2)]).train("auto")
     (checkpoint,) = Path(name).glob("checkpoint-*")
-    assert stop.value.code == 143 and is_complete(checkpoint)
+    assert stop.value.code == 143 and is_checkpoint_complete(checkpoint)
     dist.barrier()
     for step, file in ((8, JIT_MARKER), (9, "trainer_state.json")):
         Path(name, f"checkpoint-{step}").mkdir(exist_ok=True)
@@ -141,7 +141,7 @@ def _one_worker(rank, folder):
             for process in psutil.Process().children():  # from another sender than its parent
                 os.system(f"kill -TERM {process.pid}; kill -INT {process.pid}")
             signal.raise_signal(signal.SIGTERM)
-    assert len(seen) == 4 and is_complete(Path(folder, "loop"))
+    assert len(seen) == 4 and is_checkpoint_complete(Path(folder, "loop"))
     other = Run(gradient_accumulation_steps=3)
     other.accelerator.load_state(Path(folder, "loop"))
     other.train(3)

@@ -21,12 +21,12 @@ from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint import preemption
-from hf_decentral.checkpoint.folder import CheckpointWriter, is_complete, lacks_averaged_weights
+from hf_decentral.checkpoint.folder import CheckpointWriter, is_checkpoint_complete, lacks_averaged_weights
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.engine.handler import gather_from_all_ranks
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.transport import PendingExchange
-from hf_decentral.transport.combine import get_result_without_neighbours
+from hf_decentral.transport.combine import get_own_decoded_payload
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators
@@ -58,7 +58,7 @@ class Wire:
 
     def signal(self):
         for handle in self.plugin.handles:
-            handle.finish_exchange()  # the round that this step needs
+            handle.wait_for_exchange()  # the round that this step needs
         dist.barrier()
         self.before = read_connections()
         dist.barrier()
@@ -131,7 +131,7 @@ def stop_and_resume(folder, **how):
     whole.train()
     replicas = stop(folder, **how)
     checkpoint = Path(folder, f"checkpoint-{STOP}")
-    assert is_complete(checkpoint) and lacks_averaged_weights(checkpoint) == (
+    assert is_checkpoint_complete(checkpoint) and lacks_averaged_weights(checkpoint) == (
         how.get("topology") != "allreduce"
     )
     again = build(folder, seed=0 if how.get("lora") else 1, **how)
@@ -178,7 +178,7 @@ def a_killed_rewrite_is_recovered():
         stop(name, **due)
         CheckpointWriter(
             Path(name, f"checkpoint-{STOP}"), dist.get_rank(), gather_from_all_ranks, in_place=True
-        ).open()
+        ).begin_save()
         trainer = build(name, seed=1, **due)
         trainer.train(resume)
         assert torch.equal(weights(trainer.model), weights(whole.model)), resume
@@ -198,7 +198,11 @@ def another_topology_leaves_the_checkpoint_intact():
         assert before == {path.name: path.read_bytes() for path in folder.iterdir()}
     build("other", **due, topology="allreduce").train()  # a new run overwrites it with a stock checkpoint
     dist.barrier()
-    assert is_complete(folder) and not lacks_averaged_weights(folder) and not list(folder.glob("decentral*"))
+    assert (
+        is_checkpoint_complete(folder)
+        and not lacks_averaged_weights(folder)
+        and not list(folder.glob("decentral*"))
+    )
 
 
 def it_is_never_taken_for_the_mean():
@@ -339,7 +343,7 @@ def test_loops_send_no_weights_resume_exactly_and_give_others_the_mean(tmp_path)
 
 def send_nothing(request, *_):
     """Stand for a link that never delivers to the neighbour."""
-    return PendingExchange(request.round, lambda: None, lambda: get_result_without_neighbours(request))
+    return PendingExchange(request.round, lambda: None, lambda: get_own_decoded_payload(request))
 
 
 def _stalled(rank, root):
@@ -348,11 +352,11 @@ def _stalled(rank, root):
         loop, again, folder = Loop(**LOOPS[name]), Loop(**LOOPS[name]), f"{root}/{name}"
         loop.train([0], folder)
         (handle,) = loop.plugin.handles
-        handle.finish_exchange()
+        handle.wait_for_exchange()
         with patch.object(handle.transport, "start", send_nothing if rank == 1 else handle.transport.start):
             loop.train([1], folder)
             if rank == 1:
-                handle.finish_exchange()
+                handle.wait_for_exchange()
         dist.barrier()
         signal.raise_signal(signal.SIGTERM)
         with pytest.raises(Preempted):

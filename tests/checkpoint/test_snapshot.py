@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from hf_decentral.averaging.rules import assign_averaging_rules_to_tensors, parse_rules
+from hf_decentral.averaging.rules import assign_averaging_rules_to_tensors, parse_per_parameter_rules
 from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_parameter_keys
 
 
@@ -36,5 +36,5 @@ def test_a_copy_keeps_what_is_tied_and_knows_what_is_frozen() -> None:
 def test_what_a_worker_froze_of_its_own_is_in_its_snapshot() -> None:
     """Nobody else has it, unlike other frozen weights."""
     model = nn.Linear(2, 3).requires_grad_(False)
-    assign_averaging_rules_to_tensors(model, (), parse_rules("plain; bias: own")[1])
+    assign_averaging_rules_to_tensors(model, (), parse_per_parameter_rules("plain; bias: own")[1])
     assert list_frozen_parameter_keys(model) == {"weight"}

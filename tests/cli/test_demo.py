@@ -22,7 +22,11 @@ from hf_decentral.bench.launch import LoopbackHosts
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
 from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_outcomes, time_to_loss
+from hf_decentral.experiments.compare import (
+    add_time_to_baseline_loss,
+    describe_methods_vs_baseline,
+    time_to_loss,
+)
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.plots import plot_comparison
 from hf_decentral.experiments.results import FinishedRun, read_last_step, read_run
@@ -132,13 +136,13 @@ def test_the_verdict_compares_finished_runs():
     ]
     add_time_to_baseline_loss(runs)
     assert [run.summary["seconds_to_baseline_loss"] for run in runs] == [30.0, 40.0, None, None, 10.0]
-    assert describe_outcomes(runs) == [
+    assert describe_methods_vs_baseline(runs) == [
         "better ends 25.0 % below base's loss in the same time, with 9 steps instead of 3",
         "level ends level with base (+0.01 % in loss) in 20 s instead of 30 s",
         "late ends level with base (+0.00 % in loss) in 40 s instead of 30 s",
         "worse ends 5.0 % above base's loss in the same time",
     ]
-    assert describe_outcomes(runs[:1]) == []
+    assert describe_methods_vs_baseline(runs[:1]) == []
     assert [column._cells[1].plain for column in build_comparison_table(runs).columns] == [
         *("  against the baseline", "", "level", "+5.0 %", "level", "-25.0 %")
     ]

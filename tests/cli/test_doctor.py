@@ -99,7 +99,7 @@ def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path
     assert rows["world"]["status"] == "fail"
     assert "started 2 processes, Accelerate sees 1" in rows["world"]["found"]
     assert "ACCELERATE_USE_CPU" in rows["world"]["fix"]
-    assert "Accelerator(cpu=use_cpu())" in rows["world"]["fix"]  # as the docs advise
+    assert "Accelerator(cpu=should_use_cpu())" in rows["world"]["fix"]  # as the docs advise
     assert rows["settings"]["status"] == "fail"
     assert "'ring'" in rows["settings"]["found"]
 

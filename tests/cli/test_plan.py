@@ -195,7 +195,7 @@ def test_a_single_host(typed):
 
 
 def test_curves(typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    png, drawn, save = tmp_path / "curves.png", [], pictures.save
+    png, drawn, save = tmp_path / "curves.png", [], pictures.save_figure
     monkeypatch.setattr(
         "hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
     )

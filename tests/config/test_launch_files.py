@@ -12,7 +12,7 @@ from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import devices
-from hf_decentral.plugin.devices import use_cpu
+from hf_decentral.plugin.devices import should_use_cpu
 from tests.scripts.launches import CONFIGS
 
 HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "
@@ -101,7 +101,7 @@ def test_the_device_for_a_simulated_gpu_count(
     os.environ.update({"WORLD_SIZE": "4", "LOCAL_WORLD_SIZE": "4"} | environment)
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: gpus > 0)
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: gpus)
-    assert use_cpu() == cpu
+    assert should_use_cpu() == cpu
     assert (f"--num_processes {gpus}" in caplog.text) == warns
 
 

@@ -61,7 +61,7 @@ def test_a_host_on_loopback_moves_to_the_network_of_the_others_or_is_refused_alo
     with _PartitionableNetwork(["1gbit"] * 3) as network:
         paths = [network.get_namespace_path(host) for host in range(3)]
         (first,), (second, one), (third, other) = processes.run(
-            3, _host, paths, network.address(0), timeout=150
+            3, _host, paths, network.get_ip_address(0), timeout=150
         )
     assert first[0] == second[0] == third[0] == [0, 1, 2] and torch.equal(first[1], third[1])
     assert one[0] == other[0] == [1, 2] and torch.equal(one[1], other[1])

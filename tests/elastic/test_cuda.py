@@ -16,7 +16,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from hf_decentral import topology
 from hf_decentral.elastic import gossip
-from hf_decentral.elastic.gradient_mean import GradientAverager, HostStepMetadata
+from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
 from hf_decentral.elastic.group import HostGroup
 from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.transport.background import BackgroundThread
@@ -92,7 +92,7 @@ def exchange(group, case, gpu):
             )
             continue
         with patch.object(GradientAverager, "_gather_scalars_and_grad_flags", lambda *_: iter(())):
-            for job in mean.submit_remaining_gradients(HostStepMetadata(0, 0, 0)):
+            for job in mean.submit_remaining_gradients(ScalarsSentWithGradients(0, 0, 0)):
                 job()
         result = torch.cat(list(mean.means.values()))
     return result

@@ -62,7 +62,7 @@ def _fail_to_join(host, store):
     """Return the host of a second launch."""
     plugin, model, optimizer, loader = host
     next(iter(plugin.batches(loader, STEPS)))
-    (membership := plugin.elastic._membership).leave_and_invalidate_state()
+    (membership := plugin.elastic._membership).leave_and_mark_state_outdated()
     with socket.socket() as closed:  # as behind a firewall
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"

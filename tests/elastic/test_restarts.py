@@ -19,7 +19,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, MismatchError
-from hf_decentral.experiments.run_folder import RunFolder, get_slot_folder
+from hf_decentral.experiments.run_folder import RunFolder, get_host_output_folder
 from hf_decentral.trainer import elastic
 from tests import processes
 from tests.elastic import hosts
@@ -112,11 +112,11 @@ def test_a_resumed_run_whose_epochs_are_shorter_says_what_is_left(tmp_path):
 
 
 def test_a_script_does_not_replace_the_run_that_had_no_lighthouse(tmp_path):
-    assert get_slot_folder(str(tmp_path), 1) == str(tmp_path / "slot-1")
+    assert get_host_output_folder(str(tmp_path), 1) == str(tmp_path / "slot-1")
     (checkpoint := tmp_path / "checkpoints/step_00000005").mkdir(parents=True)
     (checkpoint / "trainer_state.json").write_text("{}")
     with pytest.raises(CheckpointError, match="without a lighthouse"):
-        get_slot_folder(str(tmp_path), 1)
+        get_host_output_folder(str(tmp_path), 1)
 
 
 def _plateau(rank, store, folder):

@@ -44,7 +44,7 @@ def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: wor
         try:
             if rank == 0:
                 around(rank, partial(transfer.send_state, channel, ranks, donor))
-                channel.notify_idle_hosts(is_done=True)
+                channel.send_progress_to_waiting_hosts(is_done=True)
             elif rank in ranks:
                 with joiners[rank - 1].forbid_saving_if_load_fails():
                     around(rank, partial(transfer.receive_state, channel, 0, joiners[rank - 1]))

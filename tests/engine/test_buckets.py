@@ -63,7 +63,7 @@ def trained_in(worker: int, bucket_mb: float, averaging: str) -> tuple[list[Tens
     decentralize(optimizer, "one_peer_exponential", averaging=averaging, bucket_mb=bucket_mb)
     train_one(params, optimizer, STEPS, worker)
     handle = gossip(optimizer)
-    lanes = len(handle.buckets())
+    lanes = len(handle.wait_and_get_buckets())
     return [p.detach().clone() for p in params], lanes
 
 

@@ -96,7 +96,7 @@ def compare_with_the_simulator(there: list[dict[str, list[Tensor]]], bucket_mb: 
         params, optimizer = stacked(case, bucket_mb)
         for steps in (4, 3):
             train_stacked(params, optimizer, steps, WORKERS)
-        assert (len(gossip(optimizer).buckets()) > 1) == (bucket_mb == TINY)
+        assert (len(gossip(optimizer).wait_and_get_buckets()) > 1) == (bucket_mb == TINY)
         for w in range(WORKERS):
             for p, result in zip(params, there[w][case], strict=True):
                 if case.startswith("scalecom"):
@@ -156,7 +156,7 @@ def test_nan_on_one_worker(case: str) -> None:
     for p in params:
         p.grad = torch.zeros_like(p)
     optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     bad = torch.isnan(params[0].detach())
     spreads = case in ("deepsqueeze", "moniqua")
     assert bad[1, 3, 2] or case.startswith("scalecom")
@@ -173,7 +173,7 @@ def test_an_empty_bucket_is_exchanged(case: str) -> None:
     for _ in range(4):
         p.grad = torch.zeros_like(p)
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
 
 
 @pytest.mark.parametrize("case", sorted(CASES))
@@ -194,7 +194,7 @@ def test_directions_of_another_rank_are_refused() -> None:
     decentralize(other, "ring", averaging="powergossip(2)", order="atc", transport=InMemoryTransport(WORKERS))
     other.load_state_dict(state)
     with pytest.raises(MismatchError, match="directions"):
-        gossip(other).buckets()
+        gossip(other).wait_and_get_buckets()
 
 
 def sent_and_told(
@@ -243,7 +243,7 @@ def test_after_a_round_that_the_method_refused_comes_another() -> None:
     x.grad = torch.zeros_like(x)
     with pytest.raises(ParameterError, match="bound"):
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     assert torch.equal(x.flatten(), 0.45 * torch.arange(5.0))  # nothing of it has arrived
     with torch.no_grad():
         x.mul_(0.1)

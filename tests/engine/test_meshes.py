@@ -75,7 +75,7 @@ def trained(rank: int, devices: int, kind: str, dtype: torch.dtype, how: dict[st
     with averaged(model):
         result["mean"] = whole(model)
         result["loss"] = model(batch(0, 99, dtype)).mean().item()
-    handle.finish_exchange()
+    handle.wait_for_exchange()
     result["own"] = whole(model)
     return result
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.averaging.rules import ParameterAveragingRule, is_worker_local, parse_rules
+from hf_decentral.averaging.rules import ParameterAveragingRule, is_worker_local, parse_per_parameter_rules
 from hf_decentral.engine import averaged
 from hf_decentral.engine.attach import switch_topology
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
@@ -78,7 +78,7 @@ def trained(rank: int) -> tuple[dict[str, Tensor], float]:
     )
     train_one(list(model.parameters()), optimizer, STEPS, rank)
     handle = gossip(optimizer)
-    handle.combine_weights()
+    handle.average_with_received_params()
     return values(model), handle.sent_bytes
 
 
@@ -86,7 +86,7 @@ def trained(rank: int) -> tuple[dict[str, Tensor], float]:
 def test_processes_do_what_the_simulator_does() -> None:
     model, optimizer = stacked(RULES)
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     for worker, (own, _) in enumerate(run(WORKERS, trained)):
         for name, value in values(model).items():
             torch.testing.assert_close(own[name], value[worker], rtol=1e-5, atol=1e-6)
@@ -142,7 +142,7 @@ def test_another_topology_later_keeps_the_rules() -> None:
     model, optimizer = stacked("plain; head: own; scale: every(2)")
     switch_topology(optimizer, "ring")
     train_stacked(list(model.parameters()), optimizer, STEPS, WORKERS)
-    assert gossip(optimizer).plan.get_plan_for_parameter_rule(3 - 1).topology.name == "every(2, ring)"
+    assert gossip(optimizer).plan.get_plan_for_parameter_override(3 - 1).topology.name == "every(2, ring)"
     switch_topology(optimizer, "ring", "int8; head: own; scale: every(2)")
     with pytest.raises(SettingsError, match="same patterns"):
         switch_topology(optimizer, "ring", "int8")
@@ -175,7 +175,7 @@ def test_averaged_leaves_a_workers_own_alone() -> None:
 def test_seldom_rounds_change_when_the_others_do() -> None:
     _, optimizer = stacked("plain; head: every(2)", topology="then(ring, 6, complete)")
     topology, whole = (
-        gossip(optimizer).plan.get_plan_for_parameter_rule(1).topology,
+        gossip(optimizer).plan.get_plan_for_parameter_override(1).topology,
         gossip(optimizer).topology,
     )
     assert [topology(step).is_idle for step in range(12)] == [True, False] * 6
@@ -185,8 +185,8 @@ def test_seldom_rounds_change_when_the_others_do() -> None:
 
 
 def test_rules_are_read() -> None:
-    assert parse_rules("int4") == ("int4", ())
-    assert parse_rules("int4; a.*: own; B: every( 8 );c : every(2, top_k(0.1, 0.2));") == (
+    assert parse_per_parameter_rules("int4") == ("int4", ())
+    assert parse_per_parameter_rules("int4; a.*: own; B: every( 8 );c : every(2, top_k(0.1, 0.2));") == (
         "int4",
         (
             ParameterAveragingRule("a.*", "int4", 0),
@@ -236,7 +236,9 @@ def test_parameters_that_come_later_have_rules_too() -> None:
     optimizer.add_param_group({"params": list(new.values())})
     optimizer.step()
     assert torch.equal(new["new_head"], own)
-    rules = {id(p): bucket.rule for bucket in gossip(optimizer).buckets() for p, *_ in bucket.tied}
+    rules = {
+        id(p): bucket.rule for bucket in gossip(optimizer).wait_and_get_buckets() for p, *_ in bucket.tied
+    }
     assert (rules[id(new["new_scale"])], rules[id(new["new"])]) == (2, 0)
     assert id(new["new_head"]) not in rules
 

@@ -89,7 +89,7 @@ def noisy(least: float, steps: int, order: str = "awc") -> tuple[float, float, T
         if step >= steps // 2:
             largest = max(largest, gossip(optimizer).distance())
     sent = gossip(optimizer).sent_bytes
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     return largest, sent, x.detach().mean(0)
 
 
@@ -147,7 +147,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
     for step in range(20):
         if step == stop:
             if combined:
-                gossip(optimizer).combine_weights()
+                gossip(optimizer).average_with_received_params()
             file = io.BytesIO()
             torch.save({"params": [p.detach() for p in params], "optimizer": optimizer.state_dict()}, file)
             file.seek(0)
@@ -158,7 +158,7 @@ def interrupted(stop: int | None, combined: bool, order: str) -> list[Tensor]:
         for p in params:
             p.grad = torch.randn(p.shape, generator=generator)
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     return [p.detach().clone() for p in params]
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.experiments.recipe import check_minimums, option, parse
+from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 
 
 @dataclass
@@ -23,21 +23,21 @@ class Flags:
 
 def parsed(folder, text, *flags, encoding="utf-8"):
     (folder / "recipe.yaml").write_text(text, encoding=encoding)
-    return parse(Flags, [f"--recipe={folder / 'recipe.yaml'}", *flags])
+    return parse_flags_and_recipe(Flags, [f"--recipe={folder / 'recipe.yaml'}", *flags])
 
 
 def test_help_shows_the_defaults_that_there_are(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        parse(Flags, ["--help"], "Trains.")
+        parse_flags_and_recipe(Flags, ["--help"], "Trains.")
     output = capsys.readouterr().out
     assert "Trains." in output and "Steps. (default: 7)" in output and "default: 4.\n" in output
     assert "None" not in output
 
 
 def test_numbers_that_are_too_small_are_refused_and_flags_left_out_are_not() -> None:
-    check_minimums(parse(Flags, []), 1, ("accum", "steps"))
+    check_minimums(parse_flags_and_recipe(Flags, []), 1, ("accum", "steps"))
     with pytest.raises(SettingsError, match="--accum=0 was given"):
-        check_minimums(parse(Flags, ["--accum", "0"]), 1, ("steps", "accum"))
+        check_minimums(parse_flags_and_recipe(Flags, ["--accum", "0"]), 1, ("steps", "accum"))
 
 
 @pytest.mark.parametrize(

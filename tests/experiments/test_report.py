@@ -10,7 +10,7 @@ import pytest
 from hf_decentral.cli.report import ReportCommand
 from hf_decentral.errors import SettingsError
 from hf_decentral.experiments import paper, report, significance, tables
-from hf_decentral.experiments.compare import TIME_TO_LOSS, describe_outcomes
+from hf_decentral.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
 from hf_decentral.experiments.results import read_run
 from hf_decentral.files import make_console
 from hf_decentral.text.metrics import bleu
@@ -72,7 +72,7 @@ def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
         "sd": None,
         "values": [15, None],
     }
-    assert describe_outcomes(comparison.methods) == [
+    assert describe_methods_vs_baseline(comparison.methods) == [
         "ours ends level with base within the scatter of 2 seeds (-25.0 to +80.0 % in loss) in the same time"
     ]
 
@@ -80,7 +80,7 @@ def test_seeds_are_paired_and_a_miss_is_not_averaged_away(tmp_path):
 def test_a_gap_that_every_seed_shows_is_not_level(tmp_path):
     losses = {"base": (4.0, 5.0), "ours": (4.04, 5.05)}
     groups = [(name, [gpt2(tmp_path / str(x), [x]) for x in each]) for name, each in losses.items()]
-    assert "ends 1.0 % above" in describe_outcomes(report.compare_run_folders(groups).methods)[0]
+    assert "ends 1.0 % above" in describe_methods_vs_baseline(report.compare_run_folders(groups).methods)[0]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_a_diverged_baseline_sets_no_target(tmp_path):
     comparison = report.load_comparison(
         [gpt2(tmp_path / "a", [6.0, float("nan")]), gpt2(tmp_path / "b", [5.0])]
     )
-    assert "cannot be compared" in describe_outcomes(comparison.methods)[0]
+    assert "cannot be compared" in describe_methods_vs_baseline(comparison.methods)[0]
     json.dumps(comparison.as_dict(), allow_nan=False)
 
 

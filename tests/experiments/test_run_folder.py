@@ -18,11 +18,13 @@ def test_a_torn_last_line_is_dropped_and_nan_becomes_null(tmp_path: Path) -> Non
     folder = RunFolder(Run("ring").plugin, str(tmp_path), {}, resume=False)
     folder.start_metrics_log(0)
     for step in (1, 2, 3):
-        folder.log({"step": step, "loss": float("nan")})
+        folder.log_metrics({"step": step, "loss": float("nan")})
     with (tmp_path / "metrics.jsonl").open("a") as file:
         file.write('{"step": 4, "lo')
     folder.start_metrics_log(2)
-    folder.write("summary.json", {"val_loss": float("inf"), "settings": {"lr": 0.1}, "betas": (0.9, 0.98)})
+    folder.write_json(
+        "summary.json", {"val_loss": float("inf"), "settings": {"lr": 0.1}, "betas": (0.9, 0.98)}
+    )
     results = [json.loads(line) for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert results == [{"step": 1, "loss": None}, {"step": 2, "loss": None}]
     summary = json.loads((tmp_path / "summary.json").read_text())

@@ -18,6 +18,6 @@ def test_logging_counts_as_training_and_validation_does_not(monkeypatch, request
         log.on_step_begin(None, TrainerState(global_step=step), TrainerControl())
         clock += 1
         log.on_step_end(None, TrainerState(global_step=step + 1), TrainerControl(**{event: True}))
-        seconds.append(log.meter.totals()["seconds"])
+        seconds.append(log.meter.get_time_and_byte_totals()["seconds"])
         clock += 10
     assert seconds == [1, 12, 13, 14]

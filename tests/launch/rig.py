@@ -100,7 +100,7 @@ class Machines:
         self._stack.close()
 
     def address(self, host: int) -> str:
-        return self.network.address(host)
+        return self.network.get_ip_address(host)
 
     def run(self, host: int, line: str) -> None:
         """Run a command that configures a machine's network."""

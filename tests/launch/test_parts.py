@@ -298,6 +298,6 @@ def test_a_port_with_another_program_is_no_run(typed):
 def test_fixed_speeds_must_fit_the_machines_or_their_workers():
     machines = [replace(FIRST, processes=2), OTHER]
     for fitting in ("", "speed", "3,1", "3,3,1"):
-        assert not list(checks.find_balance_errors(fitting, machines))
-    (error,) = checks.find_balance_errors("4,3,2,1", machines)
+        assert not list(checks.find_balance_flag_errors(fitting, machines))
+    (error,) = checks.find_balance_flag_errors("4,3,2,1", machines)
     assert isinstance(error, SettingsError) and "4,3,2,1" in str(error)

@@ -28,7 +28,7 @@ def test_its_parts_exist(name: str) -> None:
 @pytest.mark.parametrize("asked", ["ring", "complete"])
 def test_its_parts_fit_together(name: str, asked: str) -> None:
     algorithm = build(name)
-    how = algorithm.to_arguments(asked)
+    how = algorithm.to_decentralize_kwargs(asked)
     plan = make_gossip_plan(how["topology"], how["order"], how["averaging"], 8, None, 4.0, how["delay"])
     optimizer = table.build(
         algorithm.optimizer, [torch.nn.Parameter(torch.ones(3, 3))], lr=algorithm.lr, **algorithm.settings
@@ -42,14 +42,14 @@ def test_a_misspelt_name_is_answered_with_the_nearest() -> None:
 
 
 def test_another_period() -> None:
-    assert build("ldsgd").with_period(8).format_topology("aer") == "every(8, aer)"
-    assert build("ldsgd").with_period(None) == build("ldsgd")
+    assert build("ldsgd").with_averaging_period(8).format_topology("aer") == "every(8, aer)"
+    assert build("ldsgd").with_averaging_period(None) == build("ldsgd")
     with pytest.raises(SettingsError, match="period=0"):
-        build("ldsgd").with_period(0)
+        build("ldsgd").with_averaging_period(0)
     with pytest.raises(SettingsError, match=r"(?s)algorithm='dpsgd'.*every\(8, ...\)"):
-        build("dpsgd").with_period(8)
+        build("dpsgd").with_averaging_period(8)
     with pytest.raises(SettingsError, match="always averages on 'complete'"):
-        build("dc_s3gd").with_period(8)
+        build("dc_s3gd").with_averaging_period(8)
 
 
 def test_an_algorithm_stays_what_it_is() -> None:

@@ -60,7 +60,7 @@ def always(topology: str, averaging: str = "plain") -> None:
         assert isinstance(measured, ClusterProfile)
         return Recommendation(topology, averaging, "as the test wants it", 1.5)
 
-    auto.choose = choose
+    auto.recommend_strategy = choose
 
 
 def batch(step: int, rank: int) -> tuple[Tensor, Tensor]:

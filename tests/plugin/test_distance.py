@@ -9,7 +9,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.plugin.meter import estimate_distance
+from hf_decentral.plugin.meter import estimate_consensus_distance
 from tests.processes import run
 
 
@@ -22,13 +22,13 @@ def distances(rank):
     model, optimizer = accelerator.prepare(model, plugin.optimizer(model, "adam"))
     model(torch.randn(32, 300)).square().mean().backward()
     optimizer.step()
-    plugin.handles[0].finish_exchange()
+    plugin.handles[0].wait_for_exchange()
     with patch.object(dist, "all_reduce", wraps=dist.all_reduce) as spy:
-        estimate = estimate_distance(plugin)
+        estimate = estimate_consensus_distance(plugin)
     reduced = sum(call.args[0].nbytes for call in spy.call_args_list)
     exact = plugin.distance()
     plugin.average_parameters()
-    return estimate, exact, reduced, estimate_distance(plugin)
+    return estimate, exact, reduced, estimate_consensus_distance(plugin)
 
 
 def test_the_estimate_is_near_the_exact_distance():

@@ -85,7 +85,7 @@ class Loop:
     def weights(self) -> torch.Tensor:
         """This worker's own."""
         for handle in self.plugin.handles:
-            handle.finish_exchange()
+            handle.wait_for_exchange()
         parameters = (p.full_tensor() if isinstance(p, DTensor) else p for p in self.model.parameters())
         return torch.cat([p.detach().flatten() for p in parameters])
 

@@ -73,7 +73,7 @@ def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
 
 
 def test_a_workers_children_are_left_alone_unless_they_are_workers(worker):
-    startup.mark_running_under_run_module()
+    startup.mark_worker_as_already_wrapped()
     assert startup.build_reexec_arguments(["helper.py"]) is None
     worker["LOCAL_RANK"] = "2"
     assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]

@@ -14,7 +14,7 @@ import yaml
 from transformers import AutoTokenizer, GPT2LMHeadModel
 
 from hf_decentral.config.settings import SettingsKwargs
-from hf_decentral.experiments.recipe import parse
+from hf_decentral.experiments.recipe import parse_flags_and_recipe
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, lines, run, script, torchrun
 from tests.warm import PYTHON
 
@@ -81,7 +81,7 @@ def test_launch_files_are_ones_that_accelerate_accepts(path: Path) -> None:
     "path", sorted((ROOT / "scripts" / "recipes").glob("gpt2_*.yaml")), ids=lambda p: p.name
 )
 def test_recipes_hold_flags_only(path: Path) -> None:
-    settings = parse(script().Settings, ["--recipe", str(path), "--max_steps", "7"])
+    settings = parse_flags_and_recipe(script().Settings, ["--recipe", str(path), "--max_steps", "7"])
     given = yaml.safe_load(path.read_text())
     given.pop("allreduce", None)
     assert settings.max_steps == 7

@@ -7,7 +7,7 @@ from accelerate.state import AcceleratorState
 from transformers import MarianConfig, T5Config
 
 from hf_decentral.errors import DecentralizedError, SettingsError
-from hf_decentral.experiments.recipe import parse
+from hf_decentral.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.text.models import get_task_prefix
 from tests.scripts.launches import CONFIGS, ROOT, refused, script
 
@@ -32,31 +32,36 @@ def translation():
 )
 def test_the_baseline_s_launch_file_gets_adam(translation, monkeypatch, name, beta2):
     flags = [f"--recipe={RECIPES / name}.yaml"]
-    assert parse(translation.Settings, flags).optim == "accumadam"
+    assert parse_flags_and_recipe(translation.Settings, flags).optim == "accumadam"
     monkeypatch.setenv("DECENTRAL_CONFIG", str(CONFIGS / "allreduce.yaml"))
-    baseline = parse(translation.Settings, flags)
+    baseline = parse_flags_and_recipe(translation.Settings, flags)
     assert (baseline.optim, baseline.adam_beta2, baseline.topology) == ("adam", beta2, None)
 
 
 def test_the_authors_betas_for_gpt2():
-    betas = [parse(script().Settings, [PAPER, f"--topology={name}"]).beta2 for name in ("aer", "allreduce")]
+    betas = [
+        parse_flags_and_recipe(script().Settings, [PAPER, f"--topology={name}"]).beta2
+        for name in ("aer", "allreduce")
+    ]
     assert betas == [0.98, 0.95]
 
 
 def test_the_global_batch_does_not_depend_on_the_workers():
     gpt2 = script()
-    s = parse(gpt2.Settings, [PAPER])
+    s = parse_flags_and_recipe(gpt2.Settings, [PAPER])
     splits = [gpt2.split_batch(s, workers) for workers in (1, 8, 13, 16, 32, 64)]
     assert splits == [(30, 16), (30, 2), (Fraction(480, 26), 2), (30, 1), (15, 1), (7.5, 1)]
     with pytest.raises(SettingsError, match="Give 512"):
         gpt2.split_batch(s, 512)
-    explicit = parse(gpt2.Settings, [PAPER, "--batch_size=4", "--gradient_accumulation_steps=3"])
+    explicit = parse_flags_and_recipe(
+        gpt2.Settings, [PAPER, "--batch_size=4", "--gradient_accumulation_steps=3"]
+    )
     assert gpt2.split_batch(explicit, 64) == (4, 3)
 
 
 def test_fine_tuning_has_its_own_defaults(translation):
     cases = ([], ["--model=m"], ["--model=m", "--warmup_steps=4000", "--learning_rate=0"])
-    parsed = [parse(translation.Settings, flags) for flags in cases]
+    parsed = [parse_flags_and_recipe(translation.Settings, flags) for flags in cases]
     assert [(s.learning_rate, s.get_warmup_steps(200)) for s in parsed] == [
         (7e-4, 4000),
         (5e-5, 12),
@@ -69,7 +74,7 @@ def test_values_for_the_trainer_s_own_flags(translation, tmp_path):
         "save_strategy: no\nreport_to: []\nresume_from_checkpoint: false\nhosts: [4, 2]\n"
         "target_lang: no\nlr_scheduler_kwargs: {min_lr: 1e-5}\n"
     )
-    s = parse(translation.Settings, [f"--recipe={tmp_path / 'r.yaml'}"])
+    s = parse_flags_and_recipe(translation.Settings, [f"--recipe={tmp_path / 'r.yaml'}"])
     assert (s.save_strategy, s.report_to, s.resume_from_checkpoint) == ("no", [], False)
     assert (s.hosts, s.target_lang, s.lr_scheduler_kwargs) == ("4,2", "no", {"min_lr": 1e-5})
 

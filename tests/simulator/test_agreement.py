@@ -44,7 +44,7 @@ def poisoned() -> Problem:
 @cache
 def setup(name: str, topology: str, whole: bool = True) -> SimulationSettings:
     algorithm = algorithms.build(name)
-    rare = algorithm.with_period(
+    rare = algorithm.with_averaging_period(
         PERIOD if algorithm.period > 1 else None
     )  # so that rounds come in a few steps
     given = problem() if whole else poisoned()
@@ -95,7 +95,7 @@ def train_each(worker: int, topology: str, whole: bool, transport: Transport) ->
             loss.backward()
             gossip(optimizer).loss = loss.detach()[None]
             optimizer.step()
-        gossip(optimizer).finish_exchange()
+        gossip(optimizer).wait_for_exchange()
         values[name] = (
             {k: p.detach().clone() for k, p in model.named_parameters()},
             gossip(optimizer).sent_bytes - before,
@@ -118,7 +118,7 @@ def test_processes_end_where_the_simulator_does(topology: str, whole: bool):
         for _ in range(count_steps(name)):
             simulation.step()
         assert (simulation.skipped == 0) == whole
-        simulation.handle.finish_exchange()
+        simulation.handle.wait_for_exchange()
         for w in range(WORKERS):
             params: dict[str, Tensor] = there[w][name][0]
             for key, result in params.items():

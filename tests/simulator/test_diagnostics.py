@@ -12,7 +12,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers.algorithms import build
 from hf_decentral.simulator import Problem, problems, simulate
 from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.diagnostics import measure_disagreement_effects
+from hf_decentral.simulator.diagnostics import measure_consensus_error_effects
 from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.timing import Cluster
@@ -31,7 +31,7 @@ def test_diagnostics_on_polynomials(scale):
     variance, third = 2 * scale**2, 2 * scale**3
     gradients = (LockstepSimulation(power(n, torch.ones(9))).gradients for n in (3, 4))
     cubic, quartic = (
-        measure_disagreement_effects(g, {"weight": x}, g.draw_sample_indices(0), 0.1) for g in gradients
+        measure_consensus_error_effects(g, {"weight": x}, g.draw_sample_indices(0), 0.1) for g in gradients
     )
     expected = {"sharpness": 2 * variance + third / 3, "sam_error": 0}
     expected |= {"effective_lr": 0.1 * (1 + variance / 4), "gossip_noise": (0.1 * variance) ** 2}

@@ -7,8 +7,8 @@ import torch
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
-from hf_decentral.simulator.members import Members, find_donors, find_neighbours
-from hf_decentral.timing.clock import Clock, RoundTraffic
+from hf_decentral.simulator.members import Members, find_neighbours, find_workers_to_copy_from
+from hf_decentral.timing.clock import RoundTraffic, SimulatedClock
 from hf_decentral.timing.cluster import Cluster
 
 
@@ -54,15 +54,15 @@ def test_nothing_changes_where_nobody_comes_or_goes():
 
 def test_from_whom_a_worker_that_joins_takes_its_parameters():
     near = find_neighbours(topology.build("ring", 5))
-    assert find_donors(2, near, {2}) == (1, 3)
-    assert find_donors(2, near, {2, 3}) == (1,)
-    assert find_donors(2, near, {1, 2, 3}) == (0, 4)
-    assert find_donors(2, near, {0, 1, 3, 4}) == ()
+    assert find_workers_to_copy_from(2, near, {2}) == (1, 3)
+    assert find_workers_to_copy_from(2, near, {2, 3}) == (1,)
+    assert find_workers_to_copy_from(2, near, {1, 2, 3}) == (0, 4)
+    assert find_workers_to_copy_from(2, near, {0, 1, 3, 4}) == ()
 
 
 def test_a_clock_of_a_run_in_which_the_slowest_dies():
     members, ring = Members(5, deaths={3: 10}), topology.build("ring", 5)
-    present, clock = members.restrict_to_live_workers(ring), Clock(Cluster("1", slow={3: 4.0}), 5)
+    present, clock = members.restrict_to_live_workers(ring), SimulatedClock(Cluster("1", slow={3: 4.0}), 5)
     for step in range(20):
         clock.advance(
             clock.build_exchange([[RoundTraffic(present(step), 0.0)]]),

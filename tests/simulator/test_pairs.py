@@ -170,14 +170,16 @@ def test_the_dead_are_never_chosen_and_the_joining_take_a_neighbours_parameters(
         NOISY, graph("ring", 6), deaths={1: 20.0, 4: 30.0}, joins={5: 10.0, 4: 40.0}
     )
     pairs.run_events(log, seconds=9.9)
-    assert pairs.absent == {5} and not [call for call in log.calls if 5 in call[1:]]
+    assert pairs.absent_workers == {5} and not [call for call in log.calls if 5 in call[1:]]
     pairs.run_events(log, seconds=19.9)
-    assert pairs.absent == frozenset() and log.of("adopt")[0][1] == 5 and log.of("adopt")[0][2] in (0, 4)
+    assert (
+        pairs.absent_workers == frozenset() and log.of("adopt")[0][1] == 5 and log.of("adopt")[0][2] in (0, 4)
+    )
     marks = []
     for seconds, absent in ((29.9, {1}), (39.9, {1, 4}), (80, {1})):
         marks.append(len(log.calls))
         pairs.run_events(log, seconds=seconds)
-        assert pairs.absent == absent
+        assert pairs.absent_workers == absent
     for mark, end, dead in ((marks[0], marks[1], 1), (marks[1], marks[2], 4), (marks[2], None, 1)):
         flat = [w for call in log.calls[mark:end] for w in (call[1] if call[0] == "gradients" else call[1:])]
         assert flat and dead not in flat

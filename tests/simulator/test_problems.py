@@ -74,9 +74,9 @@ def test_digits_are_normal_and_classes_are_reported(name: str):
 
 def test_a_file_of_digits_may_be_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     path = small_digits(tmp_path / "own.npz")
-    assert problems.build("mnist-mlp", data=path).samples == 40
+    assert problems.build("mnist-mlp", data=path).num_train_samples == 40
     monkeypatch.setenv(MNIST_VARIABLE, str(path))
-    assert problems.build("mnist-cnn", dim=2).samples == 40
+    assert problems.build("mnist-cnn", dim=2).num_train_samples == 40
 
 
 def test_missing_or_invalid_mnist_files(tmp_path: Path):

@@ -9,7 +9,7 @@ from typing import Any
 import datasets
 import pytest
 
-from hf_decentral.text import load_pairs, load_vocabulary
+from hf_decentral.text import load_or_train_joint_bpe, load_pairs
 from tests import warm
 
 SHARED = Path(__file__).resolve().parents[3] / "shared" / "data"
@@ -43,4 +43,4 @@ def tiny(own_caches: None) -> Any:
 
 @pytest.fixture(scope="session")
 def vocabulary(tiny: Any) -> Any:
-    return load_vocabulary(tiny["train"])
+    return load_or_train_joint_bpe(tiny["train"])

@@ -21,8 +21,8 @@ from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.text import (
     TokenBudgetBatchSampler,
     get_token_counts,
+    load_or_train_joint_bpe,
     load_pairs,
-    load_vocabulary,
     tokenize_pairs,
 )
 from hf_decentral.text.batches import (
@@ -278,7 +278,7 @@ def test_numbers_out_of_range(max_tokens: int, worker: int) -> None:
 
 def test_real_pairs_in_a_loader(real: dict[str, Path]) -> None:
     pairs = load_pairs("en", "de", **real, limit=2_000)
-    vocabulary = load_vocabulary(pairs["train"], 1_000)
+    vocabulary = load_or_train_joint_bpe(pairs["train"], 1_000)
     train = tokenize_pairs(pairs["train"], vocabulary, max_source_length=128, max_target_length=128)
     sizes = get_token_counts(train)
     collate = transformers.DataCollatorForSeq2Seq(vocabulary)

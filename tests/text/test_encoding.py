@@ -15,8 +15,8 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.text import (
     get_language_id,
     get_token_counts,
+    load_or_train_joint_bpe,
     load_pairs,
-    load_vocabulary,
     set_languages,
     tokenize_pairs,
 )
@@ -95,11 +95,11 @@ def test_a_prefix_stands_before_each_source(vocabulary: Any) -> None:
 
 def test_a_second_run_finds_the_first_ones_result(real: dict[str, Path], tmp_path: Path) -> None:
     loaded = load_pairs("en", "de", **real, limit=50)["train"]
-    vocabulary = load_vocabulary(loaded)
+    vocabulary = load_or_train_joint_bpe(loaded)
     first = tokenize_pairs(loaded, vocabulary, max_source_length=20)
     # A tokenizer that was used, padded and truncated in between, and one that was loaded afresh.
     vocabulary(["a", "b c d"], padding=True, truncation=True, max_length=2)
-    for tokenizer in (vocabulary, load_vocabulary(loaded)):
+    for tokenizer in (vocabulary, load_or_train_joint_bpe(loaded)):
         again = tokenize_pairs(loaded, tokenizer, max_source_length=20)
         assert again.cache_files == first.cache_files and again.to_dict() == first.to_dict()
     other = tokenize_pairs(loaded, vocabulary, max_source_length=10)

@@ -13,14 +13,20 @@ from safetensors.torch import save_file
 from torch.nn.functional import cross_entropy
 
 from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.text import SIZES, average_checkpoints, build_transformer, load_vocabulary, tokenize_pairs
+from hf_decentral.text import (
+    SIZES,
+    average_checkpoints,
+    build_transformer,
+    load_or_train_joint_bpe,
+    tokenize_pairs,
+)
 from hf_decentral.text.models import read_attention_ffn_dropout
 
 
 @pytest.fixture(scope="module")
 def vocabulary(tiny: Any) -> Any:
     """A small one, or the output layer is most of each model."""
-    return load_vocabulary(tiny["train"], 400)
+    return load_or_train_joint_bpe(tiny["train"], 400)
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text import load_pairs, load_vocabulary
+from hf_decentral.text import load_or_train_joint_bpe, load_pairs
 from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.text.tokenizer import MIN_PAIR_VOCABULARY
 
@@ -49,7 +49,7 @@ def test_any_text_comes_back(vocabulary: Any, text: str) -> None:
 
 def test_real_sentences_come_back(real: dict[str, Path]) -> None:
     pairs = load_pairs("en", "de", **real, limit=2_000)
-    vocabulary = load_vocabulary(pairs["train"], 1_000)
+    vocabulary = load_or_train_joint_bpe(pairs["train"], 1_000)
     assert len(vocabulary) == 1_000
     for text in [*pairs["test"]["source"], *pairs["test"]["target"]]:
         assert back(vocabulary, text) == text
@@ -57,10 +57,10 @@ def test_real_sentences_come_back(real: dict[str, Path]) -> None:
 
 def test_a_small_text_has_a_small_vocabulary(vocabulary: Any, tiny: Any) -> None:
     assert 400 < len(vocabulary) < 1_000
-    assert len(load_vocabulary(tiny["train"], 300)) == 300
-    assert len(load_vocabulary(tiny["train"].select(range(3)))) == MIN_PAIR_VOCABULARY
+    assert len(load_or_train_joint_bpe(tiny["train"], 300)) == 300
+    assert len(load_or_train_joint_bpe(tiny["train"].select(range(3)))) == MIN_PAIR_VOCABULARY
     with pytest.raises(SettingsError, match="vocabulary_size=259"):
-        load_vocabulary(tiny["train"], 259)
+        load_or_train_joint_bpe(tiny["train"], 259)
 
 
 def test_a_word_is_one_token_wherever_it_stands(vocabulary: Any) -> None:
@@ -81,7 +81,7 @@ def test_what_transformers_expects(vocabulary: Any) -> None:
 
 def test_it_is_kept_and_follows_the_text_alone(tiny: Any, tmp_path: Path) -> None:
     def files(pairs: Any, cache: Path) -> dict[str, Any]:
-        load_vocabulary(pairs, 400, str(cache))
+        load_or_train_joint_bpe(pairs, 400, str(cache))
         return {
             path.parent.name: json.loads(path.read_text())
             for path in cache.rglob("tokenizers/*/tokenizer.json")

@@ -13,7 +13,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.timing.assumed import (
     UNCERTAINTY,
     NominalClusterSpec,
-    assume_cluster,
+    build_nominal_cluster_profile,
     count_workers_per_host,
     format_lognormal_spec,
     get_parameter_count,
@@ -28,7 +28,7 @@ FIGURES = NominalClusterSpec(GPT2, hosts=4, workers_per_host=4, link="25gbit", s
 
 
 def test_a_step_keeps_its_length():
-    result = assume_cluster(FIGURES, "gpt2")
+    result = build_nominal_cluster_profile(FIGURES, "gpt2")
     step = result.cluster.distribution.mean + result.work.local_seconds
     assert step == pytest.approx(0.245)
     assert result.work.local_seconds == pytest.approx(7 * GPT2 / 600e9)
@@ -39,7 +39,7 @@ def test_a_step_keeps_its_length():
 
 
 def test_an_optimizer_takes_a_fifth_at_most():
-    result = assume_cluster(replace(FIGURES, step_seconds=0.01))
+    result = build_nominal_cluster_profile(replace(FIGURES, step_seconds=0.01))
     assert result.work.local_seconds == pytest.approx(0.002)
 
 
@@ -61,17 +61,17 @@ def test_spread(cv):
 )
 def test_missing_figures_are_named(changes, lacks):
     with pytest.raises(SettingsError, match=lacks):
-        assume_cluster(replace(FIGURES, **changes))
+        build_nominal_cluster_profile(replace(FIGURES, **changes))
 
 
 def test_one_worker_needs_no_link():
-    assert assume_cluster(NominalClusterSpec(GPT2, step_seconds=0.245)).workers == 1
+    assert build_nominal_cluster_profile(NominalClusterSpec(GPT2, step_seconds=0.245)).workers == 1
 
 
 @pytest.mark.parametrize("changes", [{"hosts": 0}, {"workers_per_host": -1}, {"hosts": 5000}])
 def test_figures_out_of_range_are_refused(changes):
     with pytest.raises(SettingsError):
-        assume_cluster(replace(FIGURES, **changes))
+        build_nominal_cluster_profile(replace(FIGURES, **changes))
 
 
 def test_without_overrides_the_measurement_is_unchanged():

@@ -9,7 +9,7 @@ import pytest
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.rounds import Round
-from hf_decentral.timing.clock import Clock, RoundTraffic
+from hf_decentral.timing.clock import RoundTraffic, SimulatedClock
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.topology import Topology
 
@@ -17,17 +17,19 @@ NOISY = Cluster("exponential(0.5, 0.5)")
 P = 1e6  # one second a message at 8 Mbit/s
 
 
-def go(clock: Clock, round: Round, sent_bytes: float = 0.0, absent=()) -> None:
+def go(clock: SimulatedClock, round: Round, sent_bytes: float = 0.0, absent=()) -> None:
     """One step whose average waits for one round; links without a limit carry nothing for nothing."""
     clock.advance(clock.build_exchange([[RoundTraffic(round, sent_bytes)]]), absent=absent)
 
 
-def clock_of(cluster: Cluster, rounds: Topology, order: str, steps: int, seed: int = 0, late_by=0) -> Clock:
+def clock_of(
+    cluster: Cluster, rounds: Topology, order: str, steps: int, seed: int = 0, late_by=0
+) -> SimulatedClock:
     """A clock after some steps in which a worker sends ``P`` bytes to each that hears it."""
-    clock = Clock(cluster, rounds.workers, order, seed, late_by, rounds)
+    clock = SimulatedClock(cluster, rounds.workers, order, seed, late_by, rounds)
     for step in range(steps):
         round = rounds(step - late_by) if step >= late_by else Round.identity(rounds.workers)
-        copies = sum(len(round.senders(i)) for i in range(round.workers)) / round.workers
+        copies = sum(len(round.get_in_neighbours(i)) for i in range(round.workers)) / round.workers
         go(clock, round, copies * P)
     return clock
 
@@ -40,7 +42,7 @@ def loops(cluster: Cluster, rounds: Topology, order: str, steps: int, comm: floa
         begun = [t + c for t, c in zip(times, computing, strict=True)] if order == "atc" else times
         after = []
         for i, own in enumerate(times):
-            heard = rounds(step).senders(i)
+            heard = rounds(step).get_in_neighbours(i)
             arrived = max(begun[j] for j in (i, *heard)) + comm if heard else own
             after.append(arrived + computing[i] if order == "cta" else max(own + computing[i], arrived))
         times = after
@@ -54,7 +56,7 @@ def test_the_recursion(order: str, name: str, link: str):
     rounds = topology.build(name, 7)
     clock = clock_of(Cluster("exponential(0.5, 1)", link=link), rounds, order, 40)
     expected = loops(Cluster("exponential(0.5, 1)"), rounds, order, 40, 0.0 if link == "none" else 1.0)
-    assert clock.times.tolist() == pytest.approx(expected, abs=1e-9)
+    assert clock.next_step_start_times.tolist() == pytest.approx(expected, abs=1e-9)
     assert clock.seconds == pytest.approx(max(expected))
 
 
@@ -69,14 +71,14 @@ def test_equal_workers_take_the_longer_of_compute_and_communication(compute: flo
 
 def test_fewer_senders_are_never_slower_path_by_path():
     orders = {"ring": "awc", "complete": "awc", "barrier": "atc"}
-    results = {name: Clock(NOISY, 8, order) for name, order in orders.items()}
+    results = {name: SimulatedClock(NOISY, 8, order) for name, order in orders.items()}
     ring, everybody = topology.build("ring", 8)(0), topology.build("complete", 8)(0)
     for _ in range(4000):
         go(results["ring"], ring)
         go(results["complete"], everybody)
         go(results["barrier"], everybody)
         for less, more in pairwise(results.values()):
-            assert (less.times <= more.times + 1e-9).all()
+            assert (less.next_step_start_times <= more.next_step_start_times + 1e-9).all()
     # Seconds a step of eight workers with 0.5 + Exp(0.5), at 400 steps of another generator; the last one is
     # 0.5 + 0.5 (1 + 1/2 + ... + 1/8) = 1.859 for ever so many.
     steps = {name: clock.seconds / 4000 for name, clock in results.items()}
@@ -88,7 +90,7 @@ def test_fewer_senders_are_never_slower_path_by_path():
 def test_a_straggler_sets_the_pace_of_everybody_it_is_connected_to():
     clock = clock_of(Cluster("1", slow={3: 2.5}), topology.build("ring", 8), "awc", 100)
     assert clock.seconds == 250
-    assert clock.times.min() >= 250 - 4 * 2.5  # at most so many steps ahead as it is away
+    assert clock.next_step_start_times.min() >= 250 - 4 * 2.5  # at most so many steps ahead as it is away
 
 
 def test_rare_exchanges_may_overlap_several_steps():
@@ -108,11 +110,11 @@ def test_exchanges_under_way_at_once_share_their_links():
 
 
 def test_nobody_waits_in_idle_rounds():
-    clock = Clock(NOISY, 5)
+    clock = SimulatedClock(NOISY, 5)
     for _ in range(10):
         go(clock, Round.identity(5))
     alone = [sum(NOISY.draw_worker_seconds(i, step) for step in range(10)) for i in range(5)]
-    assert clock.times.tolist() == pytest.approx(alone)
+    assert clock.next_step_start_times.tolist() == pytest.approx(alone)
 
 
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
@@ -120,11 +122,14 @@ def test_a_restored_clock_continues_exactly(order: str):
     cluster, rounds = Cluster("lognormal(1, 0.5)", link="8mbit"), topology.build("one_peer_exponential", 6)
     late_by = 0 if order == "cta" else 1
     whole, half_clock = (clock_of(cluster, rounds, order, steps, 3, late_by) for steps in (30, 15))
-    resumed_clock = Clock(cluster, 6, order, seed=3, late_by=late_by)
+    resumed_clock = SimulatedClock(cluster, 6, order, seed=3, late_by=late_by)
     resumed_clock.load_state_dict(half_clock.state_dict())
     for step in range(15, 30):
         go(resumed_clock, rounds(step - late_by), P)
-    assert resumed_clock.step == 30 and (resumed_clock.times == whole.times).all()
+    assert (
+        resumed_clock.step == 30
+        and (resumed_clock.next_step_start_times == whole.next_step_start_times).all()
+    )
 
 
 def test_other_seeds_are_other_times():
@@ -136,12 +141,12 @@ def test_other_seeds_are_other_times():
 
 def test_nobody_waits_for_the_absent_and_they_come_back_with_the_slowest():
     cluster, rounds = Cluster("1", slow={3: 10.0}), topology.build("complete", 4)
-    clock, without = Clock(cluster, 4), topology.without([3], rounds)
+    clock, without = SimulatedClock(cluster, 4), topology.without([3], rounds)
     for step in range(5):
         go(clock, without(step), absent={3})
-    assert clock.times.tolist() == [5.0] * 4
+    assert clock.next_step_start_times.tolist() == [5.0] * 4
     go(clock, rounds(5))
-    assert clock.times.tolist() == [6.0, 6.0, 6.0, 15.0]
+    assert clock.next_step_start_times.tolist() == [6.0, 6.0, 6.0, 15.0]
     with pytest.raises(TopologyError):
         go(clock, rounds(6), absent=range(4))
 
@@ -150,16 +155,16 @@ def test_hosts_and_shards_enter():
     hosts = (0, 0, 1, 1)
     cluster = Cluster("0.001", link="8mbit", hosts=hosts, inside="none")
     rounds = topology.build("hierarchical", 4, hosts)
-    clock = Clock(cluster, 4, "atc", topology=rounds)
+    clock = SimulatedClock(cluster, 4, "atc", topology=rounds)
     go(clock, rounds(0), 1.5 * P)  # one copy over the network, which each half of a host sends
     assert clock.seconds == pytest.approx(1.001)
-    clock = Clock(cluster, 4, "atc")
+    clock = SimulatedClock(cluster, 4, "atc")
     go(clock, rounds(0), 1.5 * P)  # the same mean by a ring
     assert clock.seconds == pytest.approx(1.501)
 
 
 def test_sequential_phases_add_up_and_concurrent_transfers_do_not():
-    clock = Clock(Cluster("1", link="8mbit", latency=0.5), 4, "atc")
+    clock = SimulatedClock(Cluster("1", link="8mbit", latency=0.5), 4, "atc")
     pair = RoundTraffic(topology.build("one_peer_exponential", 4)(0), P)
     clock.advance(clock.build_exchange([[pair], [pair]]))
     assert clock.seconds == pytest.approx(1 + 2 * 1.5)
@@ -181,10 +186,10 @@ def test_a_late_exchange_hides_behind_steps_that_adapt_before_they_combine():
 
 def test_invalid_arguments_are_refused():
     with pytest.raises(SettingsError, match="'act'"):
-        Clock(Cluster(), 4, "act")
+        SimulatedClock(Cluster(), 4, "act")
     with pytest.raises(SettingsError, match="workers"):
-        go(Clock(Cluster(), 4), topology.build("ring", 5)(0))
+        go(SimulatedClock(Cluster(), 4), topology.build("ring", 5)(0))
     with pytest.raises(SettingsError, match="late_by"):
-        Clock(Cluster(), 4, late_by=-1)
+        SimulatedClock(Cluster(), 4, late_by=-1)
     with pytest.raises(SettingsError, match="slow"):
-        Clock(Cluster(slow={4: 2.0}), 4)
+        SimulatedClock(Cluster(slow={4: 2.0}), 4)

@@ -71,7 +71,7 @@ def test_an_unknown_name_offers_the_nearest():
 
 @pytest.mark.parametrize("text", LAWS)
 def test_the_mean_of_many_draws_is_the_mean(text: str):
-    times = np.concatenate([Cluster(text).seconds(1000, step) for step in range(200)])
+    times = np.concatenate([Cluster(text).draw_compute_seconds(1000, step) for step in range(200)])
     assert (times > 0).all()
     # Five standard errors.
     assert (
@@ -81,7 +81,7 @@ def test_the_mean_of_many_draws_is_the_mean(text: str):
 
 def test_the_spread_of_many_draws_is_the_one_that_was_written():
     def drawn(text: str) -> np.ndarray:
-        return np.concatenate([Cluster(text).seconds(1000, step) for step in range(200)])
+        return np.concatenate([Cluster(text).draw_compute_seconds(1000, step) for step in range(200)])
 
     assert drawn("gaussian(0.1, 0.02)").std() == pytest.approx(0.02, rel=0.01)
     assert np.log(drawn("lognormal(0.1, 0.3)")).std() == pytest.approx(0.3, rel=0.01)
@@ -93,7 +93,7 @@ def test_the_spread_of_many_draws_is_the_one_that_was_written():
 @pytest.mark.parametrize("text", LAWS)
 def test_a_draw_depends_on_seed_step_and_worker_alone(text: str):
     cluster = Cluster(text, slow={3: 2.0})
-    few, many = cluster.seconds(7, 11, seed=5), cluster.seconds(1000, 11, seed=5)
+    few, many = cluster.draw_compute_seconds(7, 11, seed=5), cluster.draw_compute_seconds(1000, 11, seed=5)
     assert (few == many[:7]).all()
     assert [cluster.draw_worker_seconds(i, 11, seed=5) for i in range(40)] == many[:40].tolist()
 
@@ -111,7 +111,7 @@ def test_other_seeds_steps_and_purposes_are_other_numbers():
 
 def test_a_straggler_is_slow_by_its_factor():
     plain, slow = Cluster("exponential(1, 1)"), Cluster("exponential(1, 1)", slow={2: 3.0})
-    assert (slow.seconds(4, 9) == plain.seconds(4, 9) * [1, 1, 3, 1]).all()
+    assert (slow.draw_compute_seconds(4, 9) == plain.draw_compute_seconds(4, 9) * [1, 1, 3, 1]).all()
 
 
 @pytest.mark.parametrize(

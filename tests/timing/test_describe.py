@@ -180,7 +180,7 @@ def test_the_planner_reads_the_dtype_of_the_parameters(tmp_path: Path):
 
 def drawn(text: str, count: int, step: int = 3) -> np.ndarray:
     """The same samples in every run: they are functions of their numbers."""
-    return Cluster(text).seconds(count, step)
+    return Cluster(text).draw_compute_seconds(count, step)
 
 
 def slowest_of(samples: np.ndarray, workers: int) -> float:

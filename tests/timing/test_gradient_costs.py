@@ -13,7 +13,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.timing.candidates import CandidateStrategy, estimate_quantizer_cost
 from hf_decentral.timing.codec_costs import measure_quantizer_costs
 from hf_decentral.timing.measured import CompressionCost, read_cluster_file, write_cluster_file
-from hf_decentral.timing.planning import choose, plan
+from hf_decentral.timing.planning import plan, recommend_strategy
 from hf_decentral.timing.predict import predict_candidate_performance
 from hf_decentral.timing.prices import validate_steps_to_loss_ratios
 from hf_decentral.transport.collectives import WorkerPosition
@@ -81,7 +81,7 @@ def test_one_bit_is_compared_only_on_request():
 
 
 def test_auto_names_one_bit_where_it_beats_gossip():
-    choice = choose(cluster(link="20mbit"), topologies=["ring"], averagings=["int4", "int1"])
+    choice = recommend_strategy(cluster(link="20mbit"), topologies=["ring"], averagings=["int4", "int1"])
     assert choice.topology == "ring" and "--topology allreduce --averaging int1" in choice.why
 
 

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.clock import Clock, RoundTraffic
+from hf_decentral.timing.clock import RoundTraffic, SimulatedClock
 from hf_decentral.timing.cluster import Cluster, parse_distribution
 from hf_decentral.timing.iteration import (
     DDP_BUCKET,
@@ -55,7 +55,7 @@ def clock_steps(
     """The same by the clock, which is told what workers send."""
     rounds = method.topology
     assert rounds is not None
-    clock = Clock(cluster, workers, method.order or "", seed, method.late_by, rounds)
+    clock = SimulatedClock(cluster, workers, method.order or "", seed, method.late_by, rounds)
     results = [np.zeros(workers)]
     for step in range(steps):
         begun = step - method.late_by
@@ -69,7 +69,7 @@ def clock_steps(
             else []
         )
         clock.advance(clock.build_exchange([sent]))
-        results.append(clock.times)
+        results.append(clock.next_step_start_times)
     return np.array(results)
 
 
@@ -125,7 +125,7 @@ def test_more_of_anything_is_never_faster(name: str, after_all: bool, what: str,
     def ends(grown: str) -> np.ndarray:
         f = factor if grown else 1.0
         cluster = Cluster(
-            parse_distribution("lognormal(0.5, 0.5)").scaled(f if grown == "compute" else 1.0).text,
+            parse_distribution("lognormal(0.5, 0.5)").scaled(f if grown == "compute" else 1.0).spec_string,
             {1: f} if grown == "slow" else {},
             f"{8 / f if grown == 'link' else 8:.6f}mbit",
             0.01 * (f if grown == "latency" else 1.0),
@@ -183,7 +183,9 @@ def test_correlated_times_have_the_law_that_was_written(text: str, correlation: 
     """Over many steps, of which each brings one independent draw of what is common."""
     cluster = Cluster(text, correlation=correlation)
     times = cluster.draw_step_seconds(4, 1500)
-    assert [cluster.seconds(4, step).tolist() for step in range(0, 1500, 100)] == times[::100].tolist()
+    assert [cluster.draw_compute_seconds(4, step).tolist() for step in range(0, 1500, 100)] == times[
+        ::100
+    ].tolist()
     assert [cluster.draw_worker_seconds(2, step) for step in range(5)] == pytest.approx(times[:5, 2].tolist())
     if cluster.distribution.kind == "constant":
         assert (times == 0.5).all()

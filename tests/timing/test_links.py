@@ -105,7 +105,9 @@ def test_every_receiver_has_a_finite_arrival_time(name: str, workers: int):
     for round in topology.build(name, workers).rounds():
         for cluster in (NETWORK, Cluster()):
             result = arrivals(cluster, round)
-            assert [at > -np.inf for at in result] == [bool(round.senders(i)) for i in range(workers)]
+            assert [at > -np.inf for at in result] == [
+                bool(round.get_in_neighbours(i)) for i in range(workers)
+            ]
             assert all(0 <= at < np.inf for at in result if at > -np.inf)
 
 

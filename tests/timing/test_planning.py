@@ -18,8 +18,8 @@ from hf_decentral import topology as topologies
 from hf_decentral.bench import doctor
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing import choose, plan
-from hf_decentral.timing.assumed import NominalClusterSpec, assume_cluster
+from hf_decentral.timing import plan, recommend_strategy
+from hf_decentral.timing.assumed import NominalClusterSpec, build_nominal_cluster_profile
 from hf_decentral.timing.candidates import list_candidates
 from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
 from hf_decentral.timing.measured import read_cluster_file, write_cluster_file
@@ -207,7 +207,7 @@ def test_one_worker_trains_plainly():
     assert planned.recommendation.topology == "allreduce"
     assert "nobody to average with" in planned.recommendation.why
     assert planned.rows[0].step_seconds == pytest.approx(0.25)
-    assert choose(cluster(hosts=1)).topology == "complete"
+    assert recommend_strategy(cluster(hosts=1)).topology == "complete"
 
 
 def test_a_single_host_has_only_its_own_links():
@@ -235,8 +235,8 @@ def test_measured_codings_are_taken():
 def test_choose_is_the_best_decentralized_row_and_pure():
     for changes in ({}, {"link": "50mbit"}, {"hosts": 2, "each": 2}, {"link": "400gbit"}):
         item = cluster(**changes)
-        choice = choose(item)
-        assert choice == choose(item)
+        choice = recommend_strategy(item)
+        assert choice == recommend_strategy(item)
         topologies.build(choice.topology, item.workers, item.hosts)
         averaging.build(choice.codec)
         result = rows(plan_for(**changes))
@@ -251,24 +251,26 @@ def test_choose_is_the_best_decentralized_row_and_pure():
 
 def test_choose_may_pick_quantized_all_reduce_if_allowed():
     measured = cluster(link="500mbit", codings=CODINGS)
-    assert choose(measured).topology != "allreduce"
-    coded = choose(measured, allreduce=True)
+    assert recommend_strategy(measured).topology != "allreduce"
+    coded = recommend_strategy(measured, allreduce=True)
     assert (coded.topology, coded.codec) == ("allreduce", "int4")
-    assert choose(measured, allreduce=True, averagings=["int8"]).codec == "int8"
-    stay = choose(cluster(link="400gbit", latency=1e-6), allreduce=True)
+    assert recommend_strategy(measured, allreduce=True, averagings=["int8"]).codec == "int8"
+    stay = recommend_strategy(cluster(link="400gbit", latency=1e-6), allreduce=True)
     assert (stay.topology, stay.codec, stay.speedup_over_allreduce) == ("allreduce", "plain", 1)
 
 
 def test_choose_among_some():
-    choice = choose(cluster(link="50mbit"), topologies=["aer", "complete"], averagings=["plain"])
+    choice = recommend_strategy(cluster(link="50mbit"), topologies=["aer", "complete"], averagings=["plain"])
     assert (choice.topology, choice.codec) == ("aer", "plain")
-    assert choose(cluster(), topologies=["allreduce"]).topology == "complete"
+    assert recommend_strategy(cluster(), topologies=["allreduce"]).topology == "complete"
 
 
 def test_choose_what_goes_with_an_order_and_a_delay():
-    tracking = choose(cluster(), topologies=["ring"], averagings=["gradient_tracking"], order="atc")
+    tracking = recommend_strategy(
+        cluster(), topologies=["ring"], averagings=["gradient_tracking"], order="atc"
+    )
     assert (tracking.topology, tracking.codec) == ("ring", "gradient_tracking")
-    assert choose(cluster(), delay=3).topology.startswith("every(4, ")
+    assert recommend_strategy(cluster(), delay=3).topology.startswith("every(4, ")
     for candidate in list_candidates(cluster(), delay=2)[0]:
         assert (candidate.order, candidate.late_by) == ("awc", 0 if candidate.rounds is None else 1)
 
@@ -408,7 +410,7 @@ def test_hosts_must_be_even():
 
 @pytest.mark.parametrize("link", ["1gbit", "4gbit"])
 def test_the_advice_flips_at_the_break_even_step_ratio(link):
-    cluster = assume_cluster(
+    cluster = build_nominal_cluster_profile(
         NominalClusterSpec(parameter_bytes=496e6, hosts=4, link=link, step_seconds=0.245)
     )
     compared = {"topologies": ["one_peer_exponential"], "averagings": ["int4"]}
@@ -418,7 +420,7 @@ def test_the_advice_flips_at_the_break_even_step_ratio(link):
 
 
 def test_no_step_ratio_favours_gossip_on_a_fast_network():
-    cluster = assume_cluster(
+    cluster = build_nominal_cluster_profile(
         NominalClusterSpec(parameter_bytes=4e6, hosts=4, link="100gbit", step_seconds=0.5, step_cv=0.0)
     )
     assert plan(cluster, topologies=["ring"]).gossip_break_even is None

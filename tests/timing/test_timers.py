@@ -46,7 +46,7 @@ def test_the_parts_of_a_step(gossips: bool):
     before = hooks_of(model, optimizer)
     timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 5)
-    records = timer.records
+    records = timer.recorded_steps
     assert len(records) == 4  # nothing tells when the first one began
     for item in records:
         assert item.compute_seconds >= 0.048 and 0 < item.local_seconds < 0.048
@@ -61,10 +61,10 @@ def test_the_parts_of_a_step(gossips: bool):
     shares = [record.forward_seconds / record.compute_seconds for record in records]
     assert min(shares) <= steps.forward_share <= max(shares)
     assert [size for _, size in steps.ready] == [4 * 64 * 10] * 16
-    timer.remove()
+    timer.remove_hooks()
     assert hooks_of(model, optimizer) == before
     loop(model, optimizer, 2)
-    assert timer.records == records
+    assert timer.recorded_steps == records
 
 
 def test_micro_batches_are_one_step_and_the_last_forward_counts():
@@ -72,8 +72,8 @@ def test_micro_batches_are_one_step_and_the_last_forward_counts():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3, passes=2)
-    assert len(timer.records) == 2
-    for record in timer.records:
+    assert len(timer.recorded_steps) == 2
+    for record in timer.recorded_steps:
         assert record.compute_seconds >= 0.096
         assert record.forward_seconds is not None and record.forward_seconds >= 0.064
         assert min(record.ready_seconds) > record.forward_seconds
@@ -86,7 +86,7 @@ def test_without_a_model_forward_is_not_known_and_other_optimizers_do_not_count(
     loop(model, optimizer, 2)
     other(torch.ones(2)).sum().backward()
     stranger.step()
-    assert len(timer.records) == 1 and timer.records[0].forward_seconds is None
+    assert len(timer.recorded_steps) == 1 and timer.recorded_steps[0].forward_seconds is None
     assert timer.summarize().forward_share is None
 
 
@@ -99,12 +99,12 @@ def test_a_step_with_an_evaluation_and_what_was_before_clear_are_left_out():
     model(torch.zeros(1))
     model.train()
     loop(model, optimizer, 1)
-    assert len(timer.records) == 2
+    assert len(timer.recorded_steps) == 2
     timer.clear()
     time.sleep(0.1)
     loop(model, optimizer, 3)
-    assert len(timer.records) == 2
-    assert all(record.compute_seconds < 0.1 for record in timer.records)
+    assert len(timer.recorded_steps) == 2
+    assert all(record.compute_seconds < 0.1 for record in timer.recorded_steps)
 
 
 def test_a_step_that_raised_and_one_that_calls_the_one_above():
@@ -116,7 +116,7 @@ def test_a_step_that_raised_and_one_that_calls_the_one_above():
     optimizer = Twice(model.parameters(), lr=0.1)
     timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3)
-    assert len(timer.records) == 2
+    assert len(timer.recorded_steps) == 2
 
     def refuse(*args):
         raise ArithmeticError
@@ -126,7 +126,7 @@ def test_a_step_that_raised_and_one_that_calls_the_one_above():
         loop(model, optimizer, 1)
     hook.remove()
     loop(model, optimizer, 2)
-    assert len(timer.records) == 4
+    assert len(timer.recorded_steps) == 4
 
 
 def test_frozen_and_unused_parameters():
@@ -137,7 +137,8 @@ def test_frozen_and_unused_parameters():
     timer = StepPhaseTimer(optimizer, model)
     loop(model, optimizer, 3)
     assert all(
-        len(record.ready_seconds) == 16 and math.isnan(record.ready_seconds[-1]) for record in timer.records
+        len(record.ready_seconds) == 16 and math.isnan(record.ready_seconds[-1])
+        for record in timer.recorded_steps
     )
     steps = timer.summarize()
     assert len(steps.ready) == 15 and steps.parameter_bytes == 15 * 4 * 640 + 12
@@ -149,7 +150,7 @@ def test_old_steps_are_forgotten():
     timer = StepPhaseTimer(optimizer)
     for _ in range(MAX_RECORDS + 10):
         optimizer.step()
-    assert len(timer.records) == MAX_RECORDS
+    assert len(timer.recorded_steps) == MAX_RECORDS
 
 
 def test_a_summary_takes_medians():
@@ -175,7 +176,7 @@ def test_on_a_gpu_the_stream_is_timed():
         optimizer.zero_grad()
     torch.cuda.synchronize()
     whole = time.perf_counter() - began
-    records = timer.records
+    records = timer.recorded_steps
     assert len(records) == 9
     assert sum(record.compute_seconds + record.local_seconds for record in records) <= whole
     for record in records:

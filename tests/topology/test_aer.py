@@ -72,7 +72,7 @@ def test_other_numbers_of_equal_hosts_are_exact_after_a_period(hosts: int, each:
 def test_no_worker_hears_more_than_one_where_a_round_is_no_mean(hosts: int) -> None:
     for round in build("aer", hosts * 4, hosts_of([4] * hosts)).rounds():
         if round.groups is None:
-            assert max(len(round.senders(worker)) for worker in range(hosts * 4)) == 1
+            assert max(len(round.get_in_neighbours(worker)) for worker in range(hosts * 4)) == 1
         assert max(count_model_copies_sent(round)) <= 1.75
 
 

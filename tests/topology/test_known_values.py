@@ -92,8 +92,10 @@ def test_base_2_has_one_peer_a_round_and_a_short_period(workers: int) -> None:
     assert topology.period is not None
     assert topology.period <= max(1, 2 * math.log2(workers) + 2)
     for round in topology.rounds():
-        assert max(len(round.senders(worker)) for worker in range(workers)) <= 1
-        assert all(round.senders(worker) == round.receivers(worker) for worker in range(workers))
+        assert max(len(round.get_in_neighbours(worker)) for worker in range(workers)) <= 1
+        assert all(
+            round.get_in_neighbours(worker) == round.get_out_neighbours(worker) for worker in range(workers)
+        )
 
 
 @pytest.mark.parametrize(("workers", "left"), [(3, 0.25), (6, 0.216506), (12, 0.209129)])
@@ -160,7 +162,7 @@ def test_base_graphs_are_as_short_as_published(k: int) -> None:
         for round in topology.rounds():
             matrix = round.matrix()
             assert torch.equal(matrix, matrix.T) and bool((matrix >= 0).all())
-            assert max(len(round.senders(worker)) for worker in range(workers)) <= k
+            assert max(len(round.get_in_neighbours(worker)) for worker in range(workers)) <= k
             product = matrix @ product
         torch.testing.assert_close(product, torch.full_like(product, 1 / workers), rtol=0, atol=1e-12)
 
@@ -255,7 +257,7 @@ def test_equitopo_draws_few_graphs_that_mix(workers: int, seed: int) -> None:
     few = math.ceil(math.log(workers))
     directed = build(f"d_equistatic({seed})", workers)(0)
     matrix = directed.matrix()
-    assert {len(directed.senders(worker)) for worker in range(workers)} == {few}
+    assert {len(directed.get_in_neighbours(worker)) for worker in range(workers)} == {few}
     assert matrix.diagonal().tolist() == [1 / workers] * workers
     mutual = build(f"u_equistatic({seed})", workers)(0).matrix()
     assert torch.equal(mutual, mutual.T)

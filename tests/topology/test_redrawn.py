@@ -48,9 +48,9 @@ def test_a_random_ring_is_one_ring() -> None:
     for step in range(20):
         round, place, seen = topology(step), 0, [0]
         while len(seen) < 9:
-            place = next(j for j in round.senders(place) if j not in seen)
+            place = next(j for j in round.get_in_neighbours(place) if j not in seen)
             seen.append(place)
-        assert 0 in round.senders(place)
+        assert 0 in round.get_in_neighbours(place)
         assert all(len(row) == 3 for row in round.rows)
 
 

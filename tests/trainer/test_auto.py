@@ -24,16 +24,18 @@ STEPS = TRIAL_STEPS + 5
 
 
 def _seen(rank: int, folder: str, resume: Any, choice: str) -> dict[str, Any]:
-    replicas, real = Replicas(), auto.choose
+    replicas, real = Replicas(), auto.recommend_strategy
     if choice:
-        auto.choose = lambda measured, **among: Recommendation(choice, "int4", "as the test wants it", 1.5)
+        auto.recommend_strategy = lambda measured, **among: Recommendation(
+            choice, "int4", "as the test wants it", 1.5
+        )
     result = trainer(
         folder, callbacks=[replicas], topology="auto", optim="accumadam", max_steps=STEPS, dropout=0.1,
         save_strategy="no" if resume else "steps", save_steps=4, logging_steps=1, eval_strategy="steps",
         eval_steps=5,
     )  # fmt: skip
     result.train(resume_from_checkpoint=resume)
-    auto.choose = real
+    auto.recommend_strategy = real
     messages = [(line["step"], line["topology"]) for line in result.state.log_history if "topology" in line]
     return {
         "seen": [*replicas.seen, weights(result.model)],

@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import GPT2LMHeadModel, TrainerCallback
 
-from hf_decentral.engine.registry import list_handles
+from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.trainer import DecentralizedTrainer
 from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, stock, trainer, weights
@@ -180,7 +180,7 @@ class Distances(TrainerCallback):
         self.seen: list[float] = []
 
     def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
-        self.seen.append(sum(handle.distance() for handle in list_handles()))
+        self.seen.append(sum(handle.distance() for handle in list_gossip_handles()))
 
 
 def _switching(rank: int, folder: str) -> list[float]:

@@ -75,7 +75,9 @@ def everything(rank):
 
     def average_shards():
         transport = ProcessTransport(60, mesh, rounds=False)
-        means.append(transport.average_(torch.tensor([float(rank)])).tolist() + transport.gather_shards(rank))
+        means.append(
+            transport.average_(torch.tensor([float(rank)])).tolist() + transport.gather_in_shard_group(rank)
+        )
 
     results["sharded"] = count_communicators(average_shards), means[0]
     with stand_in_gpu(), pytest.raises(MismatchError) as refusal:

@@ -78,7 +78,7 @@ def lose_a_shard(rank: int) -> str:
     if rank:
         os.kill(os.getpid(), signal.SIGKILL)
     with pytest.raises(PeerLost) as lost:
-        wire.gather_shards(None)
+        wire.gather_in_shard_group(None)
     return str(lost.value)
 
 
@@ -94,7 +94,7 @@ def many_rounds(worker: int, topology: str, transport: ProcessTransport) -> floa
     for _ in range(47 if topology == "ring" else 19):  # a ring mixes slowest
         x.grad = torch.zeros(64)
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     gossip(optimizer).stop_gossip()
     return float(x.detach().sub(3.0).abs().max())
 
@@ -116,7 +116,7 @@ def half(worker: int, dtype: torch.dtype) -> torch.Tensor:
     for _ in range(10):  # a round that changes no bit is followed by the same
         x.grad = torch.zeros_like(x)
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     return x.detach()
 
 

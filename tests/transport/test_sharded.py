@@ -131,7 +131,7 @@ def equal_half(worker: int, dtype: torch.dtype) -> Tensor:
     for _ in range(10):  # a round that changes no bit is followed by the same
         x.grad = torch.zeros_like(x)
         optimizer.step()
-    gossip(optimizer).combine_weights()
+    gossip(optimizer).average_with_received_params()
     return x.detach()
 
 

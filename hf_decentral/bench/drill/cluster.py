@@ -21,7 +21,7 @@ from hf_decentral import run
 from hf_decentral.bench.drill.plan import LIGHTHOUSE, FaultDrillSettings
 from hf_decentral.bench.namespaces import DEVICE, NamespaceHosts
 from hf_decentral.elastic.lighthouse import serve_lighthouse
-from hf_decentral.errors import LaunchError, no_traceback
+from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.network import split_host_port
 
 _PRELOAD = [
@@ -71,53 +71,63 @@ class EmulatedCluster:
         for target in list(self.processes):
             self.send_signal(target, signal.SIGKILL)
 
-    def _get_host_index(self, target: int | str) -> int:
-        return target if isinstance(target, int) else self._drill.hosts
+    def _get_host_index(self, host_or_coordinator: int | str) -> int:
+        return host_or_coordinator if isinstance(host_or_coordinator, int) else self._drill.hosts
 
-    def _get_address(self, target: int | str) -> str:
-        return self._network.address(self._get_host_index(target)) if self._network else "127.0.0.1"
+    def _get_address(self, host_or_coordinator: int | str) -> str:
+        return (
+            self._network.get_ip_address(self._get_host_index(host_or_coordinator))
+            if self._network
+            else "127.0.0.1"
+        )
 
-    def get_log_path(self, target: int | str) -> Path:
+    def get_log_path(self, host_or_coordinator: int | str) -> Path:
         """Return the path of an emulated host's log file."""
-        return self._folder / f"{target}.log"
+        return self._folder / f"{host_or_coordinator}.log"
 
-    def start_process(self, target: int | str) -> None:
+    def start_process(self, host_or_coordinator: int | str) -> None:
         """Start the processes of an emulated host, given by its index, or of the coordinator.
 
         A restarted coordinator keeps its address.
         """
-        if isinstance(target, int):
+        if isinstance(host_or_coordinator, int):
             self._fork_process(
-                target,
+                host_or_coordinator,
                 _run_host_training_script,
                 self._drill,
-                target,
+                host_or_coordinator,
                 self._coordinator,
-                self._get_address(target),
+                self._get_address(host_or_coordinator),
                 self._folder,
             )
             return
         here, there = self._context.Pipe()
         with here:
             with there:
-                self._fork_process(target, _run_coordinator, self._drill, self._coordinator, there)
+                self._fork_process(
+                    host_or_coordinator, _run_coordinator, self._drill, self._coordinator, there
+                )
             try:
                 self._coordinator = here.recv_bytes().decode()
             except EOFError:
-                self.processes[target].join()
+                self.processes[host_or_coordinator].join()
                 raise LaunchError(
                     "the lighthouse did not start",
                     "a drill needs one",
-                    self.get_log_path(target).read_text().strip(),
+                    self.get_log_path(host_or_coordinator).read_text().strip(),
                 ) from None
 
-    def _fork_process(self, target: int | str, *call: Any) -> None:
-        namespace = self._network.get_namespace_path(self._get_host_index(target)) if self._network else ""
+    def _fork_process(self, host_or_coordinator: int | str, *call: Any) -> None:
+        namespace = (
+            self._network.get_namespace_path(self._get_host_index(host_or_coordinator))
+            if self._network
+            else ""
+        )
         process = self._context.Process(
-            target=_run_in_network_namespace, args=(namespace, self.get_log_path(target), *call)
+            target=_run_in_network_namespace, args=(namespace, self.get_log_path(host_or_coordinator), *call)
         )
         process.start()
-        self.processes[target] = process
+        self.processes[host_or_coordinator] = process
 
     def send_signal(self, target: int | str, signum: signal.Signals) -> None:
         """Send a POSIX signal to all processes of an emulated host."""
@@ -147,7 +157,7 @@ def _run_in_network_namespace(namespace: str, log: Path, main: Callable[..., Non
                 raise OSError(ctypes.get_errno(), f"cannot enter {namespace}")
     os.environ.update(GLOO_SOCKET_IFNAME=DEVICE if namespace else "lo", CUDA_VISIBLE_DEVICES="")
     threading.Thread(target=_kill_self_when_parent_exits, daemon=True).start()
-    with no_traceback():
+    with exit_without_traceback():
         main(*args)
 
 

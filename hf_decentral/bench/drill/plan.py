@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field
 
 from hf_decentral.codecs.formats import FORMATS
-from hf_decentral.errors import out_of_range
+from hf_decentral.errors import out_of_range_error
 
 LIGHTHOUSE, DONOR = "lighthouse", "donor"
 KINDS = {
@@ -35,7 +35,7 @@ class Fault:
         target, _, step = text.partition("@")
         names = {"kill": (LIGHTHOUSE, DONOR), "hang": ()}.get(kind, (LIGHTHOUSE,))
         if not step.isdecimal() or not (target.isdecimal() or target in names):
-            raise out_of_range(f"--{kind}", text, "SLOT@STEP", f"write for example --{kind} 0@10")
+            raise out_of_range_error(f"--{kind}", text, "SLOT@STEP", f"write for example --{kind} 0@10")
         return cls(kind, int(target) if target.isdecimal() else target, int(step))
 
 
@@ -67,14 +67,16 @@ class FaultDrillSettings:
         least |= {"processes": 1, "sleep": 0, "latency": 0, "random_faults": 0, "seed": 0}
         for name, bound in (*least.items(), ("heartbeat_timeout", 0.5)):
             if not getattr(self, name) >= bound:
-                raise out_of_range(f"--{name}", getattr(self, name), f"at least {bound}", "raise it")
+                raise out_of_range_error(f"--{name}", getattr(self, name), f"at least {bound}", "raise it")
         if self.mode not in MODES:
-            raise out_of_range("--mode", self.mode, ", ".join(MODES), "choose one of them")
+            raise out_of_range_error("--mode", self.mode, ", ".join(MODES), "choose one of them")
         for fault in self.faults:
             known = fault.target < self.hosts if isinstance(fault.target, int) else self.mode == LIGHTHOUSE
             if not known or fault.step >= self.steps:
                 expected = f"a slot below {self.hosts} and a step below {self.steps}"
-                raise out_of_range(f"--{fault.kind}", f"{fault.target}@{fault.step}", expected, "correct it")
+                raise out_of_range_error(
+                    f"--{fault.kind}", f"{fault.target}@{fault.step}", expected, "correct it"
+                )
         return sorted(
             [*self.faults, *self._draw_random_faults()], key=lambda fault: (fault.step, fault.kind == "join")
         )

@@ -76,7 +76,7 @@ class _FaultInjectionRunner:
                     connections.remove(connection)
             while self._faults and self._is_fault_due(self._faults[0]):
                 self._inject_fault(self._faults.pop(0))
-            self._let_paused_hosts_continue()
+            self._resume_hosts_awaiting_reply()
             self._reap_exited_hosts()
             if problem := self._explain_stalled_training():
                 self._record_event({"event": "failed", "slot": None, "message": problem})
@@ -99,8 +99,8 @@ class _FaultInjectionRunner:
             )
         return ""
 
-    def _read_log_tail(self, slot: int) -> str:
-        return self._cluster.get_log_path(slot).read_text(errors="replace")[-3000:].strip()
+    def _read_log_tail(self, host_index: int) -> str:
+        return self._cluster.get_log_path(host_index).read_text(errors="replace")[-3000:].strip()
 
     def _record_event(self, event: Event) -> None:
         event["seconds"] = self._elapsed_seconds()
@@ -144,7 +144,7 @@ class _FaultInjectionRunner:
             if target not in cluster.processes:
                 cluster.start_process(target)
 
-    def _let_paused_hosts_continue(self) -> None:
+    def _resume_hosts_awaiting_reply(self) -> None:
         for connection, event in list(self._held.items()):
             held = self._elapsed_seconds() - event["seconds"]
             late = event["step"] - self._drill.steps + _LAST_STEPS if event["event"] == "step" else -1

@@ -25,7 +25,7 @@ def summarize_drill(drill: FaultDrillSettings, events: list[Event]) -> dict[str,
             by_step[event["step"]].append(event)
     firsts = [by_step[step][0] for step in sorted(by_step)]
     durations = [
-        b["seconds"] - a["seconds"] - _compute_seconds_paused_by_drill(a, by_step[a["step"]])
+        b["seconds"] - a["seconds"] - _compute_injected_pause_seconds(a, by_step[a["step"]])
         for a, b in pairwise(firsts)
     ]
     typical = statistics.median(durations) if durations else 0.0
@@ -54,7 +54,7 @@ def summarize_drill(drill: FaultDrillSettings, events: list[Event]) -> dict[str,
     }
 
 
-def _compute_seconds_paused_by_drill(first_report: Event, reports: list[Event]) -> float:
+def _compute_injected_pause_seconds(first_report: Event, reports: list[Event]) -> float:
     """Return the seconds for which the test itself paused a step, which do not count as recovery time."""
     answered = [event["seconds"] + event["held_seconds"] for event in reports if "held_seconds" in event]
     return float(min(answered, default=first_report["seconds"]) - first_report["seconds"])
