@@ -11,12 +11,15 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from functools import cache
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec
 from hf_decentral.transport.wire import Send
+
+if TYPE_CHECKING:
+    from hf_decentral.codecs.base import Codec
 
 HALF_DTYPES = (torch.float16, torch.bfloat16)
 _CHUNK = 1 << 18  # elements; two float32 chunks of this size stay in a processor's second-level cache

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from torch import Tensor
 
-from hf_decentral.codecs.base import Codec
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.transport.exchange import PendingExchange
+
+if TYPE_CHECKING:
+    from hf_decentral.codecs.base import Codec
 
 T = TypeVar("T")
 
