@@ -41,12 +41,14 @@ from transformers import (
 )
 
 from hf_decentral.bench.launch import exit_on_signals, run_workers
-from hf_decentral.errors import exit_without_traceback, out_of_range_error
+from hf_decentral.errors import LaunchError, exit_without_traceback, out_of_range_error
 from hf_decentral.experiments.launchers import emulate_hosts
 from hf_decentral.files import write_json
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.transport import messages
+
+EMULATED = "BENCHMARK_ON_EMULATED_HOST"  # set in the workers that --link starts
 
 
 @dataclass
@@ -122,16 +124,28 @@ def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder
     return float(max(messages.gather(median(timer.seconds[args.warmup :]))))
 
 
+def rerun_on_emulated_hosts(link: str, args: Arguments) -> None:
+    """Run this command once on each emulated host."""
+    if "RANK" in os.environ:
+        raise LaunchError(
+            f"--link {link} was given under a launcher",
+            "only the links of emulated hosts can be limited",
+            "leave it out, or start this script with python",
+        )
+    build_model(args)  # downloads it, since emulated hosts reach only each other
+    with exit_on_signals(), ExitStack() as stack:
+        hosts = emulate_hosts(stack, link, args.hosts)
+        run_workers(hosts, 1, [sys.executable, *sys.argv], {EMULATED: "1", "HF_HUB_OFFLINE": "1"})
+
+
 def main() -> None:
     (args,) = HfArgumentParser(Arguments).parse_args_into_dataclasses()
     if args.steps <= args.warmup:
         raise out_of_range_error(
             "steps", args.steps, f"more than the {args.warmup} of --warmup", "raise --steps"
         )
-    if args.link and "RANK" not in os.environ:
-        with exit_on_signals(), ExitStack() as stack:
-            hosts = emulate_hosts(stack, args.link, args.hosts)
-            run_workers(hosts, 1, [sys.executable, *sys.argv])
+    if args.link and EMULATED not in os.environ:
+        rerun_on_emulated_hosts(args.link, args)
         return
     PartialState(cpu=should_use_cpu())
     generator = torch.Generator().manual_seed(0)

@@ -146,13 +146,20 @@ def test_copies_of_compare_quality_gossip_where_there_is_no_switch():
 
 
 def test_an_override_under_a_released_name_takes_effect():
-    class Doubled(Cluster):
+    class Doubling:
         def seconds(self, *args):
             return 2 * super().seconds(*args)
 
-    plain = Cluster("0.1").seconds(3, 0)
-    assert np.array_equal(Doubled("0.1").draw_compute_seconds(3, 0), 2 * plain)
-    assert np.array_equal(Doubled("0.1").seconds(3, 0), 2 * plain)
+    class Doubled(Doubling, Cluster):
+        pass
+
+    class Later(Doubled):
+        def draw_compute_seconds(self, *args):
+            return 1 + super().draw_compute_seconds(*args)
+
+    for cluster, expected in ((Doubled("0.1"), 0.2), (Later("0.1"), 1.2)):
+        for draw in (cluster.seconds, cluster.draw_compute_seconds):
+            assert draw(3, 0) == pytest.approx([expected] * 3)
 
 
 def test_a_static_method_works_under_its_released_name():

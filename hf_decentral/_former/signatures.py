@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import wraps
 from importlib import import_module
-from inspect import getattr_static, isfunction, signature
+from inspect import signature
 from operator import attrgetter
 from types import ModuleType
 from typing import Any
@@ -104,24 +104,25 @@ def _accept_old_field_names(cls: str, **new: str) -> None:
         _add_class_attribute(f"{cls}.{old}", property(attrgetter(name)))
 
 
-def _make_method_alias(owner: Any, old_name: str, new_name: str) -> Function:
-    """Return an alias of a method, and make later subclasses' overrides of the old name take effect."""
+def _link_overrides(owner: Any, old_name: str, new_name: str) -> None:
+    """Make an override of a class attribute under either name take effect under both, in all subclasses."""
     earlier = vars(owner).get("__init_subclass__")
+
+    def link(cls: Any) -> None:
+        nearest = next(base for base in cls.__mro__ if {old_name, new_name} & vars(base).keys())
+        if old_name not in vars(nearest):
+            setattr(cls, old_name, vars(nearest)[new_name])
+        elif new_name not in vars(nearest) and not nearest.__module__.startswith("hf_decentral."):
+            setattr(cls, new_name, vars(nearest)[old_name])
+        for subclass in cls.__subclasses__():
+            link(subclass)
 
     def init_subclass(cls: Any, **kwargs: Any) -> None:
         (earlier.__get__(None, cls) if earlier else super(owner, cls).__init_subclass__)(**kwargs)
-        if old_name in vars(cls) and new_name not in vars(cls):
-            setattr(cls, new_name, vars(cls)[old_name])
+        link(cls)
 
-    @wraps(getattr(owner, new_name))
-    def alias(self: Any, *args: Any, **kwargs: Any) -> Any:
-        # Skip overrides of the old name, since they get here through super().
-        bodies = (vars(cls) for cls in type(self).__mro__)
-        method = next(b[new_name] for b in bodies if b.get(new_name) not in (None, b.get(old_name)))
-        return method.__get__(self)(*args, **kwargs)
-
+    link(owner)
     owner.__init_subclass__ = classmethod(init_subclass)
-    return alias
 
 
 def _add_alias(location: str, old_name: str, new_name: str) -> None:
@@ -132,11 +133,10 @@ def _add_alias(location: str, old_name: str, new_name: str) -> None:
     name, _, cls = location.partition(":")
 
     def apply(module: ModuleType) -> None:
-        owner = getattr(module, cls) if cls else module
-        alias = (getattr_static if cls else getattr)(owner, new_name)
-        if cls and isfunction(alias):
-            alias = _make_method_alias(owner, old_name, new_name)
-        setattr(owner, old_name, alias)
+        if cls:
+            _link_overrides(getattr(module, cls), old_name, new_name)
+        else:
+            setattr(module, old_name, getattr(module, new_name))
 
     PATCHES[name].append(apply)
 

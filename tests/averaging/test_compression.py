@@ -141,10 +141,8 @@ def test_choco_comes_to_the_mean_and_keeps_it() -> None:
 def test_choco_comes_together_with_any_codec(text: str) -> None:
     x, run = drawn(), Run(build(text), layout=[(0, (3, 4))]).begin(np.zeros((WORKERS, SIZE)))
     mean = x.mean(0)
-    for step in range(150 if "low_rank" in text else 60):
+    for _ in range(150 if "low_rank" in text else 60):
         x = run(x)
-        if step >= 20 and apart(x) < 1e-3:
-            break
     near(x.mean(0), mean, 1e-11)
     assert apart(x) < 1e-3
 
@@ -463,10 +461,8 @@ def test_powergossip_lets_nobody_catch_what_is_no_number() -> None:
     x = packed([drawn(k, WORKERS, *shape) for k, (_, shape) in enumerate(MATRICES)])
     x[2, 7], x[2, 33] = np.nan, np.inf
     run = Run(powergossip(1), "ring", MATRICES).begin(np.zeros_like(x))
-    for step in range(200):
+    for _ in range(200):
         x = run(x)
-        if step >= 20 and apart(x[:, 48:84]) < 1e-5:
-            break
     assert np.argwhere(~np.isfinite(x)).tolist() == [[2, 7], [2, 33]]
     assert apart(x[:, 48:84]) < 1e-5
 

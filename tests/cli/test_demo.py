@@ -150,7 +150,7 @@ def test_the_verdict_compares_finished_runs():
 
 def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     drawn: list[Any] = []
-    monkeypatch.setattr(pictures, "save", lambda figure, path: drawn.append(figure))
+    monkeypatch.setattr(pictures, "save_figure", lambda figure, path: drawn.append(figure))
     runs = [run("base", [6.0, 4.0], topology="allreduce")]
     runs += [run(name, [5.0, 3.9], topology="aer", averaging="int4") for name in ("one", "two")]
     add_time_to_baseline_loss(runs)

@@ -199,7 +199,9 @@ def test_curves(typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(
         "hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
     )
-    monkeypatch.setattr(pictures, "save", lambda figure, path: drawn.append(figure) or save(figure, path))
+    monkeypatch.setattr(
+        pictures, "save_figure", lambda figure, path: drawn.append(figure) or save(figure, path)
+    )
     code, _, _ = typed(*ASSUMED, "--topology", "aer,every(8, ring)", "--png", str(png))
     assert code == 0
     assert png.read_bytes().startswith(b"\x89PNG")

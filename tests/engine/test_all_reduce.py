@@ -96,6 +96,23 @@ def test_nothing_is_lost_for_good(code, hosts):
     torch.testing.assert_close(results[0][0].double() + owed, exact, rtol=1e-4, atol=1e-4)
 
 
+def on_three_hosts_of_two_workers(rank):
+    hosts = [0, 0, 1, 1, 2, 2]
+    models, reducers = zip(*(wrapped("int1", Given((384, 256)), hosts) for _ in range(2)), strict=True)
+    mean_of(models[0], noise(rank, 384, 256))
+    reducers[1].load_state_dict(reducers[0].state_dict())
+    went_on, resumed = (mean_of(model, noise(6 + rank, 384, 256))[0] for model in models)
+    assert torch.equal(went_on, resumed)
+    return summed(rank, "int4", hosts)
+
+
+def test_three_hosts_of_two_workers_lose_nothing_and_resume_bitwise():
+    """The only layout here with all four hops."""
+    reduced, own, residuals = map(torch.stack, zip(*run(6, on_three_hosts_of_two_workers), strict=True))
+    assert (reduced == reduced[0]).all() and residuals.abs().max() > 1e-3
+    torch.testing.assert_close(reduced[0] + residuals.mean(0), own.mean(0), rtol=1e-4, atol=1e-4)
+
+
 SHAPES = (70, 99), (999,), (4, 300), (16, 9, 3, 3), (130, 50, 3, 3)
 
 

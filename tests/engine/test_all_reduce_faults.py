@@ -212,7 +212,7 @@ def test_residuals_build_up_beside_peaks_and_while_a_parameter_is_unused(code):
     if QUANTIZED[code] >= 4:
         assert missing.abs().max() < 0.08  # half a step; each entry sums to 0.3
     else:
-        assert missing.diagonal().mean() < 32  # each of two hops carries 4 of a tile's 64 peaks in a step
+        assert missing.diagonal().mean() < 32  # a message carries 4 of a tile's 64 peaks in a step
 
 
 def unusual(rank, code):

@@ -231,7 +231,7 @@ def test_streams_of_four_workers():
         ),
         check_missing_synchronization_is_caught,
         partial(check_all_reduce_is_pipelined, case="All-Reduce", hops=2),
-        partial(check_all_reduce_is_pipelined, case="All-Reduce, two workers a host", hops=4),
+        partial(check_all_reduce_is_pipelined, case="All-Reduce, two workers a host", hops=3),
         check_on_one_stream_it_would_not_be,
         check_gossip_overlaps_with_a_long_step,
         check_blocking_collectives_do_not_queue_up_against_the_deadline,
