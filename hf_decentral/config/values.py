@@ -67,7 +67,7 @@ def parse_batch_balance_setting(name: str, value: Any) -> str:
         return text
     from hf_decentral.config.speeds import format_speeds, parse_speeds
 
-    return format_speeds(parse_speeds(name, text, f"{SPEED!r}, {EQUAL!r}, or relative speeds"))
+    return format_speeds(parse_speeds(name, text, f"{SPEED!r}, {EQUAL!r}, or relative speeds", given=value))
 
 
 def parse_topology(name: str, value: Any) -> str:

@@ -216,7 +216,9 @@ def test_the_scripts_own_look_ahead_stays_in_every_run(setting, warns, caplog):
         handler = AllReduceHandler(SyncConfig(1, "int1", look_ahead=setting))
         handler.prepare_optimizer(optimizer, [model])
         train(model, optimizer, 2)
-    assert torch.equal(weights(model), train(*make(share=0.3), 4)) and ("0.3" in caplog.text) == warns
+    assert torch.equal(weights(model), train(*make(share=0.3), 4))
+    warnings = [record.message for record in caplog.records if record.levelname == "WARNING"]
+    assert any("0.3" in warning for warning in warnings) == warns
 
 
 @pytest.mark.filterwarnings("ignore:.*duplicate parameters")

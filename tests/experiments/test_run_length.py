@@ -15,7 +15,9 @@ def train(length, step_seconds, start=0, spent=0.0, stop=None):
     scheduler = get_cosine_with_min_lr_schedule_with_warmup(optimizer, 20, 200, min_lr=0.1)
     length.fit_lr_schedule_to_duration(scheduler, 20)
     run = SimpleNamespace(seconds=spent, steps=start, rates=[], validations=[], gathers=0)
-    meter = SimpleNamespace(update_totals=lambda step: None, totals=lambda: {"seconds": run.seconds})
+    meter = SimpleNamespace(
+        update_totals=lambda step: None, get_time_and_byte_totals=lambda: {"seconds": run.seconds}
+    )
     plugin = SimpleNamespace(
         steps=lambda total, start, same: range(start, total), average_parameters=lambda: None
     )

@@ -28,7 +28,7 @@ def test_an_install_in_a_new_environment(tmp_path, source):
     python = tmp_path / "venv" / "bin" / "python"
     [site] = tmp_path.glob("venv/lib/*/site-packages")
     # The dependencies and pip; Python does not read the .pth files of a folder that is added in this way.
-    (site / "dependencies.pth").write_text(sysconfig.get_checkpoint_path("purelib"))
+    (site / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     assert started_as(python, tmp_path) == "train.py"
     pip = [python, "-m", "pip", "--quiet"]
     install = [
