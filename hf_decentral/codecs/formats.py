@@ -39,7 +39,6 @@ class GradientFormat(NamedTuple):
             planner estimates their time.
         tolerance: the largest relative error that the ``doctor`` command accepts.
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
-        advised: whether the planner considers this format without being asked for it.
     """
 
     step_ratio: RelativeStepsToConverge
@@ -48,7 +47,6 @@ class GradientFormat(NamedTuple):
     passes: tuple[int, int] = (6, 3)
     tolerance: float = 0.15
     look_ahead: float = 0.0
-    advised: bool = True
 
 
 FORMATS = {
@@ -61,20 +59,18 @@ FORMATS = {
         RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
     ),
     "int2": GradientFormat(
-        RelativeStepsToConverge(1.03, "1 to 1.06", "up to 0.4 % above All-Reduce's loss, in larger batches"),
+        RelativeStepsToConverge(1.0, "1 to 1.06", "level with look-ahead, one seed, 4,096 tokens a step"),
         2,
         "int4",
         (39, 9),
+        look_ahead=0.5,
     ),
     "int1": GradientFormat(
-        RelativeStepsToConverge(
-            1.0, "1 to 1.15", "level with look-ahead, one seed, up to 4,096 tokens a step"
-        ),
+        RelativeStepsToConverge(1.0, "1 to 1.15", "level with look-ahead, 512 to 16,384 tokens a step"),
         1,
         "int4",
         (31, 9),
         look_ahead=0.5,
-        advised=False,
     ),
 }
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}

@@ -137,7 +137,7 @@ class Settings:
         parse=parse_batch_balance_setting,
     )
     look_ahead: float | None = option(
-        "Share of a step by which the weights lead the optimizer under All-Reduce. Default: 0.5 in int1.",
+        "Share of a step by which weights lead the optimizer under All-Reduce. Default: 0.5 below 4 bits.",
         parse=parse_share,
     )
 

@@ -202,7 +202,7 @@ def list_candidates(
         topology_names: topologies, as :func:`hf_decentral.topology.build` reads them; None: those of
             :data:`TOPOLOGIES` that fit these workers, without duplicates.
         averagings: averaging methods; None: those of :data:`AVERAGINGS` and the measured ones that save
-            bytes, and for All-Reduce also the gradient-only formats that are advised.
+            bytes, and for All-Reduce also its gradient-only formats.
         order: the order of averaging and the local step.
         delay: local steps that an exchange stays in flight; None: the order's default.
 
@@ -213,8 +213,7 @@ def list_candidates(
         SettingsError: a name that does not exist.
     """
     usual = dict.fromkeys((*AVERAGINGS, *profile.work.codings))
-    advised = [name for name in GRADIENT_ONLY if FORMATS[name].advised]
-    asked = [*usual, *advised] if averagings is None else averagings
+    asked = [*usual, *GRADIENT_ONLY] if averagings is None else averagings
     tried = [name for name in asked if name not in GRADIENT_ONLY]
     for name in tried:
         methods.build(name)

@@ -126,7 +126,7 @@ def test_the_benchmark_under_a_launcher(tmp_path: Path, words: tuple[str, ...], 
 
 def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -> None:
     file = tmp_path / "trainer.json"
-    variants = ["stock", "allreduce", "aer"]
+    variants = ["stock", "alone", "allreduce+int4", "aer"]
     small = ["--blocks=1", "--steps=4", "--n_layer=1", "--n_embd=32", "--block_size=8", f"--json={file}"]
     script = [str(ROOT / "scripts" / "benchmark_trainer.py"), "--variants", *variants, *small]
     process = begin([*torchrun(2), *script], tmp_path / "trainer")

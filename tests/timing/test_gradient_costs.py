@@ -75,9 +75,9 @@ def test_one_bit_is_advised_only_where_it_wins():
     assert advised(cluster(link="50mbit", shapes=((8, 1024),) * 610)) == "int4"
 
 
-def test_one_bit_is_compared_only_on_request():
+def test_one_bit_is_compared_by_default():
     compared = {row.codec for row in plan(cluster(link="20mbit"), topologies=["allreduce"]).rows}
-    assert "int2" in compared and "int1" not in compared
+    assert {"int2", "int1"} <= compared
 
 
 def test_auto_names_one_bit_where_it_beats_gossip():
