@@ -3,8 +3,8 @@
    embedding_scale: 4, lr: 4e-3, steps: 1000}
 - &wide {<<: *narrow, width: 384, layers: 2, lr: 1e-3, steps: 400}
 - &many {<<: *narrow, workers: 16, batch: 1, layers: 2, lr: 2e-3, steps: 400}
-- &many_wide {<<: *wide, gradients: [int1, int2, plain], workers: 16, batch: 1, look_ahead: 0}
-- &large_batch {<<: *narrow, gradients: [int1, int2, plain], batch: 16, layers: 2, steps: 400, look_ahead: 0}
+- &many_wide {<<: *wide, gradients: [int1, int2, plain], workers: 16, batch: 1}
+- &large_batch {<<: *narrow, gradients: [int1, int2, plain], batch: 16, layers: 2, steps: 400}
 - {<<: *narrow, seed: 0, gradients: "powersgd:6"}
 - {<<: *wide, seed: 0, gradients: "powersgd:14"}
 - {<<: *many, seed: 0, gradients: "powersgd:7"}
