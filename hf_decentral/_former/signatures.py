@@ -117,7 +117,7 @@ def _link_overrides(owner: Any, old_name: str, new_name: str) -> None:
         for subclass in cls.__subclasses__():
             link(subclass)
 
-    def init_subclass(cls: Any, **kwargs: Any) -> None:
+    def init_subclass(cls: Any, /, **kwargs: Any) -> None:
         (earlier.__get__(None, cls) if earlier else super(owner, cls).__init_subclass__)(**kwargs)
         link(cls)
 
