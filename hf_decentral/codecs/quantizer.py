@@ -144,7 +144,7 @@ class Quantizer:
         try:
             self._set_kernels(torch.compile(function, dynamic=True) for function in _EAGER)
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
-                for count in counts:
+                for count in dict.fromkeys(counts):
                     self._check_kernels_match_eager(count, device, for_means)
         except Exception as error:  # a missing or broken compiler fails in many ways
             reason = str(error).strip().partition("\n")[0]
