@@ -32,7 +32,7 @@ def plot_rounds(topology: Topology, path: Path) -> None:
     for step, axes in enumerate(panels):
         axes.set_axis_off()
         if step < len(rounds):
-            axes.set_title(f"round {step}", fontsize=9)
+            axes.set_title(f"round {step}", fontsize=9, y=1)  # finding y would lay out the hidden ticks
             _draw_round(axes, rounds[step])
     figure.suptitle(f"{topology.name}, {topology.workers} workers")
     pictures.save_figure(figure, path)
