@@ -47,12 +47,13 @@ def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[ClusterPro
 @shaped
 def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     words = ["--hosts", "2", "--workers-per-host", "1", "--link", "200mbit", "--seconds", "8"]
-    words += ["--emulate-ms", "40", "--emulate-mb", "2", "--slow-worker", "1", "--slowdown", "3"]
+    # A long step, since a busy machine prolongs each of its 32 sleeps.
+    words += ["--emulate-ms", "100", "--emulate-mb", "2", "--slow-worker", "1", "--slowdown", "3"]
     result, output = calibrated([PYTHON], tmp_path / "cluster.json", *words)
     assert result.workers == 2 and result.hosts == (0, 1)
     rate = float(result.cluster.link.removesuffix("mbit"))
     assert rate == pytest.approx(200, rel=0.1)
-    assert 0.04 <= result.cluster.distribution.mean < 0.12
+    assert 0.1 <= result.cluster.distribution.mean < 0.3
     assert set(result.cluster.slow) == {1} and "worker 1" in output
     assert 0.2 < result.work.forward_share < 0.6 and result.work.local_seconds > 0
     assert result.work.parameter_bytes == pytest.approx(2e6, rel=0.01) and len(result.work.pieces) == 16

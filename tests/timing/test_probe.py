@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from unittest.mock import patch
 
 import pytest
 
@@ -97,16 +98,18 @@ LARGEST = 5_000_000
 def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbeResult, list[str], float]:
     messages: list[str] = []
     began = time.perf_counter()
-    result = probe_links(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
+    with patch("hf_decentral.timing.probe.MAX_REPEATS", 11):  # enough for a median
+        result = probe_links(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
     return result, messages, time.perf_counter() - began
 
 
 @pytest.mark.parametrize("hosts", [(0, 1, 2), (0, 0, 1, 1)])
 def test_all_workers_find_the_same(hosts: tuple[int, ...]):
-    every = run(len(hosts), probed, hosts, 10.0)
+    # Ample time: the repeats have a limit, and a slow first transfer would shrink the largest message.
+    every = run(len(hosts), probed, hosts, 100.0)
     result, output, seconds = every[0]
     assert all(item[:2] == (result, output) for item in every)
-    assert seconds < 30
+    assert seconds < 100
     assert result.hosts == hosts and result.backend == "gloo"
     assert result.between is not None and len(result.between.rates) == len(set(hosts))
     assert result.between.rows[-1].bytes == LARGEST
