@@ -340,12 +340,14 @@ def test_another_model_needs_its_step(typed, file):
 def test_it_brings_no_training_libraries(tmp_path: Path):
     """What makes an answer slow is importing; the libraries of the Trainer are not needed."""
     code = (
-        "import sys\n"
+        "import gc, os, sys\n"
+        "gc.disable()\n"  # this and the quick exit save a quarter of the time
         f"sys.argv = ['hf-decentral', 'plan', *{list(ASSUMED)!r}]\n"
         "from hf_decentral.cli import main\n"
         "try:\n    main()\nexcept SystemExit as ended:\n    assert not ended.code\n"
         "heavy = {'transformers', 'accelerate', 'datasets', 'matplotlib'} & set(sys.modules)\n"
-        "print('HEAVY', sorted(heavy))\n"
+        "print('HEAVY', sorted(heavy), flush=True)\n"
+        "os._exit(0)\n"
     )
     results = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120

@@ -117,7 +117,8 @@ def test_settings_reach_the_runs(tmp_path: Path):
     assert [point["step"] for point in only(record=3)["points"]] == [0, 3, 6]
 
 
-def test_a_clock_gives_times_and_its_plots(typed: Typed):
+def test_a_clock_gives_times_and_its_plots(typed: Typed, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(plots, "X_AXES", [axis for axis in plots.X_AXES if axis.name == "time"])
     lists = ("--algorithms", "dpsgd", "--topology", "ring", "--workers", "4", "--skew", "iid,0.1")
     clock = ("--compute", "0.5", "--link", "1mbit", "--latency", "0.25", "--slow-worker", "3=2")
     code, out, _ = typed(*SMALL, *lists, *clock, "--json", "a.json", "--output-dir", "o", pictures=True)

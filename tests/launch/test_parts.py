@@ -261,7 +261,8 @@ def test_one_machine_runs_on_a_terminal_with_all_its_cores(tmp_path):
     )
     # Only a new interpreter shows what the launcher imports.
     code = (
-        "import atexit, sys\nfrom hf_decentral.cli import main\n"
+        "import atexit, gc, sys\nfrom hf_decentral.cli import main\n"
+        "gc.disable(), atexit.register(gc.freeze)\n"  # searching torch for garbage takes a second
         "atexit.register(lambda: print('imported', [*{'accelerate', 'transformers'} & {*sys.modules}]))\n"
         "main()"
     )

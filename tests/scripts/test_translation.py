@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 SCRIPT = ROOT / "scripts" / "finetune_translation.py"
 SMALL = [
     *("--size=tiny", "--vocabulary_size=600", "--max_steps=6", "--max_tokens=300", "--max_samples=29"),
-    *("--max_source_length=24", "--max_target_length=24", "--warmup_steps=2", "--report_to=none"),
+    *("--max_source_length=24", "--max_target_length=10", "--warmup_steps=2", "--report_to=none"),
     *("--logging_steps=2", "--save_strategy=no", "--generation_num_beams=2", "--learning_rate=2e-3"),
 ]
 
@@ -92,7 +92,7 @@ def test_it_resumes_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path
     assert (alone["steps"], alone["tokens"], alone["seconds"]) == (0, 0, 0)
     assert alone["workers"] == 1 and alone["topology"] == "allreduce"
     # as long as was asked for, and not as long as transformers takes by itself (B11)
-    assert alone["settings"]["generation_max_length"] == 24
+    assert alone["settings"]["generation_max_length"] == 10
     three = translated(accelerate("decentralized_aer.yaml", 3), tmp_path / "three", *same, "--topology=ring")
     messages = [(tmp_path / name / "predictions.txt").read_text() for name in ("alone", "three")]
     assert messages[0] == messages[1] and three["bleu"] == alone["bleu"]

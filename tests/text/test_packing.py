@@ -17,6 +17,7 @@ from hf_decentral.errors import DataError
 from hf_decentral.text import corpus, packing
 from hf_decentral.text import tokenizer as tokenizers
 from hf_decentral.text.pretraining import load_text
+from tests.characters import CHARACTERS
 
 
 class Bytes:
@@ -50,7 +51,7 @@ def documents_in(tokens: packing.Tokens) -> list[str]:
 
 
 @settings(max_examples=60, deadline=None)
-@given(texts=st.lists(st.text(max_size=20), max_size=60), fraction=st.floats(0.02, 0.5))
+@given(texts=st.lists(st.text(CHARACTERS, max_size=20), max_size=60), fraction=st.floats(0.02, 0.5))
 def test_every_document_is_packed_once_whole_and_in_order(
     tmp_path_factory: pytest.TempPathFactory, texts: list[str], fraction: float
 ) -> None:

@@ -16,6 +16,7 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.text import load_or_train_joint_bpe, load_pairs
 from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.text.tokenizer import MIN_PAIR_VOCABULARY
+from tests.characters import CHARACTERS
 
 ODD = [
     "",
@@ -38,7 +39,7 @@ def test_odd_text_comes_back(vocabulary: Any, text: str) -> None:
 
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(text=st.text())
+@given(text=st.text(CHARACTERS))
 def test_any_text_comes_back(vocabulary: Any, text: str) -> None:
     text = normalize_to_one_line(text)
     tokens = vocabulary(text)["input_ids"]

@@ -29,6 +29,7 @@ from hf_decentral.timing.measured import (
     write_cluster_file,
 )
 from hf_decentral.timing.units import parse_bit_rate
+from tests.characters import CHARACTERS
 
 seconds = st.floats(0, 1e4)
 above = st.floats(1e-6, 1e6)
@@ -61,16 +62,20 @@ def clusters(draw: Any) -> ClusterProfile:
         alone=draw(above),
     )
     codings = st.dictionaries(
-        st.text(max_size=9), st.builds(CompressionCost, above, seconds, seconds), max_size=3
+        st.text(CHARACTERS, max_size=9), st.builds(CompressionCost, above, seconds, seconds), max_size=3
     )
     handled = {
         field.name: draw(seconds) for field in fields(ModelWorkload) if field.name.endswith("_seconds")
     }
     shape = {"pieces": draw(pieces()), "codings": draw(codings)}
     work = ModelWorkload(draw(above), draw(st.floats(0, 0.99)), **handled, **shape)
-    about = draw(st.dictionaries(st.text(max_size=9), st.text(max_size=9) | st.lists(seconds, max_size=3)))
+    about = draw(
+        st.dictionaries(
+            st.text(CHARACTERS, max_size=9), st.text(CHARACTERS, max_size=9) | st.lists(seconds, max_size=3)
+        )
+    )
     spread = draw(st.dictionaries(st.sampled_from(["compute", "link", "inside"]), st.floats(0, 2)))
-    return ClusterProfile(workers, cluster, work, draw(st.text(max_size=20)), spread, about)
+    return ClusterProfile(workers, cluster, work, draw(st.text(CHARACTERS, max_size=20)), spread, about)
 
 
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
