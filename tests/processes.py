@@ -52,14 +52,14 @@ def _child(file: int) -> None:
     answer = Connection(file)
     function, rank, workers, port, args = answer.recv()
     torch.set_num_threads(1)
-    # gloo's thread spins if it preempts a sender that holds a lock. The threads started below inherit this.
-    with suppress(OSError):
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     os.environ.update(
         RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(workers), GROUP_RANK="0", GLOO_SOCKET_IFNAME="lo"
     )
     store = dist.TCPStore("127.0.0.1", port, is_master=False)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=workers, timeout=timedelta(seconds=60))
+    # A worker that ends at once would close its sockets while another still connects.
+    store.set(f"connected/{rank}", "")
+    store.wait([f"connected/{other}" for other in range(workers)])
     try:
         value = function(rank, *args)
         atexit._run_exitfuncs()  # before the answer, so that a test sees what they did

@@ -67,6 +67,7 @@ OPTIONAL_MODULES = (
     "typer._adapters", "rich.table", "hf_decentral.cli.app", "hf_decentral.launch.launcher", "nltk",
     "sacrebleu", "transformers.models.marian.modeling_marian", "transformers.trainer_seq2seq",
     "torch._dynamo.repro.after_dynamo", "torch._dynamo.backends.debugging", "encodings.idna",
+    "torch._inductor.cudagraph_trees", "torch.distributed.tensor.experimental",
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
@@ -395,6 +396,9 @@ def _become(request: Any, files: list[int]) -> list[str]:
     """Take over the program's files, folder and environment; returns the words for the interpreter."""
     program, words, folder, environment, numbers, ignored = request
     os.setsid()
+    # gloo's thread spins if it preempts a sender that holds a lock. Threads inherit this policy.
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     for kind in ("net", "uts", "mnt"):  # `ip netns exec` starts programs on emulated hosts
         here, there = (os.open(f"/proc/{whose}/ns/{kind}", os.O_RDONLY) for whose in ("self", program))
         if not os.path.sameopenfile(here, there) and ctypes.CDLL(None).setns(there, 0):
