@@ -45,11 +45,14 @@ def test_the_parts_of_a_step(gossips: bool):
         decentralize(optimizer, "complete", model=model)
     before = hooks_of(model, optimizer)
     timer = StepPhaseTimer(optimizer, model)
+    began = time.perf_counter()
     loop(model, optimizer, 5)
+    elapsed = time.perf_counter() - began
     records = timer.recorded_steps
+    assert sum(item.compute_seconds + item.local_seconds for item in records) < elapsed  # none counts twice
     assert len(records) == 4  # nothing tells when the first one began
     for item in records:
-        assert item.compute_seconds >= 0.048 and 0 < item.local_seconds < 0.048
+        assert item.compute_seconds >= 0.048 and item.local_seconds > 0
         assert item.forward_seconds is not None
         assert 0.016 <= item.forward_seconds <= item.compute_seconds - 0.032
         # The last layer has its gradient first, and each took its share of backward.
@@ -102,9 +105,10 @@ def test_a_step_with_an_evaluation_and_what_was_before_clear_are_left_out():
     assert len(timer.recorded_steps) == 2
     timer.clear()
     time.sleep(0.1)
+    began = time.perf_counter()
     loop(model, optimizer, 3)
     assert len(timer.recorded_steps) == 2
-    assert all(record.compute_seconds < 0.1 for record in timer.recorded_steps)
+    assert sum(record.compute_seconds for record in timer.recorded_steps) < time.perf_counter() - began
 
 
 def test_a_step_that_raised_and_one_that_calls_the_one_above():
