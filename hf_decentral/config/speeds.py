@@ -11,21 +11,18 @@ from hf_decentral.errors import SettingsError, out_of_range_error
 _MAX_RATIO = 1e6
 
 
-def parse_speeds(
-    flag: str, text: str, expected: str = "comma-separated relative speeds", given: object = None
-) -> list[float]:
-    """Parse relative speeds such as ``3,1,1``.
+def parse_speeds(flag: str, value: object, expected: str = "comma-separated relative speeds") -> list[float]:
+    """Parse relative speeds such as ``"3,1,1"`` or ``[3, 1, 1]``.
 
-    An error says that ``flag`` takes ``expected``, and quotes ``given`` if ``text`` was derived from that.
+    An error says that ``flag`` takes ``expected``.
     """
+    text = ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
     with suppress(ValueError):
         speeds = list(map(float, text.split(",")))
         if all(0 < speed < inf for speed in speeds) and max(speeds) <= _MAX_RATIO * min(speeds):
             return speeds
     bounds = "above 0 that differ by a factor of at most a million"
-    raise out_of_range_error(
-        flag, text if given is None else given, f"{expected} {bounds}", "write for example 3,1"
-    )
+    raise out_of_range_error(flag, value, f"{expected} {bounds}", "write for example 3,1")
 
 
 def format_speeds(speeds: Sequence[float]) -> str:

@@ -62,12 +62,11 @@ def parse_string_setting(name: str, value: Any) -> str:
 
 def parse_batch_balance_setting(name: str, value: Any) -> str:
     """Return ``"equal"``, ``"speed"``, or fixed relative speeds in the form ``"3,1"``."""
-    text = (",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)).strip().lower()
-    if text in (EQUAL, SPEED):
+    if (text := str(value).strip().lower()) in (EQUAL, SPEED):
         return text
     from hf_decentral.config.speeds import format_speeds, parse_speeds
 
-    return format_speeds(parse_speeds(name, text, f"{SPEED!r}, {EQUAL!r}, or relative speeds", given=value))
+    return format_speeds(parse_speeds(name, value, f"{SPEED!r}, {EQUAL!r}, or relative speeds"))
 
 
 def parse_topology(name: str, value: Any) -> str:
