@@ -51,6 +51,7 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
+from hf_decentral.log import print_status
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
@@ -271,6 +272,8 @@ def resolve_checkpoint(
         _check_checkpoint_readable(plugin, folder)
     else:
         _check_same_checkpoint_step(plugin, folder)
+    if plugin.accelerator.is_local_main_process:
+        print_status(f"Loading the checkpoint {folder}.")
     return str(folder)
 
 

@@ -124,11 +124,12 @@ def test_a_checkpoint_of_the_stock_trainer_serves_too(tmp_path: Path) -> None:
     assert len(seen[0]) == 4 and torch.isfinite(seen[0][-1]).all()
 
 
-def test_an_incomplete_folder_is_skipped_or_refused(tmp_path: Path) -> None:
+def test_an_incomplete_folder_is_skipped_or_refused(tmp_path: Path, capfd) -> None:
     run(2, _seen, str(tmp_path), None, {})
     last = tmp_path / "checkpoint-6"
     (last / "decentral.json").unlink()  # a kill in the middle of saving
     assert len(run(2, _seen, str(tmp_path), "True", {})[0]) == 4  # as the command line gives it
+    assert capfd.readouterr().err.count(f"Loading the checkpoint {tmp_path / 'checkpoint-3'}.") == 1
     shutil.rmtree(last)
     for outcome in outcomes(2, _seen, str(tmp_path), str(last), {}):
         assert "CheckpointError: " in outcome.error and "there is no folder" in outcome.error
