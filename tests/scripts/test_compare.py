@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import LaunchError, SettingsError
 from tests.scripts.launches import begin, finish, torchrun
 from tests.warm import PYTHON
 
@@ -57,10 +57,10 @@ def test_a_plan_becomes_a_table(tmp_path: Path) -> None:
     assert compared(tmp_path / "found") == out  # only printed, from the files
 
 
-def script() -> ModuleType:
+def script(name="compare_quality") -> ModuleType:
     sys.path.insert(0, str(ROOT / "scripts"))
     try:
-        return importlib.import_module("compare_quality")
+        return importlib.import_module(name)
     finally:
         sys.path.pop(0)
 
@@ -140,3 +140,14 @@ def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -
         assert row["step_seconds"] > 0 and row["quartiles"][0] <= row["ratio"] <= row["quartiles"][1]
     assert content["rows"]["stock"]["ratio"] == 1
     assert all(variant in output for variant in variants)
+
+
+@pytest.mark.parametrize(
+    ("flags", "error", "value"),
+    [(["--steps=3", "--warmup=3"], SettingsError, "3"), (["--link=1gbit"], LaunchError, "1gbit")],
+)
+def test_the_trainer_benchmark_refuses_what_it_cannot_time(monkeypatch, flags, error, value):
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setattr(sys, "argv", ["benchmark_trainer.py", *flags])
+    with pytest.raises(error, match=value):
+        script("benchmark_trainer").main()
