@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import time
 import timeit
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -36,6 +37,14 @@ def run_without_network(collectives: Steps, hosts: int) -> None:
             request = collectives.send(torch.cat([request.tensor] * copies))
 
 
+def print_largest_operators(work: Callable[[], object]) -> None:
+    """Print the shares of the five operators that take most of the time of ``work``."""
+    with torch.profiler.profile() as profile:
+        work()
+    times = Counter({event.key: event.self_cpu_time_total for event in profile.key_averages()})
+    print("   ", ", ".join(f"{name[:24]} {own / times.total():.0%}" for name, own in times.most_common(5)))
+
+
 @torch.no_grad()
 def print_step_costs(hosts: int) -> None:
     """Print a worker's time for all gradients of GPT-2 124M, relative to one ``add_`` of as many elements."""
@@ -59,6 +68,7 @@ def print_step_costs(hosts: int) -> None:
         if mode == "eager" or reducer.compile_quantizers():
             taken = measure(partial(reduce_all, reducer))
             print(f"{hosts} hosts, int{bits} {mode}: {taken:.2f} s, {taken / unit:.1f} x add_")
+            print_largest_operators(partial(reduce_all, reducer))
 
 
 def small_bucket(hosts: int) -> float:
