@@ -52,6 +52,9 @@ def _child(file: int) -> None:
     answer = Connection(file)
     function, rank, workers, port, args = answer.recv()
     torch.set_num_threads(1)
+    # gloo's thread spins if it preempts a sender that holds a lock. Threads inherit this policy.
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     os.environ.update(
         RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(workers), GROUP_RANK="0", GLOO_SOCKET_IFNAME="lo"
     )

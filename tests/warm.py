@@ -396,9 +396,6 @@ def _become(request: Any, files: list[int]) -> list[str]:
     """Take over the program's files, folder and environment; returns the words for the interpreter."""
     program, words, folder, environment, numbers, ignored = request
     os.setsid()
-    # gloo's thread spins if it preempts a sender that holds a lock. Threads inherit this policy.
-    with suppress(OSError):
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     for kind in ("net", "uts", "mnt"):  # `ip netns exec` starts programs on emulated hosts
         here, there = (os.open(f"/proc/{whose}/ns/{kind}", os.O_RDONLY) for whose in ("self", program))
         if not os.path.sameopenfile(here, there) and ctypes.CDLL(None).setns(there, 0):
