@@ -164,7 +164,8 @@ def resume_is_bitwise(rank, folder):
         ("gossip", runs.Rows, {"topology": "ring"}),
     ):
         more = more | {"save_strategy": "steps", "save_steps": 4}
-        make = partial(make_trainer, f"{folder}/{name}", partial(runs.model, 0.1), data, more, balance="3,1")
+        model = partial(runs.shallow_model, 0.1)
+        make = partial(make_trainer, f"{folder}/{name}", model, data, more, balance="3,1")
         whole, _, metrics = train(make())
         assert rank or metrics["sync_share_0"] == 0.75, name
         assert torch.equal(train(make(), f"{folder}/{name}/checkpoint-4")[0], whole), name

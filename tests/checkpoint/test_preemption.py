@@ -61,10 +61,10 @@ def stop_a_loop(rank, name, how):
 def stop_a_trainer(rank, name, how):
     settings = {**how, "hosts": "1,1", "max_steps": 7, "dropout": 0.1}
     settings["enable_jit_checkpoint"] = name in ("gossip", "allreduce")
-    whole = runs.trainer(name, **settings)
+    whole = runs.shallow_trainer(name, **settings)
     whole.train()
     with pytest.raises(Preempted) as stop:
-        runs.trainer(name, **settings, callbacks=[SignalAt(2)]).train("auto")
+        runs.shallow_trainer(name, **settings, callbacks=[SignalAt(2)]).train("auto")
     (checkpoint,) = Path(name).glob("checkpoint-*")
     assert stop.value.code == 143 and is_checkpoint_complete(checkpoint)
     dist.barrier()
@@ -72,7 +72,7 @@ def stop_a_trainer(rank, name, how):
         Path(name, f"checkpoint-{step}").mkdir(exist_ok=True)
         Path(name, f"checkpoint-{step}", file).write_text("{")
     steps = runs.Replicas()
-    again = runs.trainer(name, **settings, callbacks=[steps])
+    again = runs.shallow_trainer(name, **settings, callbacks=[steps])
     with pytest.raises(CheckpointError, match=JIT_MARKER):
         again.train(f"{name}/checkpoint-8")
     again.train("auto")
@@ -153,16 +153,19 @@ def _one_worker(rank, folder):
     batches._workers[0].join()
 
     epochs = {"train_dataset": runs.Rows(4), "max_steps": 3, "eval_strategy": "epoch"}
-    trainer = runs.trainer(folder, **epochs, callbacks=[SignalAt(2)])
+    trainer = runs.shallow_trainer(folder, **epochs, callbacks=[SignalAt(2)])
     with pytest.raises(Preempted):
         trainer.train()
     assert "eval_loss" in Path(folder, "checkpoint-2", "trainer_state.json").read_text()
-    assert runs.trainer(folder, **epochs, callbacks=[SignalAt(3)]).train(True).global_step == 3
+    assert runs.shallow_trainer(folder, **epochs, callbacks=[SignalAt(3)]).train(True).global_step == 3
     with pytest.raises(Preempted):  # that signal came in the last step, and stops the next training
-        runs.trainer(folder, max_steps=2).train()
+        runs.shallow_trainer(folder, max_steps=2).train()
 
     signal.signal(signal.SIGTERM, lambda *_: seen.clear())
-    assert runs.trainer(folder, max_steps=2, callbacks=[SignalAt(1)]).train().global_step == 2 and not seen
+    assert (
+        runs.shallow_trainer(folder, max_steps=2, callbacks=[SignalAt(1)]).train().global_step == 2
+        and not seen
+    )
     loop.plugin.exit_if_preempted(folder)
     loop.accelerator.end_training()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler

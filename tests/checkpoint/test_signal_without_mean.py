@@ -90,7 +90,7 @@ class Start(TrainerCallback):
         raise StopIteration(weights(model))
 
 
-def build(folder, lora=False, sharded=False, reference=False, seed=0, **changed):
+def build(folder, lora=False, sharded=False, block=False, reference=False, seed=0, **changed):
     if sharded:
         changed |= {"fsdp": True, "fsdp_config": {"transformer_layer_cls_to_wrap": ["GPT2Block"]}}
         changed["parallelism_config"] = ParallelismConfig(dp_replicate_size=2, dp_shard_size=2)
@@ -101,6 +101,8 @@ def build(folder, lora=False, sharded=False, reference=False, seed=0, **changed)
         take_processors_for_accelerators()
     torch.manual_seed(seed)
     sizes = {"vocab_size": 33, "n_positions": runs.LENGTH, "n_embd": 96, "n_layer": 1, "n_head": 2}
+    if not (lora or sharded or block):  # as many weights in fewer tensors, which are quicker
+        sizes |= {"vocab_size": 1201, "n_layer": 0}
     model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
     model.transformer.wpe.requires_grad_(False)
     if lora:
@@ -108,7 +110,7 @@ def build(folder, lora=False, sharded=False, reference=False, seed=0, **changed)
         model = peft.get_peft_model(model, config)
     trainer = DecentralizedTrainer(model, args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(4))
     if reference:  # as in TRL, it is prepared before the trained model
-        trainer.accelerator.prepare_model(runs.model(), evaluation_mode=True)
+        trainer.accelerator.prepare_model(runs.shallow_model(), evaluation_mode=True)
     return trainer
 
 
@@ -270,7 +272,7 @@ def _sharded(rank, root):
 
 def _unsharded(rank, root, replicas):
     with own_disk(root, rank):
-        assert torch.equal(first_weights("out", seed=1), mean(replicas))
+        assert torch.equal(first_weights("out", block=True, seed=1), mean(replicas))
 
 
 def test_sharded_workers_on_two_disks(tmp_path):

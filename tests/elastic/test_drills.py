@@ -25,7 +25,14 @@ def warm_hosts(monkeypatch):
 
 
 def drill(*faults, **settings):
-    settings = {"steps": 20, "sleep": 0.0, "comm_timeout": 90.0, "heartbeat_timeout": 8.0, **settings}
+    settings = {
+        "steps": 20,
+        "width": 16,
+        "sleep": 0.0,
+        "comm_timeout": 90.0,
+        "heartbeat_timeout": 8.0,
+        **settings,
+    }
     result = run_drill(
         FaultDrillSettings(faults=[Fault.parse(*fault.split()) for fault in faults], **settings)
     )

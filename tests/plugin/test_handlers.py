@@ -146,17 +146,17 @@ def exact_resume_without_a_shared_disk(rank, how):
 def trainer_resume_and_rotation_without_a_shared_disk(rank, how):
     saves = {**how, "hosts": "1,1", "save_strategy": "steps", "save_steps": 1, "save_total_limit": 2}
     last = 4 if how["averaging"] == CODE else 3  # a switch has residuals from step 3 on
-    first = runs.trainer("each", **saves, max_steps=last, save_on_each_node=True)
+    first = runs.shallow_trainer("each", **saves, max_steps=last, save_on_each_node=True)
     first.evaluate(runs.Rows(4))  # prepares the model without DDP
     first.train()
     assert torch.equal(*first.plugin.gather(weights(first.model)))
     assert sorted(os.listdir("each")) == [f"checkpoint-{last - 1}", f"checkpoint-{last}"]
-    again = runs.trainer("each", **saves, max_steps=last, save_on_each_node=True)
+    again = runs.shallow_trainer("each", **saves, max_steps=last, save_on_each_node=True)
     again.train(f"each/checkpoint-{last - 1}")
     assert torch.equal(weights(again.model), weights(first.model))
     if how["averaging"] == CODE:
         assert all(first.state.log_history[1][name] > 0 for name in ("waited_seconds", "sent_bytes"))
-        runs.trainer("first", **saves, max_steps=3).train()
+        runs.shallow_trainer("first", **saves, max_steps=3).train()
         assert sorted(os.listdir("first")) == ["checkpoint-2", "checkpoint-3"]
 
 
@@ -296,7 +296,9 @@ def repeated_loops(rank, how):
 def repeated_trials(rank, how):
     settings = runs.settings("trials", **how, hosts="1,1", max_steps=count_short_run(how))
     args = DecentralizedTrainingArguments(**settings)
-    trainer = DecentralizedTrainer(model_init=lambda: runs.model(), args=args, train_dataset=runs.Rows())
+    trainer = DecentralizedTrainer(
+        model_init=lambda: runs.shallow_model(), args=args, train_dataset=runs.Rows()
+    )
 
     def train():
         before = trainer.plugin.sent_bytes
@@ -314,14 +316,16 @@ def repeated_trials(rank, how):
 def a_second_training_continues(rank, how):
     constant = {"hosts": "1,1", "lr_scheduler_type": "constant", "train_dataset": [runs.Rows()[rank]] * 4}
     half = count_short_run(how)
-    once, twice = (runs.trainer("twice", **how, **constant, max_steps=steps) for steps in (2 * half, half))
+    once, twice = (
+        runs.shallow_trainer("twice", **how, **constant, max_steps=steps) for steps in (2 * half, half)
+    )
     for trainer in (once, twice, twice):
         trainer.train()
     assert twice.plugin.sent_bytes == once.plugin.sent_bytes > 0
     if not gossips(how):  # gossip ends each training with a mean
         assert torch.equal(weights(twice.model), weights(once.model))
     if how == HANDLERS["quantized"]:
-        twice.model.load_state_dict(runs.model().state_dict())
+        twice.model.load_state_dict(runs.shallow_model().state_dict())
         twice.optimizer, twice.args.max_steps = None, 2 * half  # a new optimizer starts without residuals
         twice.train()
         assert torch.equal(weights(twice.model), weights(once.model))
@@ -331,7 +335,9 @@ def a_second_training_continues(rank, how):
         twice.args.max_steps = half
         twice.train()
         assert torch.equal(*twice.plugin.gather(weights(twice.model)))
-        spike_norms_are_kept(runs.trainer("norms", **how | {"averaging": "int1"}, **constant, max_steps=2))
+        spike_norms_are_kept(
+            runs.shallow_trainer("norms", **how | {"averaging": "int1"}, **constant, max_steps=2)
+        )
 
 
 def spike_norms_are_kept(trainer):
@@ -349,7 +355,7 @@ def spike_norms_are_kept(trainer):
 
 def other_averagings_are_refused(rank, how):
     own = how if rank else {**how, "averaging": max(QUANTIZED, key=QUANTIZED.get)}
-    for start in (lambda: Loop(own), lambda: runs.trainer("other", **own).train()):
+    for start in (lambda: Loop(own), lambda: runs.shallow_trainer("other", **own).train()):
         with pytest.raises(MismatchError, match="disagree on the averaging"):
             start()
 
@@ -461,14 +467,14 @@ def resumed_without_a_manifest(rank, folder):
         "save_steps": 2,
         "max_steps": 4,
     }
-    first = runs.trainer(folder, **saves)
+    first = runs.shallow_trainer(folder, **saves)
     first.train()
     if rank == 0:
         for manifest in Path(folder).glob("*/decentral.json"):
             manifest.unlink()
         Path(folder, "checkpoint-4", "0" * 32).touch()  # the token of an interrupted save
     steps = runs.Replicas()
-    runs.trainer(folder, **saves, callbacks=[steps]).train(resume_from_checkpoint=True)
+    runs.shallow_trainer(folder, **saves, callbacks=[steps]).train(resume_from_checkpoint=True)
     assert len(steps.seen) == 2 and torch.equal(steps.seen[-1], weights(first.model))
 
 

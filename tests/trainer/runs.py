@@ -35,14 +35,22 @@ class Rows(Dataset):
         return {"input_ids": self.ids[row], "labels": self.labels[row]}
 
 
-def model(dropout: float = 0.0) -> GPT2LMHeadModel:
+def model(dropout: float = 0.0, **other_sizes: int) -> GPT2LMHeadModel:
     torch.manual_seed(0)
     drop = {"resid_pdrop": dropout, "embd_pdrop": dropout, "attn_pdrop": dropout}
     sizes = {"vocab_size": VOCABULARY, "n_positions": LENGTH, "n_embd": 16, "n_layer": 1, "n_head": 2}
-    result = GPT2LMHeadModel(GPT2Config(**sizes, **drop, bos_token_id=0, eos_token_id=0))
+    result = GPT2LMHeadModel(GPT2Config(**sizes | other_sizes, **drop, bos_token_id=0, eos_token_id=0))
     # What transformers falls back to; but without a name the Trainer counts one token too many in each row.
     result.loss_type = "ForCausalLM"
     return result
+
+
+def shallow_model(dropout: float = 0.0) -> GPT2LMHeadModel:
+    """Return a model without blocks, which takes a quarter off the cost of a short run.
+
+    Like ``model()``, it has a tied weight, vectors, and two matrices that are large enough to be quantized.
+    """
+    return model(dropout, n_layer=0, n_embd=128)
 
 
 def settings(folder: Path | str, **changed: Any) -> dict[str, Any]:
@@ -58,13 +66,18 @@ def settings(folder: Path | str, **changed: Any) -> dict[str, Any]:
 
 
 def trainer(folder: Path | str, **changed: Any) -> DecentralizedTrainer:
-    """Ours; ``dropout``, ``callbacks``, ``train_dataset`` go where they belong, the rest to the arguments."""
+    """Ours; ``shallow``, ``dropout``, ``callbacks`` and data go where they belong, the rest to ``args``."""
     own = {k: changed.pop(k) for k in ("callbacks", "train_dataset", "compute_metrics") if k in changed}
-    dropout = changed.pop("dropout", 0.0)
+    build, dropout = shallow_model if changed.pop("shallow", False) else model, changed.pop("dropout", 0.0)
     args = DecentralizedTrainingArguments(**settings(folder, **changed))
     return DecentralizedTrainer(
-        model(dropout), args, eval_dataset=Rows(9), **{"train_dataset": Rows(), **own}
+        build(dropout), args, eval_dataset=Rows(9), **{"train_dataset": Rows(), **own}
     )
+
+
+def shallow_trainer(folder: Path | str, **changed: Any) -> DecentralizedTrainer:
+    """Return ours with ``shallow_model()``, for tests of what does not depend on the model."""
+    return trainer(folder, shallow=True, **changed)
 
 
 def stock(folder: Path | str, **changed: Any) -> Trainer:

@@ -16,7 +16,7 @@ from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.timing import Recommendation
 from hf_decentral.trainer import DecentralizedTrainingArguments
 from tests.processes import run, run_cases
-from tests.trainer.runs import Replicas, settings, trainer, weights
+from tests.trainer.runs import Replicas, settings, shallow_trainer, weights
 
 pytestmark = pytest.mark.processes
 
@@ -29,7 +29,7 @@ def _seen(rank: int, folder: str, resume: Any, choice: str) -> dict[str, Any]:
         auto.recommend_strategy = lambda measured, **among: Recommendation(
             choice, "int4", "as the test wants it", 1.5
         )
-    result = trainer(
+    result = shallow_trainer(
         folder, callbacks=[replicas], topology="auto", optim="accumadam", max_steps=STEPS, dropout=0.1,
         save_strategy="no" if resume else "steps", save_steps=4, logging_steps=1, eval_strategy="steps",
         eval_steps=5,
@@ -79,7 +79,7 @@ def test_the_flag_and_its_file(tmp_path: Path) -> None:
 
 
 def _twice(rank: int, folder: str) -> tuple[list[str], bool]:
-    result = trainer(folder, topology="auto", optim="accumadam", max_steps=TRIAL_STEPS - 4)
+    result = shallow_trainer(folder, topology="auto", optim="accumadam", max_steps=TRIAL_STEPS - 4)
     names = []
     for _ in range(3):  # the second one ends the trial, and the third has an optimizer of its own
         result.train()

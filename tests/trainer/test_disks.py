@@ -38,7 +38,7 @@ class Terminate(TrainerCallback):
 
 def trained(folder, resume=None, **settings):
     gc.collect()  # releases the process groups of earlier trainings, whose threads poll
-    trainer = runs.trainer(folder, **SAVES | settings)
+    trainer = runs.shallow_trainer(folder, **SAVES | settings)
     trainer.train(resume)
     dist.barrier()
     return trainer

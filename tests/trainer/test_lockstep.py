@@ -12,7 +12,7 @@ from torch.utils.data import IterableDataset, Subset
 from transformers import EarlyStoppingCallback, TrainerCallback
 
 from tests.processes import outcomes, run, run_cases
-from tests.trainer.runs import Rows, trainer, weights
+from tests.trainer.runs import Rows, shallow_trainer, weights
 
 pytestmark = pytest.mark.processes
 GOSSIP = {"topology": "ring", "optim": "dsgd", "max_steps": 8, "comm_timeout": 20.0}
@@ -31,7 +31,7 @@ def _wants(event: str, flag: str) -> TrainerCallback:
 
 def _one_worker_wants(rank: int, folder: str, event: str, flag: str, changed: dict[str, Any]) -> Any:
     callbacks = [_wants(event, flag)] if rank == 1 else []
-    result = trainer(folder, callbacks=callbacks, **{**GOSSIP, **changed})
+    result = shallow_trainer(folder, callbacks=callbacks, **{**GOSSIP, **changed})
     result.train()
     evaluated = [line["step"] for line in result.state.log_history if "eval_loss" in line]
     return result.state.global_step, evaluated, weights(result.model)
@@ -75,7 +75,7 @@ class Watches(TrainerCallback):
 
 
 def _counted(rank: int, folder: str) -> int:
-    result = trainer(folder, callbacks=[Watches()], **GOSSIP)
+    result = shallow_trainer(folder, callbacks=[Watches()], **GOSSIP)
     gathers = 0
     gather = result.plugin.gather
 
@@ -99,7 +99,7 @@ def _early(rank: int, folder: str) -> int:
     def step() -> int:
         return int(result.state.global_step)
 
-    result = trainer(
+    result = shallow_trainer(
         folder, eval_strategy="steps", eval_steps=1, metric_for_best_model="own", greater_is_better=True,
         load_best_model_at_end=False, compute_metrics=lambda _: {"own": float(rank == 0) * step()},
         callbacks=[EarlyStoppingCallback(2)], **GOSSIP,
@@ -123,7 +123,7 @@ class Stream(IterableDataset):
 
 
 def _streamed(rank: int, folder: str, rows: list[int], changed: dict[str, Any]) -> Any:
-    result = trainer(
+    result = shallow_trainer(
         folder, train_dataset=Stream(rows[rank]), save_strategy="epoch",
         accelerator_config={"dispatch_batches": False}, **{**GOSSIP, **changed},
     )  # fmt: skip
@@ -159,7 +159,7 @@ class Once(Stream):
 
 
 def _read_once(rank: int, folder: str, rows: list[int]) -> Any:
-    result = trainer(
+    result = shallow_trainer(
         folder, train_dataset=Once(rows[rank]), accelerator_config={"dispatch_batches": False}, **GOSSIP
     )
     result.accelerator.prepare_data_loader = lambda loader, **_: loader  # type: ignore[method-assign]
@@ -181,7 +181,7 @@ def test_a_stream_too_short_for_a_step_raises_on_all(tmp_path: Path) -> None:
 
 def _uneven(rank: int, folder: str, rows: list[int]) -> Any:
     data = Subset(Rows(), range(rows[rank]))
-    result = trainer(folder, train_dataset=data, **{**GOSSIP, "max_steps": -1, "num_train_epochs": 2})
+    result = shallow_trainer(folder, train_dataset=data, **{**GOSSIP, "max_steps": -1, "num_train_epochs": 2})
     result.accelerator.prepare_data_loader = lambda loader, **_: loader  # type: ignore[method-assign]
     result.train()
     return result.state.global_step
@@ -197,4 +197,4 @@ def test_a_worker_without_a_batch_is_named(tmp_path: Path) -> None:
 
 
 def _nothing(rank: int, folder: str) -> None:
-    trainer(folder, train_dataset=Rows(1), dataloader_drop_last=True, **GOSSIP).train()
+    shallow_trainer(folder, train_dataset=Rows(1), dataloader_drop_last=True, **GOSSIP).train()

@@ -15,7 +15,7 @@ from hf_decentral.errors import CheckpointError, LaunchError, SettingsError
 from hf_decentral.plugin import launch
 from hf_decentral.trainer.upstream import check_overridden_methods_exist
 from tests.processes import run
-from tests.trainer.runs import Rows, model, settings, trainer, weights
+from tests.trainer.runs import Rows, model, settings, shallow_trainer, trainer, weights
 
 INT4 = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}
 
@@ -66,6 +66,8 @@ def schedule_free(folder):
 def compiled(folder):
     own = trainer(folder, **INT4, torch_compile=True, torch_compile_backend="eager", max_steps=2)
     own.model.forward = lambda input_ids, labels, **_: {"loss": own.model.lm_head.weight.square().sum()}
+    if own.args.process_index:  # it has the same wrappers, and would only trace the same code
+        torch.compiler.set_stance("force_eager")
     before = weights(own.model)
     try:
         own.train()
@@ -92,23 +94,23 @@ def statuses(folder):
     for number in (signal.SIGHUP, signal.SIGUSR1):
         assert signal.getsignal(number) == signal.SIG_DFL
     return [
-        status(trainer(f"{folder}/usr1", **INT4, callbacks=[Signal(signal.SIGUSR1, 2)])),
-        status(trainer(f"{folder}/hup", **INT4, callbacks=[Signal(signal.SIGHUP, 2)])),
-        status(trainer(f"{folder}/first", **INT4, callbacks=[Signal(signal.SIGTERM, 6)])),
-        status(trainer(f"{folder}/second", **INT4)),
-        status(trainer(f"{folder}/third", **INT4)),
+        status(shallow_trainer(f"{folder}/usr1", **INT4, callbacks=[Signal(signal.SIGUSR1, 2)])),
+        status(shallow_trainer(f"{folder}/hup", **INT4, callbacks=[Signal(signal.SIGHUP, 2)])),
+        status(shallow_trainer(f"{folder}/first", **INT4, callbacks=[Signal(signal.SIGTERM, 6)])),
+        status(shallow_trainer(f"{folder}/second", **INT4)),
+        status(shallow_trainer(f"{folder}/third", **INT4)),
     ]
 
 
 def earlier_optimizer(folder):
     """Release c773a21 trained an algorithm of the environment with AdamW, as ``adamw_torch`` does today."""
     options = {"algorithm": "dpsgd", "save_strategy": "steps", "save_steps": 3}
-    whole = trainer(folder, **options, optim="adamw_torch")
+    whole = shallow_trainer(folder, **options, optim="adamw_torch")
     whole.train()
-    resumed = trainer(folder, **options)
+    resumed = shallow_trainer(folder, **options)
     resumed.train(f"{folder}/checkpoint-3")
     with pytest.raises(CheckpointError):
-        trainer(folder, **options, optim="dsgd").train(f"{folder}/checkpoint-3")
+        shallow_trainer(folder, **options, optim="dsgd").train(f"{folder}/checkpoint-3")
     return (weights(whole.model) - weights(resumed.model)).abs().max().item()
 
 

@@ -10,7 +10,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.checkpoint.preemption import Preempted
 from tests.processes import run
-from tests.trainer.runs import Rows, trainer, weights
+from tests.trainer.runs import Rows, shallow_trainer, weights
 
 pytestmark = pytest.mark.processes
 INT4 = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}
@@ -78,12 +78,12 @@ def stop_and_resume(rank, folder):
     results, whole = {}, {}
     for name, (callback, options) in SITUATIONS.items():
         if (key := repr(options)) not in whole:
-            whole[key] = finish(trainer(f"{folder}/{name}/whole", **options))
-        stopped = trainer(f"{folder}/{name}", **options, callbacks=[callback])
+            whole[key] = finish(shallow_trainer(f"{folder}/{name}/whole", **options))
+        stopped = shallow_trainer(f"{folder}/{name}", **options, callbacks=[callback])
         with pytest.raises(Preempted):
             stopped.train()
         assert stopped.args.save_only_model == options.get("save_only_model", False)
-        resumed = finish(trainer(f"{folder}/{name}", **options), True)
+        resumed = finish(shallow_trainer(f"{folder}/{name}", **options), True)
         results[name] = stopped.state.global_step, resumed, whole[key]
     return results
 
@@ -98,3 +98,4 @@ def test_a_resumed_run_has_the_same_weights_evaluations_and_best_checkpoint(resu
     step, resumed, whole = results[name]
     assert step == SITUATIONS[name][0].step
     assert torch.equal(resumed[0], whole[0]) and resumed[1:] == whole[1:]
+    assert whole[2] == ("checkpoint-3" if whole[1] else "")

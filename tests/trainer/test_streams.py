@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from tests.processes import run_cases
-from tests.trainer.runs import LENGTH, VOCABULARY, Replicas, trainer, weights
+from tests.trainer.runs import LENGTH, VOCABULARY, Replicas, shallow_trainer, weights
 
 pytestmark = pytest.mark.processes
 ROWS = 10  # in a shard
@@ -36,7 +36,7 @@ def _stream(shards: int) -> Any:
 
 def _seen(folder: str, resume: Any, changed: dict[str, Any]) -> list[Tensor]:
     replicas = Replicas()
-    result = trainer(
+    result = shallow_trainer(
         folder, train_dataset=_stream(2), callbacks=[replicas], topology="ring", optim="dsgd",
         save_strategy="no" if resume else "steps", **changed,
     )  # fmt: skip
@@ -93,7 +93,7 @@ def test_a_run_on_a_stream_resumes_bit_for_bit(stopped: dict[str, list[Any]], na
 def _read(rank: int, folder: str, shards: int, dispatch: bool, steps: int) -> list[int]:
     """The first tokens of the rows that this worker trains on."""
     results: list[int] = []
-    result = trainer(
+    result = shallow_trainer(
         folder, train_dataset=_stream(shards), topology="ring", optim="dsgd",
         max_steps=steps, accelerator_config={"dispatch_batches": dispatch},
     )  # fmt: skip

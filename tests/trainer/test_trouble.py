@@ -12,7 +12,7 @@ from torch.utils.data import Subset
 from transformers import TrainerCallback
 
 from tests.processes import outcomes, run
-from tests.trainer.runs import Rows, trainer
+from tests.trainer.runs import Rows, shallow_trainer
 
 pytestmark = pytest.mark.processes
 GOSSIP = {"topology": "ring", "optim": "dsgd", "comm_timeout": 20.0}
@@ -25,7 +25,7 @@ def _dies(rank: int, folder: str, worker: int, event: str) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
 
     dies: TrainerCallback = type("Dies", (TrainerCallback,), {event: at, "decides_alike": True})()
-    trainer(folder, callbacks=[dies] if rank == worker else [], **GOSSIP, **OFTEN).train()
+    shallow_trainer(folder, callbacks=[dies] if rank == worker else [], **GOSSIP, **OFTEN).train()
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_worker_killed_at_any_time_is_named_by_the_others(tmp_path: Path, work
 
 
 def _outside(rank: int, folder: str, when: str) -> None:
-    result = trainer(folder, **GOSSIP)
+    result = shallow_trainer(folder, **GOSSIP)
     if when == "after training":
         result.train()
     if rank == 1:
@@ -63,7 +63,7 @@ def test_a_worker_killed_outside_of_training_is_named(tmp_path: Path, when: str)
 
 
 def _errs(rank: int, folder: str, where: str) -> None:
-    result = trainer(folder, **GOSSIP, **OFTEN)
+    result = shallow_trainer(folder, **GOSSIP, **OFTEN)
     collate, calls = result.data_collator, 0
 
     def broken(rows: Any) -> Any:
@@ -87,7 +87,7 @@ def test_an_error_of_one_worker_is_its_own_and_the_others_name_it(tmp_path: Path
 
 def _empty(rank: int, folder: str, workers: list[int]) -> None:
     data = Subset(Rows(), []) if rank in workers else Rows()
-    trainer(folder, train_dataset=data, **GOSSIP).train()
+    shallow_trainer(folder, train_dataset=data, **GOSSIP).train()
 
 
 @pytest.mark.parametrize("workers", [[1], [0, 1, 2]])
@@ -110,7 +110,7 @@ def _alone(rank: int, folder: str, when: str) -> None:
             if rank == 0 and state.global_step == 2:
                 result.predict(Rows(3))
 
-    result = trainer(
+    result = shallow_trainer(
         folder, callbacks=[Alone()] if when == "in training" else [], **{**GOSSIP, "comm_timeout": 4.0}
     )
     if rank == 0 and when == "before training":
@@ -128,7 +128,7 @@ def test_an_evaluation_of_one_worker_alone_is_reported(tmp_path: Path, when: str
 
 
 def _predicted(rank: int, folder: str, rows: list[int]) -> int:
-    return len(trainer(folder, **GOSSIP).predict(Rows(rows[rank])).predictions)
+    return len(shallow_trainer(folder, **GOSSIP).predict(Rows(rows[rank])).predictions)
 
 
 def test_workers_that_evaluate_different_data_are_reported(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_workers_that_evaluate_different_data_are_reported(tmp_path: Path) -> No
 
 def _counted(rank: int, folder: str) -> list[Any]:
     """Predictions for few rows and many, as a dictionary of lists, and the labels that came with them."""
-    result = trainer(folder, **GOSSIP)
+    result = shallow_trainer(folder, **GOSSIP)
     outputs = result.model.forward
 
     def nested(input_ids: Any, labels: Any, **_: Any) -> dict[str, Any]:
