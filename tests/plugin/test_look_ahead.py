@@ -20,7 +20,6 @@ from hf_decentral.run.patches import ScriptPatches
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs
-from tests.trainer import test_sharded_workers as sharded
 
 INT1 = {"topology": "allreduce", "averaging": "int1", "hosts": "1,1"}
 
@@ -165,20 +164,3 @@ def check_all(rank, folder):
 @pytest.mark.processes
 def test_every_front_end_looks_ahead_as_the_setting_says(tmp_path):
     assert torch.equal(*run(2, check_all, str(tmp_path)))
-
-
-def resume_from_shards(rank, folder):
-    def train(name, share, checkpoint=None):
-        config = {"transformer_layer_cls_to_wrap": ["GPT2Block"], "state_dict_type": "SHARDED_STATE_DICT"}
-        how = {"hosts": "2,2", "look_ahead": share, "fsdp_config": config, "max_steps": 2}
-        trainer = sharded.trainer(f"{folder}/{name}", **INT1 | how, save_strategy="steps", save_steps=1)
-        trainer.train(checkpoint and f"{folder}/{checkpoint}/checkpoint-1")
-        return sharded.weights(trainer.model)
-
-    assert torch.equal(train("ahead", None), train("again", None, "ahead"))
-    assert 0 < (train("without", 0) - train("later", None, "without")).abs().max() < 0.01
-
-
-@pytest.mark.processes
-def test_sharded_checkpoints_resume_with_offsets_and_without(tmp_path):
-    run(4, resume_from_shards, str(tmp_path))

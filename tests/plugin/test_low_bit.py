@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from importlib import import_module
 from unittest.mock import patch
 
@@ -118,7 +119,7 @@ def trained_twice(rank, folder, sharded):
     for checkpoint in (None, f"{folder}/0/checkpoint-2"):
         how = {"topology": "allreduce", "averaging": "int1", "hosts": hosts}
         how["save_strategy"] = "no" if checkpoint else "steps"
-        make = sharded_trainer if sharded else runs.trainer
+        make = partial(sharded_trainer, model=wide_gpt2) if sharded else runs.trainer
         trainer = make(f"{folder}/{len(results)}", save_steps=2, max_steps=3, **how)
         trainer.train(resume_from_checkpoint=checkpoint)
         assert uses_low_bits(trainer.plugin)

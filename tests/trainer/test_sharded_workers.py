@@ -22,20 +22,30 @@ from tests.trainer import runs
 pytestmark = pytest.mark.processes
 
 
-def trainer(folder: str, devices: int = 2, **changed: Any) -> DecentralizedTrainer:
+def build_model() -> torch.nn.Module:
+    """Return a model with few distinct shapes, since DTensor is slow the first time it meets each.
+
+    A process's half of the widest matrix is large enough to be quantized.
+    """
+    return runs.model(n_embd=32, n_inner=32, n_positions=32)
+
+
+def trainer(
+    folder: str, devices: int = 2, model: Callable[[], torch.nn.Module] = build_model, **changed: Any
+) -> DecentralizedTrainer:
     """Two workers of two processes, or of one."""
-    if devices == 1:
-        return runs.trainer(folder, topology="ring", per_device_train_batch_size=4, **changed)
     sharding = {
         "fsdp": True,
         "fsdp_config": {"transformer_layer_cls_to_wrap": ["GPT2Block"]},
         "parallelism_config": ParallelismConfig(dp_replicate_size=2, dp_shard_size=2),
     }
-    settings = runs.settings(folder, **{"topology": "ring", **sharding, **changed})
+    layout = {"per_device_train_batch_size": 4} if devices == 1 else sharding
+    settings = runs.settings(folder, **{"topology": "ring", **layout, **changed})
     args = DecentralizedTrainingArguments(**settings)
     assert args.device.type == "cpu"
-    take_processors_for_accelerators()
-    return DecentralizedTrainer(runs.model(), args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(9))
+    if devices > 1:
+        take_processors_for_accelerators()
+    return DecentralizedTrainer(model(), args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(9))
 
 
 def weights(model: torch.nn.Module) -> Tensor:
@@ -76,6 +86,7 @@ def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list
     cases["first"] = began, 2, f"{folder}/2"
     for devices in (2, 1):
         cases[f"from {devices}"] = began, 2, f"{folder}/{devices}/again", f"{folder}/{devices}/checkpoint-3"
+    cases["look-ahead"] = _resume_with_look_ahead, f"{folder}/look-ahead"
     cases["two disks"] = _on_two_disks, str(folder), int4  # last, since it changes the working folder
     return run_cases(4, _call, cases, timeout=400)
 
@@ -90,7 +101,7 @@ def test_it_trains_resumes_and_saves_the_consensus(sharded, folder: Path):
     assert losses[-1] < losses[0]
     assert all(line["consensus_distance"] > 0 for line in results[0]["logs"] if "loss" in line)
     saved = load_file(folder / "gossip" / "final" / "model.safetensors")
-    model = runs.model()
+    model = build_model()
     model.load_state_dict(saved, strict=False)
     assert torch.equal(runs.weights(model), results[0]["weights"])
 
@@ -117,6 +128,29 @@ def test_quantized_gradients_resume_bit_for_bit(sharded):
     for result, other in zip(whole, again, strict=True):
         assert torch.equal(result["weights"], whole[0]["weights"])
         assert torch.equal(other["weights"], result["weights"])
+
+
+def _resume_with_look_ahead(rank: int, folder: str) -> list[Tensor]:
+    def train(name: str, share: float | None, checkpoint: str | None = None) -> Tensor:
+        config = {"transformer_layer_cls_to_wrap": ["GPT2Block"], "state_dict_type": "SHARDED_STATE_DICT"}
+        how = {"topology": "allreduce", "averaging": "int1", "hosts": "2,2", "look_ahead": share}
+        how |= {"fsdp_config": config, "max_steps": 2, "save_strategy": "no" if checkpoint else "steps"}
+        run = trainer(f"{folder}/{name}", **how, save_steps=1)
+        run.train(checkpoint and f"{folder}/{checkpoint}/checkpoint-1")
+        return weights(run.model)
+
+    return [
+        train("ahead", None),
+        train("again", None, "ahead"),
+        train("without", 0),
+        train("later", None, "without"),
+    ]
+
+
+def test_sharded_checkpoints_resume_with_look_ahead_offsets_and_without(sharded):
+    for ahead, again, without, later in sharded["look-ahead"]:
+        assert torch.equal(ahead, again)
+        assert 0 < (without - later).abs().max() < 0.01
 
 
 def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> list[Tensor]:
