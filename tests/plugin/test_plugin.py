@@ -302,6 +302,8 @@ def test_models_and_optimizers_may_be_prepared_in_any_order() -> None:
 
 
 def _compiled(rank: int) -> dict[str, Any]:
+    if rank:  # it has the same wrappers, and would only trace the same code
+        torch.compiler.set_stance("force_eager")
     r = Run("ring", dynamo_backend="eager")
     r.train(5)
     with r.plugin.averaged(r.model):

@@ -22,6 +22,8 @@ pytestmark = pytest.mark.processes
 
 def _trained(rank: int, folder: str, changed: dict[str, Any]) -> tuple[Tensor, float, list[Any]]:
     result = trainer(folder, **{"topology": "ring", "optim": "dadamw", "max_steps": 4, **changed})
+    if rank and changed.get("torch_compile"):  # it has the same wrappers, and would only trace the same code
+        torch.compiler.set_stance("force_eager")
     before = result.evaluate()["eval_loss"]
     result.train()
     predicted = result.predict(Rows(5)).predictions
