@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from hashlib import sha256
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -21,6 +22,7 @@ from hf_decentral.errors import (
     worker_mismatch_error,
 )
 from hf_decentral.transport import Transport
+from hf_decentral.transport.processes import gather_from_all_processes
 
 T = TypeVar("T")
 SettingRows = tuple[tuple[str, str], ...]
@@ -60,6 +62,10 @@ def check_worker_settings_match(
         MismatchError: the workers disagree, or another one has a problem.
         Exception: ``error``, if this worker has one.
     """
+    # Equal digests, the usual case, spare sending the description of every parameter to every worker.
+    digest = sha256(ascii(settings).encode()).hexdigest()[:16] if error is None else None
+    if all(other and other == digest for other in gather_from_all_processes(transport, digest)):
+        return
     problem = None if error is None else str(error) or type(error).__name__
     reports: list[tuple[SettingRows, str | None]] = transport.gather(
         _merge_shard_settings_and_errors(transport.gather_in_shard_group((settings, problem)))

@@ -14,6 +14,7 @@ from argparse import Namespace
 from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -92,11 +93,7 @@ def _list_field_names(data_class: Any) -> list[str] | None:
         return ["name"]
     if issubclass(data_class, tuple) and hasattr(data_class, "_fields"):
         return list(data_class._fields)
-    if (
-        issubclass(data_class, Mapping)
-        or hasattr(data_class, "__del__")
-        or not dataclasses.is_dataclass(data_class)
-    ):
+    if issubclass(data_class, Mapping) or hasattr(data_class, "__del__") or not is_dataclass(data_class):
         return None
     return [field.name for field in dataclasses.fields(data_class)]
 
