@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from functools import lru_cache
 from math import ceil, log
 
 from hf_decentral.errors import out_of_range_error
@@ -60,9 +61,10 @@ def _default_num_neighbour_offsets(workers: int) -> int:
     return max(1, ceil(log(workers)))
 
 
+@lru_cache(maxsize=256)
 def _choose_neighbour_offsets(
     name: str, workers: int, seed: int, num_offsets: int, directions: tuple[int, ...]
-) -> list[int]:
+) -> tuple[int, ...]:
     """Return the neighbour offsets of an EquiStatic graph: the set that mixes fastest among 64 random draws,
     or more draws if none gives a connected graph.
     """
@@ -77,7 +79,7 @@ def _choose_neighbour_offsets(
         if eigenvalue < smallest:
             best, smallest = shifts, eigenvalue
         draw += 1
-    return best
+    return tuple(best)
 
 
 def _compute_second_eigenvalue(workers: int, shifts: Iterable[int]) -> float:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from statistics import mean
 from typing import Any
 
@@ -18,11 +18,11 @@ from hf_decentral.transport.combine import HALF_DTYPES, WeightedSumCalculator, s
 from hf_decentral.transport.exchange import PendingExchange
 from hf_decentral.transport.wire import Send, T
 
+_cached_mean = lru_cache(maxsize=64)(mean)  # it computes with fractions, which is slow
+
 
 class InMemoryTransport:
-    """A transport for workers that all live in this process, as in the simulator; a payload has one row per
-    worker.
-    """
+    """A transport for workers inside this process, as in the simulator; each has a payload row."""
 
     def __init__(self, workers: int = 1) -> None:
         self.workers = workers
@@ -46,7 +46,7 @@ class InMemoryTransport:
         """
         payload, bucket = request.payload, bucket if lane is None else lane
         shards = self._shards.get(request.round.fingerprint) if self._shards else None
-        copies = mean(count_model_copies_sent(request.round, request.codec is not None, shards))
+        copies = _cached_mean(count_model_copies_sent(request.round, request.codec is not None, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
         buffer = None
         if request.codec is None and not request.round.is_idle:
@@ -60,9 +60,7 @@ class InMemoryTransport:
         )
 
     def run_in_background(self, work: Callable[[], T]) -> Callable[[], T]:
-        """Defer ``work``: return a function that runs it when its result is first needed. The in-process
-        transport has no background thread.
-        """
+        """Return a function that runs ``work`` when its result is first needed, as there is no thread."""
         return cache(work)
 
     def average_(self, tensor: Tensor) -> Tensor:
@@ -91,9 +89,7 @@ class InMemoryTransport:
         """Do nothing, since there are no threads or process groups to free."""
 
     def _compute_weighted_sums(self, request: Send, buffer: Tensor | None) -> Tensor:
-        """Return every worker's weighted sum of its own and its neighbours' payloads, ``[workers,
-        elements]``.
-        """
+        """Return each worker's weighted sum of its own and neighbours' payloads, ``[workers, elements]``."""
         payload, into, rows = request.payload, request.into, request.round.rows
         payloads = payload.unbind()  # once: indexing a small tensor costs as much as adding it
         if request.codec is not None and into is not None:
