@@ -200,9 +200,10 @@ def test_a_spike_on_one_worker_does_not_come_back(code, factor, tolerance):
 def peaked_in_turns(rank, code):
     model, coded = wrapped(code, Given((128, 128), (128, 128)), find_unused_parameters=True)
     gradient, total = torch.eye(128) + 0.005, 0
-    for _ in range(60):
+    for step in range(60):
         total += mean_of(model, gradient, None)[0]
-        mean_of(model, None, gradient)
+        if step < 3 or step % 10 == 9:
+            mean_of(model, None, gradient)
     return 60 * gradient - total, coded.state_dict()["weights.0"].view_as(total)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
+from itertools import product
 from typing import Any
 
 import pytest
@@ -52,6 +53,14 @@ def sharded(model: nn.Sequential, mesh: DeviceMesh, **how: Any) -> Any:
 
 def whole(tensors: Any) -> Tensor:
     return torch.cat([t.full_tensor().detach().flatten() for t in tensors])
+
+
+def exact_mean(model: nn.Module, steps: int, loss: Any = None) -> list[Tensor]:
+    """The gradients of an unsharded model, summed over the steps and averaged over the processes."""
+    for rank, step in product(RANKS, range(steps)):
+        x = batch(rank, step)
+        ((loss(model, x, rank) if loss else model(x).square().sum()) / len(RANKS)).backward()
+    return [p.grad for p in model.parameters()]
 
 
 def gradients(model: nn.Module) -> Tensor:
@@ -108,102 +117,104 @@ def test_each_process_sends_its_share():
     assert all(0 < sent < 0.55 * unsharded for _, sent in run(4, trained, "int4", [0, 1], 1))
 
 
-def summed(rank: int, code: str) -> tuple[Tensor, Tensor, Tensor]:
-    """Of some steps, for the own shards: the sum of the reduced gradients, of the worker's, and what is owed.
+def summed(rank: int, code: str) -> tuple[Tensor, Tensor]:
+    """Of five steps, for the own shards: the sum of the reduced gradients, and what is owed.
 
     After two steps it goes on from a checkpoint.
     """
     mesh = mesh_of()
-    model, twin = (sharded(network(bias=False, code=code), mesh) for _ in range(2))
+    model = sharded(network(bias=False, code=code), mesh)
     coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
     coded.attach(model)
-    sums = [torch.zeros(()), torch.zeros(())]
+    total = torch.zeros(())
     for step in range(5):
         if step == 2:
             state = coded.state_dict()
             coded = QuantizedAllReduce(code, mesh=mesh["replicate"])
             coded.attach(model)
             coded.load_state_dict(state)
-        for k, network_ in enumerate((model, twin)):
-            network_.zero_grad()
-            network_(batch(rank, step)).square().sum().backward()
-            sums[k] = sums[k] + torch.cat([p.grad.to_local().flatten() for p in network_.parameters()])
+        model.zero_grad()
+        model(batch(rank, step)).square().sum().backward()
+        total = total + torch.cat([p.grad.to_local().flatten() for p in model.parameters()])
     residuals = coded.state_dict()
     assert any(name.endswith("norms") for name in residuals) == (code == "int1")
-    return sums[0], sums[1], torch.cat([residuals[name] for name, _ in model.named_parameters()])
+    return total, torch.cat([residuals[name] for name, _ in model.named_parameters()])
 
 
 @pytest.mark.parametrize("code", ["int4", "int1"])
 def test_nothing_is_lost_for_good(code):
     """All reduced gradients and what is owed make up the exact means, also over a checkpoint."""
     results = run_among(["int4", "int1"], 4, summed, code)
+    means = exact_mean(network(bias=False, code=code), 5)
     for one, other in ((0, 2), (1, 3)):  # the same shards of both workers
-        (reduced, own, owed), (also, others, also_owed) = results[one], results[other]
+        (reduced, owed), (also, also_owed) = results[one], results[other]
+        exact = torch.cat([mean.chunk(2)[one].flatten() for mean in means])
         assert torch.equal(reduced, also)
         assert owed.abs().max() > 1e-3
-        torch.testing.assert_close(reduced + (owed + also_owed) / 2, (own + others) / 2, rtol=1e-4, atol=1e-4)
+        torch.testing.assert_close(reduced + (owed + also_owed) / 2, exact, rtol=1e-4, atol=1e-4)
 
 
-def awkward(rank: int) -> dict[str, Any]:
-    """By case: the reduced gradients and the exact ones of this process's worker, or what is asked."""
+def partial_loss(model: nn.Module, x: Tensor, rank: int) -> Tensor:
+    return model(x[:, :16].repeat(1, 2), rank // 2).square().sum()
+
+
+def awkward(rank: int) -> dict[str, Tensor]:
+    """The reduced gradients of each case, and those that FSDP2 alone gives a worker in bfloat16."""
     mesh = mesh_of()
 
-    def pair(**how: Any) -> tuple[Any, Any, QuantizedAllReduce]:
-        model, twin = (sharded(network(), mesh, **how) for _ in range(2))
+    def attached(model: Any) -> tuple[Any, QuantizedAllReduce]:
         coded = QuantizedAllReduce("int8", mesh=mesh["replicate"])
         coded.attach(model)
-        return model, twin, coded
+        return model, coded
 
-    def both(model: Any, twin: Any) -> tuple[Tensor, Tensor]:
-        return gradients(model), gradients(twin)
-
-    result: dict[str, Any] = {}
+    result = {}
     for setting in ("set_requires_gradient_sync", "set_requires_all_reduce"):
-        model, twin, coded = pair()
+        model, coded = attached(sharded(network(), mesh))
         for step in range(3):
-            for network_ in (model, twin):
-                getattr(network_, setting)(step == 2)
-                network_(batch(rank, step)).square().sum().backward()
-            result[f"{setting} sent"] = coded.sent_bytes > 0, step == 2
-        result[setting] = both(model, twin)
+            getattr(model, setting)(step == 2)
+            model(batch(rank, step)).square().sum().backward()
+            assert (coded.sent_bytes > 0) == (step == 2), (setting, step)
+        result[setting] = gradients(model)
 
-    model, twin, _ = pair()
+    model, _ = attached(sharded(network(), mesh))
     for step in range(2):  # each backward sends, and what is there is added to
-        for network_ in (model, twin):
-            network_(batch(rank, step)).square().sum().backward()
-    result["summed up"] = both(model, twin)
+        model(batch(rank, step)).square().sum().backward()
+    result["summed up"] = gradients(model)
 
     half = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.bfloat16)
-    model, twin, _ = pair(mp_policy=half)
-    for network_ in (model, twin):
+    model, twin = (sharded(network(), mesh, mp_policy=half) for _ in range(2))
+    attached(model)
+    for name, network_ in (("bfloat16", model), ("stock bfloat16", twin)):
         network_(batch(rank, 0)).float().square().sum().backward()
-    result["bfloat16"] = both(model, twin)
+        result[name] = gradients(network_)
 
-    model, twin, _ = pair()
-    for network_ in (model, twin):
-        for bias in (True, False):  # without a gradient at first, and then with one
-            network_.zero_grad()
-            network_[2].bias.requires_grad_(not bias)
-            network_(batch(rank, 0)).square().sum().backward()
-    result["thawed"] = both(model, twin)
+    model, _ = attached(sharded(network(), mesh))
+    for bias in (True, False):  # without a gradient at first, and then with one
+        model.zero_grad()
+        model[2].bias.requires_grad_(not bias)
+        model(batch(rank, 0)).square().sum().backward()
+    result["thawed"] = gradients(model)
 
-    model, twin = (fully_shard(Partly(), mesh=mesh["shard"]) for _ in range(2))
-    QuantizedAllReduce("int8", mesh=mesh["replicate"]).attach(model)
-    for network_ in (model, twin):
-        network_.set_reduce_scatter_unused_params(True)
-        network_(batch(rank, 0)[:, :16].repeat(1, 2), rank // 2).square().sum().backward()
-    result["a layer that worker 0 leaves out"] = both(model, twin)
+    model, _ = attached(fully_shard(Partly(), mesh=mesh["shard"]))
+    model.set_reduce_scatter_unused_params(True)
+    partial_loss(model, batch(rank, 0), rank).backward()
+    result["a layer that worker 0 leaves out"] = gradients(model)
     return result
 
 
 def test_awkward_loops():
     results = run(4, awkward)
-    for case, (mine, _) in results[0].items():
-        if case.endswith("sent"):
-            assert all(result[case][0] == result[case][1] for result in results)
-            continue
-        assert all(torch.equal(result[case][0], mine) for result in results)
-        exact = (results[0][case][1] + results[2][case][1]) / 2
+    expected = {
+        "set_requires_gradient_sync": exact_mean(network(), 3),
+        "set_requires_all_reduce": exact_mean(network(), 3),
+        "summed up": exact_mean(network(), 2),
+        "bfloat16": [(results[0]["stock bfloat16"] + results[2]["stock bfloat16"]) / 2],
+        "thawed": exact_mean(network(), 1),
+        "a layer that worker 0 leaves out": exact_mean(Partly(), 1, partial_loss),
+    }
+    for case, means in expected.items():
+        mine, exact = results[0][case], nn.utils.parameters_to_vector(means)
+        assert all(torch.equal(result[case], mine) for result in results)
         assert (mine - exact).norm() < 0.02 * exact.norm(), case
 
 

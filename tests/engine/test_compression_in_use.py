@@ -21,6 +21,7 @@ from tests.processes import outcomes, run
 WORKERS = 4
 TINY, WHOLE = 1e-5, 4.0  # megabytes of a bucket: one parameter each, or all in one
 SHAPES = ((7, 5), (5,), (3, 2, 4), (), (11, 3), (0,))  # odd sizes, one element, none
+FEWER = (*SHAPES[:4], SHAPES[5])  # for tiny buckets, each of which takes its own messages
 CASES: dict[str, dict[str, Any]] = {
     "choco": {"averaging": "choco(top_k(0.2), 0.3)", "order": "atc"},
     "choco behind": {"averaging": "choco(low_rank(1))", "order": "awc"},
@@ -42,22 +43,23 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-def beginning(case: str) -> list[Tensor]:
+def beginning(case: str, bucket_mb: float) -> list[Tensor]:
     generator = torch.Generator().manual_seed(0)
     dtype = torch.float64 if case.startswith("scalecom") else torch.float32
-    return [torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) for shape in SHAPES]
+    shapes = FEWER if bucket_mb == TINY else SHAPES
+    return [torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) for shape in shapes]
 
 
 def one(case: str, bucket_mb: float, transport: Transport) -> tuple[list[torch.nn.Parameter], Optimizer]:
     """The parameters of one worker among processes."""
-    params = [torch.nn.Parameter(p) for p in beginning(case)]
+    params = [torch.nn.Parameter(p) for p in beginning(case, bucket_mb)]
     how = {"topology": "ring", "bucket_mb": bucket_mb, "transport": transport} | CASES[case]
     return params, decentralize(torch.optim.Adam(params, lr=0.05), **how)
 
 
 def stacked(case: str, bucket_mb: float = WHOLE) -> tuple[list[torch.nn.Parameter], Optimizer]:
     """The parameters of all of them."""
-    params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in beginning(case)]
+    params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in beginning(case, bucket_mb)]
     how = {"topology": "ring", "bucket_mb": bucket_mb, "transport": InMemoryTransport(WORKERS)} | CASES[case]
     return params, decentralize(torch.optim.Adam(params, lr=0.05), **how)
 

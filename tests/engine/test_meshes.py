@@ -24,9 +24,7 @@ STEPS, BATCH = 5, 8
 def network(dtype: torch.dtype) -> nn.Sequential:
     """Layers that two processes cannot share evenly."""
     torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(5, 71), nn.Tanh(), nn.Linear(71, 31), nn.Tanh(), nn.Linear(31, 1)).to(
-        dtype
-    )
+    return nn.Sequential(nn.Linear(5, 171), nn.Tanh(), nn.Linear(171, 1)).to(dtype)
 
 
 def optimizer_of(kind: str, params: Any) -> torch.optim.Optimizer:

@@ -67,18 +67,20 @@ def fitting(topology: str) -> list[str]:
     return results
 
 
-def one_worker(worker: int, topology: str, whole: bool) -> dict[str, Any]:
+def one_worker(worker: int, names: list[str], topology: str, whole: bool) -> dict[str, Any]:
     with shared_transport() as transport:
-        return train_each(worker, topology, whole, transport)
+        return train_each(worker, names, topology, whole, transport)
 
 
-def train_each(worker: int, topology: str, whole: bool, transport: Transport) -> dict[str, Any]:
+def train_each(
+    worker: int, names: list[str], topology: str, whole: bool, transport: Transport
+) -> dict[str, Any]:
     """What a process holds at the end, for each algorithm."""
     values: dict[str, Any] = {}
     common = setup("dpsgd", topology, whole)
     shards = split_samples_among_workers(common.problem, WORKERS, common.skew, common.seed)
     batches = [shards.draw_batch(step, common.batch)[worker] for step in range(STEPS)]
-    for name in fitting(topology):
+    for name in names:
         chosen = setup(name, topology, whole)
         given, model = chosen.problem, copy.deepcopy(chosen.problem.model)
         before = transport.sent_bytes
@@ -111,10 +113,10 @@ def test_every_algorithm_runs_on_a_ring():
 @pytest.mark.parametrize(("topology", "whole"), [("ring", True), ("aer", True), ("ring", False)])
 def test_processes_end_where_the_simulator_does(topology: str, whole: bool):
     """Also where gradients are not finite, which are skipped on both."""
-    there = run(WORKERS, one_worker, topology, whole, timeout=200)
+    there = run(WORKERS, one_worker, fitting(topology), topology, whole, timeout=200)
     wrong: list[tuple[object, ...]] = []
     for name in fitting(topology):
-        simulation = LockstepSimulation(setup(name, topology, whole))
+        simulation = LockstepSimulation(setup(name, topology, whole), chunk=WORKERS)
         for _ in range(count_steps(name)):
             simulation.step()
         assert (simulation.skipped == 0) == whole
