@@ -15,7 +15,12 @@ import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
+from accelerate.utils import (
+    DDPCommunicationHookType,
+    DistributedDataParallelKwargs,
+    DynamoBackend,
+    is_compiled_module,
+)
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
@@ -135,7 +140,9 @@ class AcceleratorPatches:
         if not evaluation_mode and not self._depth:
             self._check_settings_and_start_report(model)
         wraps = handler.reduces_gradients and not evaluation_mode
-        if wraps and handler.config.workers > 1 and not get_sharding_backend_name(accelerator):
+        compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
+        needs_wrapper = (wraps and handler.config.workers > 1) or (compiles and not is_compiled_module(model))
+        if needs_wrapper and not evaluation_mode and not get_sharding_backend_name(accelerator):
             self._clear_already_prepared_flag(model)
         own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if wraps and not handler.uses_stock_all_reduce:
@@ -157,7 +164,7 @@ class AcceleratorPatches:
         return prepared
 
     def _clear_already_prepared_flag(self, model: nn.Module) -> None:
-        """Clear the "already prepared" mark of an evaluated model, so that Accelerate wraps it in DDP."""
+        """Clear the "already prepared" mark of an evaluated model, so that it gets DDP and torch.compile."""
         if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
             return
         if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:

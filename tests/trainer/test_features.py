@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
+from accelerate.utils import is_compiled_module
 from torch import Tensor
 from transformers import TrainerCallback
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import outcomes, run, run_cases
-from tests.trainer.runs import Replicas, Rows, model, settings, stock, trainer, weights
+from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, stock, trainer, weights
 
 pytestmark = pytest.mark.processes
 
@@ -26,6 +27,7 @@ def _trained(rank: int, folder: str, changed: dict[str, Any]) -> tuple[Tensor, f
         torch.compiler.set_stance("force_eager")
     before = result.evaluate()["eval_loss"]
     result.train()
+    assert is_compiled_module(result.model_wrapped) == ("torch_compile" in changed)
     predicted = result.predict(Rows(5)).predictions
     after = result.evaluate()["eval_loss"]
     assert after < before and len(predicted) in (4, 5)  # 4: one row of 5 is dropped
@@ -235,3 +237,20 @@ def test_a_trainer_may_train_twice_and_restarts_its_counters(tmp_path: Path) -> 
     # On two workers a round sends the model once. That before the first step was under way already.
     assert [line["sent_bytes"] for line in logs] == [size * line["step"] for line in logs]
     assert all(line["waited_seconds"] >= 0 for line in logs)
+
+
+def _train_twice_compiled(rank, folder, topology):
+    torch.compiler.set_stance("force_eager")  # only the wrapper matters here
+    compiled = {"torch_compile": True, "torch_compile_backend": "eager"}
+    result = shallow_trainer(folder, topology=topology, optim="adamw_torch", max_steps=1, **compiled)
+    result.evaluate()
+    for _ in range(2):
+        result.train()
+        assert is_compiled_module(result.model_wrapped)
+    return weights(result.model)
+
+
+def test_a_model_stays_compiled_after_an_evaluation_and_in_a_second_training(tmp_path):
+    cases = {name: (str(tmp_path), name) for name in ("ring", "then(ring, 1, allreduce)")}
+    for first, second in run_cases(2, _train_twice_compiled, cases).values():
+        assert torch.equal(first, second)
