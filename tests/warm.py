@@ -67,7 +67,8 @@ OPTIONAL_MODULES = (
     "typer._adapters", "rich.table", "hf_decentral.cli.app", "hf_decentral.launch.launcher", "nltk",
     "sacrebleu", "transformers.models.marian.modeling_marian", "transformers.trainer_seq2seq",
     "torch._dynamo.repro.after_dynamo", "torch._dynamo.backends.debugging", "encodings.idna",
-    "torch._inductor.cudagraph_trees", "torch.distributed.tensor.experimental",
+    "torch._inductor.cudagraph_trees", "torch.distributed.tensor.experimental", "torch.distributed.optim",
+    "matplotlib.figure", "matplotlib.backends.backend_agg",
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
