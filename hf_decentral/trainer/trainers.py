@@ -350,7 +350,9 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             self._stream_end = data.EndOfDataSynchronizer(
                 self._make_desync_detecting_gather("the next batches of the data")
             )
-            self.model_wrapped = self.model  # an evaluation may have compiled it: prepare it again
+        # The base class would train a model that an evaluation has compiled as it is, without DDP.
+        if not self._is_plain_ddp or getattr(self.model_wrapped, "_orig_mod", None) is self.model:
+            self.model_wrapped = self.model
         try:
             with self.plugin.translate_errors(), self._watch_stop_signals(*args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)

@@ -250,7 +250,8 @@ def _train_twice_compiled(rank, folder, topology):
     return weights(result.model)
 
 
-def test_a_model_stays_compiled_after_an_evaluation_and_in_a_second_training(tmp_path):
-    cases = {name: (str(tmp_path), name) for name in ("ring", "then(ring, 1, allreduce)")}
-    for first, second in run_cases(2, _train_twice_compiled, cases).values():
-        assert torch.equal(first, second)
+def test_a_compiled_model_is_compiled_and_averaged_after_an_evaluation_or_a_training(tmp_path):
+    cases = {name: (str(tmp_path), name) for name in ("ring", "then(ring, 1, allreduce)", "allreduce")}
+    for name, (first, second) in run_cases(2, _train_twice_compiled, cases).items():
+        assert torch.equal(first, second), name
+    run_cases(1, _train_twice_compiled, cases)
