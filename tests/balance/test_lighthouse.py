@@ -1,7 +1,9 @@
 """With a lighthouse the live hosts share the whole step, so a lost host changes nothing in the weights."""
 
+import logging
 import os
 import signal
+from logging.handlers import BufferingHandler
 
 import torch
 from accelerate import DataLoaderConfiguration
@@ -91,3 +93,18 @@ def test_weights_are_ddps_through_a_killed_and_a_returning_host(tmp_path):
         torch.testing.assert_close(own_looped, looped, rtol=0, atol=1e-5)
         assert max(map(len, batches)) <= 4
     assert [first[0][2][f"sync_share_{slot}"] for slot in range(3)] == [0.25, 0.5, 0.25]
+
+
+def gossip_with_unequal_shares(rank, store, folder):
+    records = BufferingHandler(1000)
+    logging.getLogger("hf_decentral").addHandler(records)
+    more = {"topology": "complete", "max_steps": 2}
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, balance="3,1")
+    trainer.train()
+    said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
+    return list(map(len, trainer.model.batches)), said
+
+
+def test_gossip_keeps_equal_shares_and_says_so(tmp_path):
+    for rows, (warning,) in hosts.run(2, gossip_with_unequal_shares, str(tmp_path)):
+        assert rows == [4, 4] and "lighthouse" in warning

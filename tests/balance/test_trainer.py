@@ -248,11 +248,27 @@ def too_many_shares_are_refused(rank, folder):
         make_trainer(folder, cases.SumOverLabels, cases.Rows, {}, balance="3,2,1").train()
 
 
+def fixed_passes_keep_equal_shares(rank, folder):
+    records = BufferingHandler(1000)
+    logging.getLogger("hf_decentral").addHandler(records)
+    static = {"ddp_static_graph": True, "ddp_find_unused_parameters": False}
+    for reason, more in {"static_graph": static, "auto": {"topology": "auto"}}.items():
+        trainer = make_trainer(
+            folder, cases.SumOverLabels, cases.Rows, more | {"max_steps": 2}, balance="3,1"
+        )
+        trainer.train()
+        assert list(map(len, trainer.model.batches)) == [4, 4], reason
+        said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
+        assert len(said) == (not rank) and all(reason in line for line in said), reason
+        records.flush()
+
+
 def run_scenarios(rank, folder):
     losses_and_loaders(rank, folder)
     resume_is_bitwise(rank, folder)
     batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder)
     too_many_shares_are_refused(rank, folder)
+    fixed_passes_keep_equal_shares(rank, folder)
     the_final_loss_is_the_mean_of_all_workers(rank, folder)
     a_shuffled_stream_is_read_once(rank, folder)
     an_endless_sampler_is_read_in_step(rank, folder)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
@@ -86,6 +88,7 @@ def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list
     cases["first"] = began, 2, f"{folder}/2"
     for devices in (2, 1):
         cases[f"from {devices}"] = began, 2, f"{folder}/{devices}/again", f"{folder}/{devices}/checkpoint-3"
+    cases["balanced"] = _train_with_unequal_shares, f"{folder}/balanced"
     cases["look-ahead"] = _resume_with_look_ahead, f"{folder}/look-ahead"
     cases["two disks"] = _on_two_disks, str(folder), int4  # last, since it changes the working folder
     return run_cases(4, _call, cases, timeout=400)
@@ -121,6 +124,19 @@ def test_two_devices_train_as_one_and_resume_from_each_other(sharded, whole_work
     assert same == pytest.approx(loss, abs=1e-4)
     assert torch.equal(sharded["from 2"][0][0], shared) and torch.equal(sharded["from 1"][0][0], whole)
     assert torch.equal(run(2, began, 1, f"{folder}/2/again", f"{folder}/2/checkpoint-3")[0][0], shared)
+
+
+def _train_with_unequal_shares(rank, folder):
+    records = BufferingHandler(1000)
+    logging.getLogger("hf_decentral").addHandler(records)
+    run = trainer(folder, max_steps=3, balance="3,1")
+    run.train()
+    return weights(run.model), [r.getMessage() for r in records.buffer if "equal shares" in r.getMessage()]
+
+
+def test_balancing_keeps_equal_shares_and_says_so(sharded):
+    trained, (warning,) = sharded["balanced"][0]
+    assert torch.equal(trained, sharded["first"][0][0]) and "FSDP" in warning
 
 
 def test_quantized_gradients_resume_bit_for_bit(sharded):
