@@ -24,12 +24,10 @@ from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.units import format_number
 
 if TYPE_CHECKING:
-    from hf_decentral.timing.measured import ClusterProfile
     from hf_decentral.timing.planning import PlannerResult as PlanResult
     from hf_decentral.timing.predict import Prediction
 
 WIDTH = 80  # characters per line
-_MAX_COUNTED_ROWS = 100_000  # in larger batches, rounding to whole rows does not matter
 
 
 @dataclass(frozen=True)
@@ -53,7 +51,7 @@ class PlanCommand(PlanSettings):
         """Print the recommendation and the table, and write the requested files."""
         self.check()
         given, notes = self.load_cluster_profile()
-        measured = _apply_batch_balancing_to_profile(given, self.global_batch, notes)
+        from hf_decentral.balance.planning import balance_cluster_profile
         from hf_decentral.timing import prices
         from hf_decentral.timing.planning import (
             format_launch_command,
@@ -62,6 +60,7 @@ class PlanCommand(PlanSettings):
             predict_scaling,
         )
 
+        measured = balance_cluster_profile(given, self.global_batch, notes)
         topologies, averagings = self.parse_list_flag("topology"), self.parse_list_flag("averaging")
         make_plan = partial(
             plan,
@@ -95,34 +94,6 @@ class PlanCommand(PlanSettings):
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
             show(format_launch_command(measured, self.write))
-
-
-def _apply_batch_balancing_to_profile(
-    profile: ClusterProfile, global_batch: float | None, notes: list[str]
-) -> ClusterProfile:
-    """Return the cluster with rows shared by speed, or ``profile`` itself if that gains too little.
-
-    If the batch size is known, workers get the whole rows that training would give them.
-    """
-    from hf_decentral.balance.shares import (
-        MicroBatchSplitLimits,
-        assign_rows_to_workers,
-        count_rows_per_worker,
-    )
-    from hf_decentral.timing.balancing import apply_batch_balancing, list_relative_worker_speeds
-
-    balanced = apply_batch_balancing(profile)
-    if balanced is profile or global_batch is None or global_batch > _MAX_COUNTED_ROWS:
-        return balanced
-    sizes = [max(1, round(global_batch / profile.workers))] * profile.workers
-    rows = count_rows_per_worker(
-        assign_rows_to_workers(
-            sizes, dict(enumerate(list_relative_worker_speeds(profile))), MicroBatchSplitLimits()
-        )
-    )
-    if (balanced := apply_batch_balancing(profile, list(rows.values()))) is profile:
-        notes.append(f"a global batch of {global_batch:g} has too few rows to share by speed")
-    return balanced
 
 
 def _wrap_lines(lines: Sequence[str]) -> str:
