@@ -32,7 +32,7 @@ from hf_decentral.experiments.launchers import emulate_hosts
 from hf_decentral.pictures import create_figure, save_figure
 from hf_decentral.transport.collectives import CollectivePipeline, Steps
 
-WARMUP, STEPS = 2, 5
+WARMUP = 2
 WORKLOAD = WorkloadSettings(step_seconds=0.6, parameter_bytes=20e6, shapes="scaled", model="gpt2-small")
 
 
@@ -119,6 +119,7 @@ def main() -> None:
     parser.add_argument("--averaging", choices=QUANTIZED, default="int4")
     parser.add_argument("--hosts", type=int, choices=range(2, 9), default=4)
     parser.add_argument("--link", default="50mbit")
+    parser.add_argument("--steps", type=int, choices=range(1, 10), default=5, help="the median one is shown")
     parser.add_argument("--plot", type=Path, help="the picture to write")
     args = parser.parse_args()
     if "RANK" not in os.environ:
@@ -127,11 +128,11 @@ def main() -> None:
         return
     world = init_worker_context(WORKLOAD)
     run = BenchmarkTrainingRun(parse_variant(f"allreduce+{args.averaging}"), WORKLOAD, world)
-    steps = [time_step(run, number) for number in range(WARMUP + STEPS)][WARMUP:]
+    steps = [time_step(run, number) for number in range(WARMUP + args.steps)][WARMUP:]
     run.close()
     dist.destroy_process_group()
     if world.worker == 0:
-        median = sorted(steps, key=lambda step: step.seconds)[STEPS // 2]
+        median = sorted(steps, key=lambda step: step.seconds)[args.steps // 2]
         print_milestones(median)
         if args.plot:
             draw_timeline(median, f"{args.averaging} on {world.workers} hosts at {args.link}", args.plot)
