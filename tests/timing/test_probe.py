@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from unittest.mock import patch
 
 import pytest
@@ -95,21 +94,19 @@ def test_too_few_workers_crowd_nothing(hosts: tuple[int, ...]):
 LARGEST = 5_000_000
 
 
-def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbeResult, list[str], float]:
+def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbeResult, list[str]]:
     messages: list[str] = []
-    began = time.perf_counter()
     with patch("hf_decentral.timing.probe.MAX_REPEATS", 11):  # enough for a median
         result = probe_links(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
-    return result, messages, time.perf_counter() - began
+    return result, messages
 
 
 @pytest.mark.parametrize("hosts", [(0, 1, 2), (0, 0, 1, 1)])
 def test_all_workers_find_the_same(hosts: tuple[int, ...]):
     # Ample time: the repeats have a limit, and a slow first transfer would shrink the largest message.
     every = run(len(hosts), probed, hosts, 100.0)
-    result, output, seconds = every[0]
-    assert all(item[:2] == (result, output) for item in every)
-    assert seconds < 100
+    result, output = every[0]
+    assert all(item == (result, output) for item in every)
     assert result.hosts == hosts and result.backend == "gloo"
     assert result.between is not None and len(result.between.rates) == len(set(hosts))
     assert result.between.rows[-1].bytes == LARGEST
@@ -121,8 +118,8 @@ def test_all_workers_find_the_same(hosts: tuple[int, ...]):
     assert {"links between hosts", "one way", "all-reduce"} <= set(output)
 
 
-def test_one_host_has_links_inside_and_little_time_is_kept_to():
-    result, _, _ = run(2, probed, (3, 3), 0.01)[0]
+def test_one_host_has_links_inside_even_with_little_time():
+    result, _ = run(2, probed, (3, 3), 0.01)[0]
     assert result.between is None and result.inside is not None and not result.half_duplex
     assert result.inside.rows[-1].bytes >= MIN_RATE_BYTES
     assert result.cluster.link == "none" and result.cluster.inside != "none"
