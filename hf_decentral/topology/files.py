@@ -25,7 +25,7 @@ def read_topology(path: Path, workers: int | None) -> Topology:
     readers: dict[str, Callable[[Path], Any]] = {
         ".csv": _read_csv_matrix,
         ".edgelist": _read_edges,
-        ".json": lambda path: json.loads(read_text(path)),
+        ".json": lambda path: json.loads(read_text(path)),  # more values than a config file may hold
         ".npy": lambda path: np.load(path, allow_pickle=False),
         ".pt": lambda path: torch.load(path, map_location="cpu", weights_only=True),
     }
