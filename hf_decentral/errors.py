@@ -127,7 +127,9 @@ def unknown_name_error(kind: str, given: object, known: Iterable[str]) -> Settin
     """
     names = sorted(known)
     folded = {name.lower(): name for name in names}
-    near = difflib.get_close_matches(str(given).lower(), folded, n=_MAX_SUGGESTIONS, cutoff=0.5)
+    near = difflib.get_close_matches(str(given).lower(), folded, n=len(names) + 1, cutoff=0.5)
+    digits = set(filter(str.isdigit, str(given)))  # "1bit" means int1, not int8
+    near = sorted(near, key=lambda name: not digits <= set(name))[:_MAX_SUGGESTIONS]
     shown = ", ".join(names)
     if near and len(names) > _MAX_LISTED_NAMES:
         shown = f"{len(names)} names, among them {', '.join(folded[name] for name in near)}"

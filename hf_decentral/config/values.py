@@ -87,6 +87,8 @@ def parse_averaging(name: str, value: Any) -> str:
     method, rules = parse_per_parameter_rules(str(value))
     if method in GRADIENT_ONLY and not rules:
         return method
+    if (base := method.partition("(")[0].strip()) not in (known := [*averaging.TABLE, *GRADIENT_ONLY]):
+        raise unknown_name_error("averaging", base, known)
     for each in (method, *(rule.averaging for rule in rules)):
         check_gossip_averaging(each, "with rules for some parameters")
         averaging.build(each)

@@ -15,6 +15,7 @@ from hf_decentral.config import sources as config_sources
 from hf_decentral.config.hosts import assign_workers_to_hosts, parse_hosts, resolve_hosts_setting_for_training
 from hf_decentral.config.settings import NAMES
 from hf_decentral.config.sources import resolve_settings
+from hf_decentral.config.values import parse_averaging
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -254,3 +255,9 @@ def test_a_launched_script_finds_the_launchers_file(tmp_path: Path) -> None:
     )
     assert ran.returncode == 0, ran.stderr
     assert "topology=ring (" in ran.stdout and "hosts=1 (" in ran.stdout and "c.yaml" in ran.stdout
+
+
+@pytest.mark.parametrize(("typed", "meant"), [("1bit", "int1"), ("2bit", "int2"), ("4bit", "int4")])
+def test_a_misspelt_gradient_format_suggests_the_one_with_its_bits(typed, meant):
+    with pytest.raises(SettingsError, match=rf"(?s){typed}.*'{meant}'\?"):
+        parse_averaging("averaging", typed)
