@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+from contextlib import nullcontext
 from functools import cache
 
 logger = logging.getLogger(__name__)
@@ -16,7 +17,9 @@ def print_status(line: str) -> None:
     """
     if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
         logger.info(line)
-    else:
+        return
+    tqdm = sys.modules.get("tqdm")  # if it is not loaded, there is no progress bar to clear
+    with tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext():
         sys.stderr.write(f"{line}\n")
 
 

@@ -92,7 +92,7 @@ def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Seque
     shares, loads = summarize_row_shares_by_host(rows, units)
     seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
     is_ddp = run.is_ddp and set(loads.values()) == {1.0}
-    return replace(run, shares=shares, compute_seconds=seconds, is_ddp=is_ddp)
+    return replace(run, shares=shares, loads=loads, compute_seconds=seconds, is_ddp=is_ddp)
 
 
 class BalancedLoader:

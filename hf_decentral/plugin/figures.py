@@ -30,6 +30,7 @@ class RunSummary:
         is_complete: whether every process has reported; otherwise sums and comparisons are left out.
         shares: the part of the last step's rows that each host or worker computed, if they were balanced.
         equal_reason: why they were not, although the settings ask for it.
+        loads: the usual rows of each one's workers, as a multiple of an equal share.
     """
 
     unit: str
@@ -43,6 +44,7 @@ class RunSummary:
     is_complete: bool = True
     shares: Mapping[int, float] = field(default_factory=dict)
     equal_reason: str = ""
+    loads: Mapping[int, float] = field(default_factory=dict)
 
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
@@ -114,7 +116,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
-        "shares": _describe_batch_shares(summary),
+        "shares": _describe_batch_shares(summary, known),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
     }
@@ -162,12 +164,14 @@ def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) ->
     return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{per_row}"
 
 
-def _describe_batch_shares(summary: RunSummary) -> str:
+def _describe_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if not summary.shares:
         return summary.equal_reason and f"equal, because {summary.equal_reason}"
-    return (
-        " : ".join(f"{share:.0%}" for share in summary.shares.values()) + f" of the rows, by {summary.unit}"
-    )
+    text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
+    is_uneven = metrics.get("slowest_factor", 1) >= _NOTICEABLE
+    is_reversed = is_uneven and summary.loads.get(int(metrics["slowest"]), 1) > 1
+    advice = "; the slowest has too many, so try balance=speed" * is_reversed
+    return f"{text} of the rows, by {summary.unit}{advice}"
 
 
 def _describe_host_failures(faults: HostFaultCounts | None) -> str:

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from accelerate.tracking import GeneralTracker
 from accelerate.utils import ProjectConfiguration
 from torch import nn
+from tqdm import tqdm
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
@@ -26,7 +27,9 @@ from hf_decentral.engine import reduction
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.errors import MismatchError
+from hf_decentral.log import print_status
 from hf_decentral.plugin import report
+from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.elastic import ElasticRunReport
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
@@ -308,3 +311,17 @@ def _loops_without_a_shared_disk(rank, root):
 @pytest.mark.processes
 def test_loops_resume_exactly_without_a_shared_disk(tmp_path):
     assert run(3, _loops_without_a_shared_disk, str(tmp_path)) == [3, 0, 0]
+
+
+@pytest.mark.parametrize(("rows", "is_reversed"), [([6, 2], False), ([2, 6], True), ([6, 3, 3, 3], False)])
+def test_shares_that_favour_the_slowest_host_are_pointed_out(rows, is_reversed):
+    totals = TrainingTotals(11, 10.0, 4.0, 1e6, 1e7)
+    measured = RunSummary("host", [[totals]] * 2, {0: rows[0], 1: 3 * rows[1]}, {0: "fast", 1: "slow"})
+    measured = add_row_shares(measured, [dict(enumerate(rows))], [0, 1, 1, 1][: len(rows)])
+    assert ("balance=speed" in format_report(measured, compute_run_metrics(measured))) == is_reversed
+
+
+def test_a_status_line_does_not_continue_a_progress_bar(capsys):
+    with tqdm(total=3, file=sys.stderr):
+        print_status("a status")
+    assert "a status" in capsys.readouterr().err.splitlines()
