@@ -67,13 +67,14 @@ class LaunchCommand:
         "allreduce (the default), or for gossip aer, ring, ...", "", metavar="NAME", **_SETTINGS_PANEL
     )
     averaging: str = option(
-        "plain, bf16, int8, int4, ... Default: int4; plain with a named topology.",
+        "plain, bf16, int8, int4, int2, int1, ... Default: int4; plain with a named topology.",
         "",
         metavar="NAME",
         **_SETTINGS_PANEL,
     )
     balance: str = option(
-        "speed (the default): fast machines compute more of each batch; equal; or fixed, as 3,1.",
+        "speed (the default): fast machines compute more of each batch; equal; or fixed, as 3,1 if this "
+        "machine is three times as fast as the second.",
         "",
         metavar="HOW",
         **_SETTINGS_PANEL,
@@ -81,7 +82,9 @@ class LaunchCommand:
     optim: str = option(
         "A Trainer's optimizer, if the script has no such flag.", "", metavar="NAME", **_SETTINGS_PANEL
     )
-    set: list[str] | None = option("Any other setting, as accum=8.", metavar="NAME=VALUE", **_SETTINGS_PANEL)
+    set: list[str] | None = option(
+        "Any other setting, as look_ahead=0.", metavar="NAME=VALUE", **_SETTINGS_PANEL
+    )
     module: bool = option(
         "SCRIPT is a module, as after `python -m`.", False, short="-m", **_ANY_MACHINE_PANEL
     )
