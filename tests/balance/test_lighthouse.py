@@ -99,12 +99,12 @@ def gossip_with_unequal_shares(rank, store, folder):
     records = BufferingHandler(1000)
     logging.getLogger("hf_decentral").addHandler(records)
     more = {"topology": "complete", "max_steps": 2}
-    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, balance="3,1")
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, balance="3,1,1")
     trainer.train()
     said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
     return list(map(len, trainer.model.batches)), said
 
 
 def test_gossip_keeps_equal_shares_and_says_so(tmp_path):
-    for rows, (warning,) in hosts.run(2, gossip_with_unequal_shares, str(tmp_path)):
+    for rows, (warning,) in hosts.run(3, gossip_with_unequal_shares, str(tmp_path)):
         assert rows == [4, 4] and "lighthouse" in warning
