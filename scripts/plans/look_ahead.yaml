@@ -4,9 +4,10 @@
 - {<<: *middle, lr: 4e-3, seed: [1, 2]}
 - {<<: *middle, gradients: int1, lr: [4e-3, 8e-3], seed: [0, 1, 2]}
 - {<<: *middle, gradients: [plain, int2], look_ahead: 0.5, lr: 4e-3}
-- &small {<<: *middle, batch: 2, steps: 1000, lr: [1e-3, 2e-3, 4e-3, 8e-3]}
-- {<<: *small, gradients: int1, lr: [2e-3, 4e-3, 8e-3]}
+- &small {<<: *middle, batch: 2, steps: 1000, lr: [5e-4, 1e-3, 2e-3, 4e-3, 8e-3]}
+- {<<: *small, gradients: int1, lr: [1e-3, 2e-3, 4e-3, 8e-3]}
 - {<<: *small, look_ahead: 0.5, lr: 2e-3}
 - {<<: *small, look_ahead: 0.5, lr: 4e-3, final_rate: 1}
 - &large {<<: *middle, batch: 64, steps: 150, warmup: 40, lr: [1e-3, 2e-3, 4e-3, 8e-3]}
 - {<<: *large, gradients: int1, lr: [2e-3, 4e-3, 8e-3]}
+- {<<: *large, look_ahead: 0.5, lr: 2e-3}
