@@ -15,12 +15,12 @@ def print_status(line: str) -> None:
     """Print a status line for the user: through ``logging`` if INFO is enabled, and otherwise on standard
     error.
     """
-    if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
-        logger.info(line)
-        return
     tqdm = sys.modules.get("tqdm")  # if it is not loaded, there is no progress bar to clear
     with tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext():
-        sys.stderr.write(f"{line}\n")
+        if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
+            logger.info(line)
+        else:
+            sys.stderr.write(f"{line}\n")
 
 
 @cache

@@ -321,7 +321,10 @@ def test_shares_that_favour_the_slowest_host_are_pointed_out(rows, is_reversed):
     assert ("balance=speed" in format_report(measured, compute_run_metrics(measured))) == is_reversed
 
 
-def test_a_status_line_does_not_continue_a_progress_bar(capsys):
+@pytest.mark.parametrize("level", ["WARNING", "INFO"])
+def test_a_status_line_does_not_continue_a_progress_bar(capsys, caplog, monkeypatch, level):
+    caplog.set_level(level, "hf_decentral.log")
+    monkeypatch.setattr("hf_decentral.log.logger.handlers", [logging.StreamHandler(sys.stderr)])
     with tqdm(total=3, file=sys.stderr):
         print_status("a status")
     assert "a status" in capsys.readouterr().err.splitlines()
