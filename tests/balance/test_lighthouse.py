@@ -1,9 +1,7 @@
 """With a lighthouse the live hosts share the whole step, so a lost host changes nothing in the weights."""
 
-import logging
 import os
 import signal
-from logging.handlers import BufferingHandler
 
 import torch
 from accelerate import DataLoaderConfiguration
@@ -14,6 +12,7 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.elastic.quorum import list_hosts_ready_to_join
 from tests import processes
 from tests.balance import cases
+from tests.balance.fallbacks import record_fallback_warnings
 from tests.balance.test_trainer import make_trainer, train
 from tests.elastic import hosts
 from tests.launch.rig import wait_until
@@ -96,13 +95,11 @@ def test_weights_are_ddps_through_a_killed_and_a_returning_host(tmp_path):
 
 
 def gossip_with_unequal_shares(rank, store, folder):
-    records = BufferingHandler(1000)
-    logging.getLogger("hf_decentral").addHandler(records)
+    take_warnings = record_fallback_warnings()
     more = {"topology": "complete", "max_steps": 2}
     trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, balance="3,1,1")
     trainer.train()
-    said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
-    return list(map(len, trainer.model.batches)), said
+    return list(map(len, trainer.model.batches)), take_warnings()
 
 
 def test_gossip_keeps_equal_shares_and_says_so(tmp_path):

@@ -1,9 +1,7 @@
 """A Trainer with unequal shares ends at the weights and logs of the stock Trainer under DDP."""
 
-import logging
 from functools import partial
 from importlib.util import find_spec
-from logging.handlers import BufferingHandler
 
 import pytest
 import torch
@@ -14,6 +12,7 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import SettingsError
 from tests import processes
 from tests.balance import cases
+from tests.balance.fallbacks import record_fallback_warnings
 from tests.trainer import runs
 
 SHORT = {
@@ -119,17 +118,15 @@ def assert_equals_stock(make, name, balance="3,1"):
 
 
 def losses_and_loaders(rank, folder):
-    records = BufferingHandler(1000)
-    logging.getLogger("hf_decentral").addHandler(records)
+    take_warnings = record_fallback_warnings()
     for name, (*parts, sizes) in CASES.items():
         ours, metrics = assert_equals_stock(partial(make_trainer, folder, *parts), name)
         assert list(map(len, ours.model.batches[: len(sizes[rank])])) == sizes[rank], name
         assert max(map(len, ours.model.batches)) <= 4, name
-        said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
+        said = take_warnings()
         assert len(said) == (name in REASONS and not rank) and all(REASONS[name] in s for s in said), name
         if not rank:
             assert metrics.get("sync_share_0") == (None if name in REASONS else 0.75), name
-        records.flush()
 
 
 class ChangesSpeed(TrainerCallback):
@@ -249,8 +246,7 @@ def too_many_shares_are_refused(rank, folder):
 
 
 def fixed_passes_keep_equal_shares(rank, folder):
-    records = BufferingHandler(1000)
-    logging.getLogger("hf_decentral").addHandler(records)
+    take_warnings = record_fallback_warnings()
     static = {"ddp_static_graph": True, "ddp_find_unused_parameters": False}
     for reason, more in {"static_graph": static, "auto": {"topology": "auto"}}.items():
         trainer = make_trainer(
@@ -258,9 +254,8 @@ def fixed_passes_keep_equal_shares(rank, folder):
         )
         trainer.train()
         assert list(map(len, trainer.model.batches)) == [4, 4], reason
-        said = [record.getMessage() for record in records.buffer if "equal shares" in record.getMessage()]
+        said = take_warnings()
         assert len(said) == (not rank) and all(reason in line for line in said), reason
-        records.flush()
 
 
 def run_scenarios(rank, folder):

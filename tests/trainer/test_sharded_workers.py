@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from collections.abc import Callable
-from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +15,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from tests.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
@@ -127,11 +126,10 @@ def test_two_devices_train_as_one_and_resume_from_each_other(sharded, whole_work
 
 
 def _train_with_unequal_shares(rank, folder):
-    records = BufferingHandler(1000)
-    logging.getLogger("hf_decentral").addHandler(records)
+    take_warnings = record_fallback_warnings()
     run = trainer(folder, max_steps=3, balance="3,1")
     run.train()
-    return weights(run.model), [r.getMessage() for r in records.buffer if "equal shares" in r.getMessage()]
+    return weights(run.model), take_warnings()
 
 
 def test_balancing_keeps_equal_shares_and_says_so(sharded):

@@ -1,0 +1,17 @@
+"""Record the warning with which a run says that it keeps equal shares."""
+
+import logging
+from logging.handlers import BufferingHandler
+
+
+def record_fallback_warnings():
+    """Start recording, and return a function that returns the warnings since its last call."""
+    records = BufferingHandler(1000)
+    logging.getLogger("hf_decentral").addHandler(records)
+
+    def take_warnings():
+        messages = [record.getMessage() for record in records.buffer]
+        records.flush()
+        return [message for message in messages if "equal shares" in message]
+
+    return take_warnings
