@@ -51,6 +51,11 @@ class StepTimes:
     seconds: float
     chunks: list[ChunkTimes]
 
+    @property
+    def decoded(self) -> float:
+        """When the last chunk was decoded."""
+        return max(chunk.stages[-1][1] for chunk in self.chunks)
+
 
 def time_stages(collectives: Steps, times: ChunkTimes, origin: float) -> Steps:
     """Run a chunk's reduction unchanged, and append the span of each stage to ``times``."""
@@ -85,7 +90,7 @@ def print_milestones(step: StepTimes) -> None:
     milestones = {
         "first chunk sent": step.chunks[0].stages[0][1],
         "backward ends": step.chunks[-1].ready,
-        "last chunk decoded": max(chunk.stages[-1][1] for chunk in step.chunks),
+        "last chunk decoded": step.decoded,
         "optimizer ends": step.seconds,
     }
     for name, seconds in milestones.items():
@@ -102,7 +107,7 @@ def draw_timeline(step: StepTimes, title: str, path: Path) -> None:
         axes.broken_barh(bars, (row - 0.4, 0.8), color=colour, label=label if row <= 1 else None)
 
     draw(0, [(0, step.chunks[-1].ready)], "0.6", "forward and backward")
-    draw(0, [(max(chunk.stages[-1][1] for chunk in step.chunks), step.seconds)], "0.3", "optimizer")
+    draw(0, [(step.decoded, step.seconds)], "0.3", "optimizer")
     for row, chunk in enumerate(step.chunks, 1):
         in_flight = [(before[1], after[0]) for before, after in pairwise(chunk.stages)]
         draw(row, in_flight, "lightblue", "queued or on the wire")
