@@ -15,7 +15,7 @@ import typer
 import hf_decentral
 from hf_decentral._former.moved import MODULES, NAMES
 from hf_decentral.cli.app import build_app
-from tests.fixtures.write_api import command_flags, imported, parameters, script_flags
+from tests.fixtures.write_api import command_flags, imported, listed_names, parameters, script_flags
 from tests.scripts import launches
 from tests.scripts.launches import ROOT, begin, summary_of
 from tests.warm import PYTHON
@@ -112,9 +112,7 @@ def test_a_moved_name_warns_at_the_import_and_an_unknown_one_fails():
 
 @pytest.mark.filterwarnings("error:hf_decentral.* moved to:FutureWarning")
 def test_the_api_page_lists_current_names():
-    page = (ROOT / "docs" / "api.md").read_text()
-    rows = re.findall(r"^\| `(hf_decentral[\w.]*)` \| (.*?) \|", page, re.MULTILINE)
-    listed = {f"{module}.{name}" for module, names in rows for name in re.findall(r"`(\w+)`", names)}
+    listed = listed_names(ROOT)
     assert listed >= {f"hf_decentral.{name}" for name in hf_decentral.__all__}
     assert all(resolve_name(name) is not None for name in listed)
 
