@@ -26,6 +26,7 @@ ROOMS = (
     "log",
     "seeding",
     "network",
+    "launched",
     "startup",
     "codecs",
     "topology",

@@ -22,6 +22,7 @@ import psutil
 
 from hf_decentral.launch import guard
 from hf_decentral.launch.commands import escape_for_torchrun
+from hf_decentral.launched import FOLDER_VARIABLE
 
 _PR_SET_PDEATHSIG = 1
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
@@ -91,7 +92,7 @@ class LocalWorkerProcesses:
         self._signalled = False
         self._exits: dict[int, ProcessExitInfo] = {}
         self._temporary = tempfile.TemporaryDirectory(prefix="hf-decentral-", ignore_cleanup_errors=True)
-        folder = self._folder = self._temporary.name
+        folder = self.folder = self._temporary.name
         self._lock = os.open(folder, os.O_RDONLY)
         fcntl.flock(self._lock, fcntl.LOCK_EX)
         python = sys.executable
@@ -99,7 +100,7 @@ class LocalWorkerProcesses:
         torchrun += ["--max-restarts=0", f"--log-dir={folder}", "--no-python"]
         worker = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
         self._torchrun = start_child_process(
-            [*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables
+            [*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables | {FOLDER_VARIABLE: folder}
         )
 
     def poll(self) -> list[ProcessExitInfo]:
@@ -109,7 +110,7 @@ class LocalWorkerProcesses:
         status = self._torchrun.poll()
         for rank in set(range(self._processes)) - self._exits.keys():
             with suppress(FileNotFoundError):
-                report = json.loads(Path(self._folder, f"{rank}.json").read_text())
+                report = json.loads(Path(self.folder, f"{rank}.json").read_text())
                 self._exits[rank] = ProcessExitInfo(
                     f"worker {report['rank']}", report["status"], report["output"]
                 )
@@ -125,7 +126,7 @@ class LocalWorkerProcesses:
         """Send a signal to the workers. Calls after the first do nothing."""
         if not self._signalled:
             self._signalled = True
-            guard.write_atomically(os.path.join(self._folder, guard.SIGNAL_FILE), str(int(signum)))
+            guard.write_atomically(os.path.join(self.folder, guard.SIGNAL_FILE), str(int(signum)))
 
     def kill(self) -> None:
         """Kill torchrun and everything below it."""

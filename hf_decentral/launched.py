@@ -1,0 +1,43 @@
+"""What ``hf-decentral launch`` and its workers tell each other. Under other launchers all of it is empty."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass, field
+
+VARIABLE = "HF_DECENTRAL_LAUNCH"
+FOLDER_VARIABLE = "HF_DECENTRAL_LAUNCH_FOLDER"
+"""Names a temporary folder that a machine's launcher and workers share."""
+FORWARD_REQUESTS = "hf_decentral/launch/forwards"
+"""The store's key for lines of ``MACHINE PORT ID``. ``KEY/LINE`` gets the answer: nothing, or a problem."""
+
+
+@dataclass(frozen=True)
+class LaunchInfo:
+    """The launcher's description of the run.
+
+    Attributes:
+        names: each machine's distinct name, by node rank; with ``--elastic``, by slot.
+        workers: each machine's number of workers, in the same order.
+        machine: this machine's index in those lists.
+        allowed: the values of ``--allow-different``.
+        attached: whether this machine's output is shown on the first machine, as under ``--ssh``.
+        tunnel_port: the loopback port of the launchers' store if all traffic goes through ssh, else 0.
+    """
+
+    names: list[str] = field(default_factory=list)
+    workers: list[int] = field(default_factory=list)
+    machine: int = 0
+    allowed: list[str] = field(default_factory=list)
+    attached: bool = False
+    tunnel_port: int = 0
+
+    def to_environment(self) -> dict[str, str]:
+        """Return the variable from which :func:`read_launch_info` reads this description."""
+        return {VARIABLE: json.dumps(asdict(self))}
+
+
+def read_launch_info() -> LaunchInfo:
+    """Return the launcher's description of this worker's run."""
+    return LaunchInfo(**json.loads(os.environ.get(VARIABLE) or "{}"))

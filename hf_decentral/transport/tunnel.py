@@ -1,0 +1,87 @@
+"""Open listeners that the other machines reach through ssh's port forwards.
+
+In a tunnelled run everything listens on 127.0.0.1, and the first machine's launcher forwards each port to the
+same port on every other machine. The numbers must be equal, since gloo compares addresses to decide which
+side connects. A worker asks through the launchers' store, before it gives its address to anybody.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from functools import cache
+from typing import Any, TypeVar
+
+import psutil
+from torch._C._distributed_c10d import ProcessGroupGloo, TCPStore
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.launched import FORWARD_REQUESTS, read_launch_info
+from hf_decentral.network import COMM_TIMEOUT, LOOPBACK
+
+T = TypeVar("T")
+_ATTEMPTS = 8
+_device_lock = threading.Lock()
+
+
+def is_tunnelled() -> bool:
+    """Return whether this worker reaches the other machines through ssh."""
+    return bool(read_launch_info().tunnel_port)
+
+
+def open_forwarded(listen: Callable[[], tuple[T, int]]) -> tuple[T, int]:
+    """Return a listener and its port, once all machines can connect to that port on their own loopback.
+
+    Args:
+        listen: opens a listener at a free port of 127.0.0.1. It is called again if another machine uses
+            that port.
+    """
+    info = read_launch_info()
+    store = TCPStore(LOOPBACK, info.tunnel_port, timeout=timedelta(seconds=COMM_TIMEOUT))
+    tried = []  # kept open, so that each attempt gets another port
+    for _ in range(_ATTEMPTS):
+        tried.append(listen())
+        request = f"{info.machine} {tried[-1][1]} {secrets.token_hex(8)}"
+        store.append(FORWARD_REQUESTS, f"{request}\n")
+        if not (problem := store.get(f"{FORWARD_REQUESTS}/{request}").decode(errors="replace")):
+            return tried[-1]
+    raise LaunchError(
+        f"ssh could not forward any of {_ATTEMPTS} ports ({problem})",
+        "expected an sshd that forwards any free port of 127.0.0.1",
+        "remove PermitListen and PermitOpen from its sshd_config and from authorized_keys",
+    )
+
+
+def get_gloo_device() -> Any:
+    """Return the forwarded gloo device that all process groups of this process share."""
+    with _device_lock:
+        return _open_forwarded_gloo_device(os.getpid())
+
+
+@cache
+def _open_forwarded_gloo_device(pid: int) -> Any:  # a fork lacks the device's thread
+    return open_forwarded(_open_gloo_device)[0]
+
+
+def _open_gloo_device() -> tuple[Any, int]:
+    # Gloo neither takes nor tells a port. Repeat if another thread has opened one at the same time.
+    while True:
+        before = _list_listening_ports()
+        device = ProcessGroupGloo.create_device(hostname=LOOPBACK)
+        if len(opened := _list_listening_ports() - before) == 1:
+            return device, opened.pop()
+        if not opened:
+            raise LaunchError(
+                "the port at which gloo listens is not listed in /proc/net/tcp",
+                "ssh must know it to forward it",
+                "use a container that shows its sockets, or a VPN and --no-tunnel",
+            )
+
+
+def _list_listening_ports() -> set[int]:
+    process = psutil.Process()
+    connections = (getattr(process, "net_connections", None) or process.connections)("tcp4")  # psutil 6
+    return {found.laddr.port for found in connections if found.status == psutil.CONN_LISTEN}
