@@ -26,9 +26,10 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.run.deferred import call_before_first_library_import
+from hf_decentral.run.deferred import call_after_import, call_before_first_library_import
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
+from hf_decentral.run.process_groups import patch_process_groups
 from hf_decentral.startup import mark_worker_as_already_wrapped
 
 if TYPE_CHECKING:
@@ -109,6 +110,7 @@ def _patch_libraries_for_script(
             return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
     mark_worker_as_already_wrapped()
+    call_after_import("torch", patch_process_groups)
     wrap_method(argparse.ArgumentParser, "parse_known_args", record)
     wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
     if script_dir is None:

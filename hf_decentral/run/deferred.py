@@ -9,7 +9,8 @@ from __future__ import annotations
 import builtins
 import sys
 from collections.abc import Callable
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
 from typing import Any
 
 _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to set their variables
@@ -45,3 +46,35 @@ def call_before_first_library_import(folder: str, callback: Callable[[], object]
         return original(name, globals, locals, fromlist, level)
 
     builtins.__import__ = watch
+
+
+def call_after_import(package: str, callback: Callable[[], object]) -> None:
+    """Call ``callback`` as soon as a package is imported, by whatever code; at once if it already is."""
+    if package in sys.modules:
+        callback()
+    else:
+        sys.meta_path.insert(0, _ImportWatcher(package, callback))
+
+
+class _ImportWatcher:
+    """A finder that leaves the search to those after it, and adds a callback to the loader."""
+
+    def __init__(self, package: str, callback: Callable[[], object]) -> None:
+        self._package, self._callback = package, callback
+
+    def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name != self._package:
+            return None
+        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        if spec is None or spec.loader is None:
+            return spec
+        execute = spec.loader.exec_module
+
+        def execute_and_call(module: ModuleType) -> None:
+            execute(module)
+            if module.__name__ == name:  # a loader may serve several modules
+                self._callback()
+
+        spec.loader.exec_module = execute_and_call  # type: ignore[method-assign]
+        return spec

@@ -20,6 +20,7 @@ from hf_decentral import network
 from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.transport.messages import gather
+from hf_decentral.transport.tunnel import is_tunnelled
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -95,6 +96,8 @@ def get_backend_string_with_gloo() -> str | None:
     config = dist.get_backend_config()
     if "cpu:" in config or not dist.is_gloo_available():
         return None
+    if is_tunnelled():  # ssh joins the hosts' loopbacks
+        return f"cpu:gloo,{config}"
     # Also a barrier: the trial's short deadline starts when all are here.
     own = os.environ.get("GLOO_SOCKET_IFNAME"), network.gloo_binds_loopback(), tuple(network.list_addresses())
     setups = tuple(gather(own))
