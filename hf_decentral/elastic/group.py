@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
@@ -19,7 +21,8 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LaunchError
-from hf_decentral.network import get_local_address_for_host, join_host_port, split_host_port
+from hf_decentral.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
+from hf_decentral.transport import tunnel
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps
 from hf_decentral.transport.lost import summarize_distributed_error
@@ -47,6 +50,8 @@ def find_own_address(lighthouse: str) -> str:
     """Return this host's IP address for gloo: that of ``GLOO_SOCKET_IFNAME``, or else the one that routes to
     the lighthouse (torchft's coordinator).
     """
+    if tunnel.is_tunnelled():
+        return LOOPBACK
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")[0]
     try:
         if interface:
@@ -64,10 +69,18 @@ def find_own_address(lighthouse: str) -> str:
 
 def start_tcp_store_server(host: str) -> tuple[Any, str]:
     """Return a TCPStore that listens only on this address, and its ``HOST:PORT``."""
+    listen = partial(_open_tcp_store, host)
+    if tunnel.is_tunnelled():
+        tunnel.get_gloo_device()  # now, so that no other host waits for its forward
+    store, port = tunnel.open_forwarded(listen) if tunnel.is_tunnelled() else listen()
+    return store, join_host_port(host, port)
+
+
+def _open_tcp_store(host: str) -> tuple[TCPStore, int]:
     listener = socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
     port = listener.getsockname()[1]
     store = TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach())
-    return store, join_host_port(host, port)
+    return store, port
 
 
 @contextmanager
@@ -140,12 +153,31 @@ class HostGroup:
         gloo: Any = ProcessGroupGloo
         with _translate_gloo_errors():
             options = gloo._Options()
-            options._devices, options._threads = [gloo.create_device(hostname=address)], 1
+            device = tunnel.get_gloo_device() if tunnel.is_tunnelled() else gloo.create_device(address)
+            options._devices, options._threads = [device], 1
             options._timeout = timedelta(seconds=min(self._timeout, _CONNECT_SECONDS))
             client = TCPStore(*split_host_port(store), is_master=False, timeout=options._timeout)
             self._gloo = gloo(PrefixStore(name, client), self.rank, self.size, options)
         if self._closed:
             self._gloo = None
+
+    def start_connecting(self, store: str, name: str, address: str) -> Job:
+        """Run :meth:`connect` in the background, and give it up after the group's timeout.
+
+        An ssh forward accepts a connection even if its far end is cut off, and TCPStore then waits forever.
+        """
+        job = self.run_in_background(partial(self.connect, store, name, address))
+        deadline = time.monotonic() + self._timeout
+
+        def wait(timeout: float | None = None) -> None:
+            try:
+                job(self._timeout if timeout is None else timeout)
+            except FutureTimeout:
+                if time.monotonic() < deadline:
+                    raise
+                raise GroupBrokenError(f"no connection within {self._timeout:g} s") from None
+
+        return wait
 
     def run_in_background(self, work: Callable[[], Any]) -> Job:
         """Queue ``work`` on the group's background thread, and return a function that waits for its

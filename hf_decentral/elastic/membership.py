@@ -316,9 +316,7 @@ class HostMembership:
         self._sent_before = self.sent_bytes
         group = self.group = HostGroup(rank, len(self._names), self.config.comm_timeout)
         address = split_host_port(status.store)[0]
-        self.wait_for_jobs(
-            [group.run_in_background(partial(group.connect, plan.donor.store, plan.group_id, address))]
-        )
+        self.wait_for_jobs([group.start_connecting(plan.donor.store, plan.group_id, address)])
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
