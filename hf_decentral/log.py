@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from functools import cache
 
 logger = logging.getLogger(__name__)
+PREFIX = "hf-decentral:"
 
 
 def print_status(line: str) -> None:
@@ -28,3 +29,19 @@ def warn_once(message: str) -> None:
     """Log a warning once per host."""
     if os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
         logger.warning(message)
+
+
+def format_seconds(value: float) -> str:
+    """Return a duration such as "250 ms" or "1.5 s"."""
+    return f"{_format_number(value * 1000)} ms" if value < 0.9995 else f"{_format_number(value)} s"
+
+
+def format_with_unit(value: float, unit: str) -> str:
+    """Return an amount such as "1.5 MB"."""
+    scales = ((1e9, "G"), (1e6, "M"), (1e3, "k"))
+    scale, prefix = next(((scale, prefix) for scale, prefix in scales if value >= scale), (1, ""))
+    return f"{_format_number(value / scale)} {prefix}{unit}"
+
+
+def _format_number(value: float) -> str:
+    return f"{value:.3g}" if value < 100 else f"{value:.0f}"

@@ -7,7 +7,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from typing import Any, NamedTuple
 
 from torch._compile import _disable_dynamo
@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.engine.parameters import get_trainable_params, to_local
+from hf_decentral.engine.progress import transfer_totals
 from hf_decentral.transport.link_test import LinkBandwidth
 
 _RECENT_STEPS = 256
@@ -50,6 +51,8 @@ class TrainingTotals:
     ddp_bytes: float = 0.0
     compute_seconds: float = 0.0
     averaged_bytes: float = 0.0
+    transfer_bytes: int = 0
+    transfer_seconds: float = 0.0
 
 
 @dataclass
@@ -147,4 +150,5 @@ class StepStatistics:
     def get_totals(self) -> TrainingTotals:
         """Return the steps, seconds and bytes accumulated since the last :meth:`reset`."""
         self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
+        self._totals.transfer_bytes, self._totals.transfer_seconds = astuple(transfer_totals)
         return self._totals

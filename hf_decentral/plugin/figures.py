@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from statistics import fmean
 
 from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
-from hf_decentral.plugin.start_line import PREFIX
+from hf_decentral.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.transport.link_test import LinkBandwidth
 
 KEY_PREFIX = "sync_"
@@ -52,6 +52,9 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
     processes = [totals for unit in summary.totals for totals in unit if totals.steps > 1]
     figures: dict[str, float] = {} if summary.faults is None else asdict(summary.faults)
     figures |= {f"share_{unit}": share for unit, share in summary.shares.items()}
+    largest = max((t for unit in summary.totals for t in unit), key=lambda t: t.transfer_bytes)
+    if largest.transfer_bytes:
+        figures |= {"transfer_bytes": largest.transfer_bytes, "transfer_seconds": largest.transfer_seconds}
     if summary.link is not None:
         figures["link_mbit_min" if summary.link.is_lower_bound else "link_mbit"] = (
             summary.link.bits_per_second / 1e6
@@ -113,6 +116,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     rows = {
         "sent": _describe_sent_bytes(summary, known),
         "of which": _describe_model_averaging_traffic(known),
+        "start": _describe_transfers(known),
         "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
@@ -120,7 +124,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
     }
-    head = f"{PREFIX} {steps} steps, {_format_seconds(known['step_seconds'])} each{summary.note}."
+    head = f"{PREFIX} {steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}."
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
@@ -128,30 +132,37 @@ def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> s
     if "bytes_per_step" not in metrics:
         return ""
     sent, ddp = metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
-    text = f"{_format_with_unit(sent, 'B')} per {summary.unit} and step"
+    text = f"{format_with_unit(sent, 'B')} per {summary.unit} and step"
     if summary.is_ddp or not (sent and ddp):
         return (
             f"{text} (this run is plain DDP)"
             if summary.is_ddp
-            else f"{text}; DDP sends {_format_with_unit(ddp, 'B')}"
+            else f"{text}; DDP sends {format_with_unit(ddp, 'B')}"
         )
     if 0.95 < ddp / sent < 1.05:
         return f"{text}, as much as DDP"
     ratio = f"{ddp / sent:.1f} times as much" if ddp > sent else f"only {ddp / sent:.0%} of that"
-    return f"{text}; DDP sends {_format_with_unit(ddp, 'B')}, {ratio}"
+    return f"{text}; DDP sends {format_with_unit(ddp, 'B')}, {ratio}"
 
 
 def _describe_model_averaging_traffic(metrics: Mapping[str, float]) -> str:
     averaged = metrics.get("averaged_bytes_per_step", 0.0)
     if averaged <= _WORTH_A_LINE * metrics.get("bytes_per_step", 0.0):
         return ""
-    return f"{_format_with_unit(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
+    return f"{format_with_unit(averaged, 'B')} to average all replicas, as for evaluations and checkpoints"
+
+
+def _describe_transfers(metrics: Mapping[str, float]) -> str:
+    if "transfer_bytes" not in metrics:
+        return ""
+    size = format_with_unit(metrics["transfer_bytes"], "B")
+    return f"{size} in {format_seconds(metrics['transfer_seconds'])}, to give all workers the same state"
 
 
 def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
     if link is None:
         return ""
-    rate = _format_with_unit(link.bits_per_second, "bit/s")
+    rate = format_with_unit(link.bits_per_second, "bit/s")
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
@@ -184,7 +195,7 @@ def _describe_host_failures(faults: HostFaultCounts | None) -> str:
     }
     named = [f"{n} {name}{('es' if name[-1] == 's' else 's') * (n > 1)}" for name, n in events.items() if n]
     return (
-        f"survived {', '.join(named)}; paused for {_format_seconds(faults.paused_seconds)}"
+        f"survived {', '.join(named)}; paused for {format_seconds(faults.paused_seconds)}"
         if named
         else "none"
     )
@@ -204,23 +215,9 @@ def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
         verdict = "this run was slower than DDP"
     else:
         verdict = f"this run was {'not clearly' if high / own >= _NOTICEABLE else 'not'} faster than DDP"
-    span = _format_range(_format_seconds(low), _format_seconds(high))
+    span = _format_range(format_seconds(low), format_seconds(high))
     return f"a step of DDP would take {span} on this link: {verdict}"
 
 
 def _format_range(low: str, high: str) -> str:
     return low if low == high else f"{low} to {high}"
-
-
-def _format_seconds(value: float) -> str:
-    return f"{_format_number(value * 1000)} ms" if value < 0.9995 else f"{_format_number(value)} s"
-
-
-def _format_with_unit(value: float, unit: str) -> str:
-    scales = ((1e9, "G"), (1e6, "M"), (1e3, "k"))
-    scale, prefix = next(((scale, prefix) for scale, prefix in scales if value >= scale), (1, ""))
-    return f"{_format_number(value / scale)} {prefix}{unit}"
-
-
-def _format_number(value: float) -> str:
-    return f"{value:.3g}" if value < 100 else f"{value:.0f}"

@@ -30,6 +30,7 @@ from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.parameters import to_local
+from hf_decentral.engine.progress import transfer_totals
 from hf_decentral.engine.tally import TrainingTotals
 from hf_decentral.log import print_status
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
@@ -163,6 +164,8 @@ class RunReport:
 
     def discard_statistics(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
+        if self._tally.get_totals().steps:  # else they belong to the steps to come
+            transfer_totals.nbytes, transfer_totals.seconds = 0, 0.0
         self._tally.reset()
         self._result = None
         _unfinished.pop(self, None)

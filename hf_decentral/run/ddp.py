@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
@@ -52,6 +53,13 @@ def _warn_if_no_shared_filesystem() -> None:
         )
 
 
+def _select_gpu_of(module: torch.nn.Module) -> None:
+    """Make the module's GPU the current one. DDP works without that, but our small collectives use it."""
+    gpus = [p.device.index for p in module.parameters() if p.is_cuda]
+    if gpus and torch.cuda.current_device() not in gpus:
+        torch.cuda.set_device(gpus[0])
+
+
 class _ReplaceableCommHook:
     """A communication hook that can be replaced. DDP accepts only one, and a script may bring its own."""
 
@@ -89,6 +97,7 @@ class DDPPatches:
             original(model, *args, **kwargs)
             return
         call = inspect.signature(original).bind(model, *args, **kwargs)
+        _select_gpu_of(call.arguments["module"])
         handler, report = self._run = self._run or self._create_handler_and_report()
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
