@@ -5,19 +5,24 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 
 logger = logging.getLogger(__name__)
 PREFIX = "hf-decentral:"
 
 
+def clear_progress_bars() -> AbstractContextManager[None]:
+    """Return a context in which a line on standard error is not appended to a progress bar."""
+    tqdm = sys.modules.get("tqdm")  # if it is not loaded, there is no progress bar to clear
+    return tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext()
+
+
 def print_status(line: str) -> None:
     """Print a status line for the user: through ``logging`` if INFO is enabled, and otherwise on standard
     error.
     """
-    tqdm = sys.modules.get("tqdm")  # if it is not loaded, there is no progress bar to clear
-    with tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext():
+    with clear_progress_bars():
         if logger.isEnabledFor(logging.INFO) and logger.hasHandlers():
             logger.info(line)
         else:

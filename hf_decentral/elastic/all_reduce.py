@@ -20,6 +20,7 @@ from hf_decentral.elastic.buffers import PersistentBuffers
 from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients, get_or_create_grad
 from hf_decentral.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.elastic.handler import ElasticHandler
+from hf_decentral.elastic.names import describe_host, describe_hosts, get_elastic_flag
 from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.ddp import call_after_ddp_backward
@@ -215,7 +216,7 @@ class ElasticAllReduce(ElasticHandler):
         if not self._reduced:
             raise ParameterError(
                 "the optimizer stepped with gradients that were not averaged between the hosts",
-                "with a lighthouse they are averaged in accelerator.backward()",
+                f"with {get_elastic_flag()} they are averaged in accelerator.backward()",
                 "call accelerator.backward(loss) instead of loss.backward(), the last time outside no_sync()",
             )
 
@@ -266,7 +267,9 @@ class ElasticAllReduce(ElasticHandler):
             return []
         _copy_values_into([self._params[name] for name in drift.names], values)
         differing = [slots[rank] for rank in drift.replicas]
-        replicas.warn_replicas_resynchronized(drift, self._step, f"slots {differing}", f"slot {slots[0]}")
+        replicas.warn_replicas_resynchronized(
+            drift, self._step, describe_hosts(differing), describe_host(slots[0])
+        )
         return drift.names
 
     def leave(self) -> None:

@@ -1,10 +1,16 @@
-"""The settings of fault-tolerant training."""
+"""The settings of fault-tolerant training, and the rule of who may train."""
 
 from __future__ import annotations
 
+import os
+from collections.abc import Collection
 from dataclasses import dataclass
+from pathlib import Path
 
+from hf_decentral.launched import FOLDER_VARIABLE
 from hf_decentral.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
+
+RUN_FINISHED_FILE = "run_finished"  # in the folder that the launcher shares with its workers
 
 
 @dataclass(frozen=True)
@@ -26,7 +32,16 @@ class ElasticConfig:
     comm_timeout: float = LIGHTHOUSE_COMM_TIMEOUT
     join_timeout: float = JOIN_TIMEOUT
 
-    @property
-    def min_live_hosts(self) -> int:
-        """The smallest number of live hosts with which training continues: more than half of all."""
-        return self.slots // 2 + 1
+
+def is_majority(slots: Collection[int], total: int) -> bool:
+    """Return whether these slots may train without the rest: more than half, or the half with slot 0.
+
+    Any two such sets share a slot, so two parts of a run never both train.
+    """
+    return 2 * len(slots) + (0 in slots) > total
+
+
+def has_run_finished() -> bool:
+    """Return whether the launcher has seen the other machines finish."""
+    folder = os.environ.get(FOLDER_VARIABLE)
+    return bool(folder and Path(folder, RUN_FINISHED_FILE).exists())

@@ -22,6 +22,7 @@ from hf_decentral.elastic.group import (
     iter_scatter_gather_for_mean,
 )
 from hf_decentral.elastic.handler import ElasticHandler
+from hf_decentral.elastic.names import describe_host
 from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LeftBehind, ParameterError
 from hf_decentral.rounds import Round
@@ -74,7 +75,7 @@ class ElasticGossip(ElasticHandler):
             return
         self._membership.leave_and_mark_state_outdated()
         self._recoveries = 1 if self._steps_since_recovery > 1 else self._recoveries + 1
-        problem = f"the weights of slot {self.elastic.slot} are not finite after {step} steps"
+        problem = f"the weights of {describe_host(self.elastic.slot)} are not finite after {step} steps"
         if not self._steps_since_recovery or self._recoveries > _MAX_RECOVERIES:
             raise ParameterError(
                 problem,
@@ -127,11 +128,11 @@ class ElasticGossip(ElasticHandler):
         ]
         return [*self._params.values(), *buffers]
 
-    def finish_training(self) -> None:
+    def finish_training(self, total: int | None = None) -> None:
         """End training together, with the mean of the weights on every host."""
         self._prepare_optimizer_step()
         tensors = self._list_tensors_to_average()
-        super().finish_training()
+        super().finish_training(total)
         self._local_group.broadcast_(tensors)
 
     def _wait_for_others_to_finish(self) -> None:
@@ -147,7 +148,7 @@ class ElasticGossip(ElasticHandler):
         """
         membership, params = self._membership, self._list_tensors_to_average()
         if not (finite := _are_params_finite(list(self._params.values()))):
-            logger.warning("The weights of slot %d are not finite; the mean omits them.", self.elastic.slot)
+            logger.warning("The weights of this host are not finite; the mean omits them.")
 
         def attempt() -> Tensor:
             group, flat = membership.group, _flatten([*params, params[0].new_ones(1)])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property
 from typing import Any, TypeVar, cast
 
@@ -23,7 +23,8 @@ from hf_decentral.codecs.formats import QUANTIZED, resolve_look_ahead_setting
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
-from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership
+from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership, RunFinished
+from hf_decentral.elastic.names import describe_host, get_elastic_flag
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
 from hf_decentral.engine.parameters import get_params
@@ -33,7 +34,7 @@ from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "8"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "9"  # raise it when messages between hosts change, the quantized ones included
 
 
 class ElasticHandler(SyncHandler):
@@ -92,7 +93,7 @@ class ElasticHandler(SyncHandler):
                 self.request_replica_check()
             self.begin_step(step)
             yield step
-        self.finish_training()
+        self.finish_training(total)
 
     def join_run(
         self,
@@ -182,12 +183,20 @@ class ElasticHandler(SyncHandler):
                 return work(), self._membership.slots, None
             except Preempted as stop:
                 return None, [], stop.code
+            except RunFinished:
+                logger.warning(
+                    "The run has finished before %s could join it.", describe_host(self.elastic.slot)
+                )
+                return None, [], 0
 
         try:
             result, self.slots, status = self._local_group.run_on_first_process(attempt)
         except LeftBehind:
             self.joined, self.slots = False, []
             raise
+        if status == 0:
+            self.joined = False
+            raise SystemExit(0)  # the rest of the script would save or upload an unfinished model
         if status:
             save, self.joined = self.save_on_signal if self.joined else None, False
             folder = save and save()
@@ -204,7 +213,7 @@ class ElasticHandler(SyncHandler):
         if self._get_trained_param_ids() != set(map(id, self._params.values())):
             raise ParameterError(
                 f"parameters were frozen, unfrozen or added before step {step}",
-                "with a lighthouse the trained parameters stay the same, so that a restarted host fits in",
+                f"with {get_elastic_flag()} the same parameters are trained throughout, for hosts that join",
                 "train each phase as a run of its own",
             )
         self._run_on_first_process(lambda: self._begin_step_on_first_process(step))
@@ -239,20 +248,32 @@ class ElasticHandler(SyncHandler):
 
         return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))
 
-    def finish_training(self) -> None:
+    def finish_training(self, total: int | None = None) -> None:
         """End training together with the other hosts, so that all have the final weights and agree on which
         one writes the results.
+
+        Args:
+            total: the run's number of steps, if this host has reached it.
         """
-        self._run_on_first_process(self._finish_on_first_process)
+        self._run_on_first_process(lambda: self._finish_on_first_process(total))
         self.leave()
 
-    def _finish_on_first_process(self) -> None:
+    def _finish_on_first_process(self, total: int | None) -> None:
         self._membership.ending = True
         try:
+            if total is not None:
+                with suppress(PeerLost):  # the finished model is saved here instead
+                    self._membership.admit_first_host_at_end(total)
             self._wait_for_others_to_finish()
         except HostFinishedBeforeMajority:
             self._membership.leave_and_mark_state_outdated()
-            logger.warning("Slot %d stops early. The others continue, and publish.", self.elastic.slot)
+            logger.warning("This host stops early. The others continue, and save the final model.")
+        except LeftBehind:
+            logger.warning("The other hosts have finished without this one, and save the final model.")
+        if self.elastic.slot and self._membership.slots[:1] == [self.elastic.slot]:
+            logger.warning(
+                "The final model is on %s, since %s is gone.", *map(describe_host, (self.elastic.slot, 0))
+            )
 
     def _wait_for_others_to_finish(self) -> None:
         membership = self._membership
@@ -302,14 +323,14 @@ def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], 
         raise ParameterError(
             f"prepared optimizers train {num_trained} parameters, "
             f"of which {len(params)} are in prepared models",
-            "with a lighthouse, models and optimizers are prepared before the loop",
+            f"with {get_elastic_flag()}, models and optimizers are prepared before the loop",
             "call accelerator.prepare(model, optimizer) first",
         )
     if ignored := [name for name, p in params.items() if is_worker_local(p)]:
         raise ParameterError(
             f"{ignored[0].partition('.')[2]!r} is trained, and listed in _ddp_params_and_buffers_to_ignore",
-            "with a lighthouse all hosts train the same parameters, so that one can replace another",
-            "take it off that list, or train without --lighthouse",
+            f"with {get_elastic_flag()} all hosts train the same parameters, so that one can replace another",
+            f"take it off that list, or train without {get_elastic_flag()}",
         )
     device = next(iter(params.values())).device
     unfit = [name for name, module in model.named_modules() if getattr(module, "sparse", False) is True]
@@ -317,6 +338,6 @@ def _check_parameters_supported(model: nn.Module, params: Mapping[str, Tensor], 
     if unfit:
         raise ParameterError(
             f"{unfit[0].partition('.')[2]!r} is sparse, complex, float64 or not on {device}",
-            "with a lighthouse, trained parameters are dense, at most float32, and on one device",
-            "convert the model, or train without --lighthouse",
+            f"with {get_elastic_flag()}, trained parameters are dense, at most float32, and on one device",
+            f"convert the model, or train without {get_elastic_flag()}",
         )

@@ -7,6 +7,7 @@ import os
 import platform
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
@@ -18,7 +19,10 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.network import join_host_port, split_host_port
 
 _HEARTBEAT_SECONDS = 0.2
-_REQUEST, _QUORUM = timedelta(seconds=2), timedelta(seconds=4)
+SLOW_LINK_HEARTBEAT_TIMEOUT = 10.0
+"""Seconds that outlast the queue of a full link and a few retransmissions."""
+_CONNECT, _REQUEST = timedelta(seconds=5), timedelta(seconds=SLOW_LINK_HEARTBEAT_TIMEOUT)
+_QUORUM_SECONDS, _QUORUM_ROUND_TRIPS = 4.0, 3
 _DAY_MS = 86_400_000
 _EXTENSION = "torchft._torchft"
 
@@ -33,7 +37,7 @@ def require_torchft() -> Any:
         if (system, machine) == ("Linux", "x86_64") and python < (3, 14):  # as in pyproject.toml
             raise LaunchError(
                 f"torchft cannot be imported ({error})",
-                "training with a lighthouse needs the extra 'elastic'",
+                "fault-tolerant training needs the extra 'elastic'",
                 "install it: pip install 'hf-decentral[elastic]'",
             ) from error
         raise LaunchError(
@@ -95,17 +99,24 @@ class LighthouseConnection:
         self._connect = require_torchft().LighthouseClient
         self._url, self._name = f"http://{join_host_port(*split_host_port(address))}", name
         self._client: Any = None
+        self._round_trip, self._answered_at = 0.0, time.monotonic()
         self._closed = threading.Event()
         self._thread = threading.Thread(
             target=self._send_heartbeats, name="hf_decentral heartbeat", daemon=True
         )
         self._thread.start()
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether heartbeats have gone unanswered for longer than a full link explains."""
+        return time.monotonic() - self._answered_at > SLOW_LINK_HEARTBEAT_TIMEOUT
+
     def exchange_statuses(self, status: dict[str, Any]) -> list[Any]:
         """Publish this host's status and return that of all live hosts; nothing if there is no answer."""
         if (client := self._client) is not None:
             with suppress(RuntimeError, TimeoutError):
-                quorum = client.quorum(self._name, _QUORUM, data={"status": json.dumps(status)})
+                timeout = timedelta(seconds=_QUORUM_SECONDS + _QUORUM_ROUND_TRIPS * self._round_trip)
+                quorum = client.quorum(self._name, timeout, data={"status": json.dumps(status)})
                 return [(member.data or {}).get("status") for member in quorum.participants]
         return []
 
@@ -118,8 +129,11 @@ class LighthouseConnection:
     def _send_heartbeats(self) -> None:
         while not self._closed.is_set():
             try:
-                self._client = self._client or self._connect(self._url, _REQUEST)
+                self._client = self._client or self._connect(self._url, _CONNECT)
+                sent_at = time.monotonic()
                 self._client.heartbeat(self._name, _REQUEST)
+                self._answered_at = time.monotonic()
+                self._round_trip = min(self._answered_at - sent_at, SLOW_LINK_HEARTBEAT_TIMEOUT)
             except (RuntimeError, TimeoutError):
                 self._client = None
             self._closed.wait(_HEARTBEAT_SECONDS)

@@ -27,8 +27,8 @@ from typing import Any, TypeVar
 import torch
 
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.elastic import transfer
-from hf_decentral.elastic.config import ElasticConfig
+from hf_decentral.elastic import notices, transfer
+from hf_decentral.elastic.config import ElasticConfig, has_run_finished, is_majority
 from hf_decentral.elastic.group import (
     GroupBrokenError,
     HostGroup,
@@ -37,16 +37,23 @@ from hf_decentral.elastic.group import (
     iter_scatter_gather_for_mean,
 )
 from hf_decentral.elastic.monitor import QuorumMonitor
-from hf_decentral.elastic.quorum import Commit, HostStatus, NextGroupPlan, list_hosts_ready_to_join
+from hf_decentral.elastic.names import describe_host, describe_hosts
+from hf_decentral.elastic.quorum import (
+    Commit,
+    HostStatus,
+    NextGroupPlan,
+    has_majority,
+    list_hosts_ready_to_join,
+)
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.tally import StepStatistics
-from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind, PeerLost
+from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind
 from hf_decentral.network import split_host_port
 from hf_decentral.transport.link_test import LinkBandwidth, measure_link_bandwidth
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_POLL_SECONDS, _SIGNAL_SECONDS, _REPORT_SECONDS = 0.05, 2.0, 10.0
+_POLL_SECONDS, _SIGNAL_SECONDS, _REPORT_SECONDS = 0.05, 2.0, 15.0
 _SILENT_SECONDS = 10.0  # that a signalled host waits for an exchange; torchrun kills it after 30
 _ATTEMPTS, _NEWCOMER_ATTEMPTS, _ENDING_ATTEMPTS = 6, 3, 2  # so that the others outlast these two kinds
 
@@ -55,6 +62,10 @@ class HostFinishedBeforeMajority(Exception):
     """Raised when this host has taken its last step but a majority of hosts still trains. Handled
     internally.
     """
+
+
+class RunFinished(Exception):
+    """Raised when the run has finished while this host waited to join it. Handled internally."""
 
 
 class HostMembership:
@@ -90,11 +101,15 @@ class HostMembership:
         self.slots: list[int] = []
         self.formed_at = 0
         self.patience, self.ending = config.join_timeout, False
-        self.waited_seconds = 0.0
+        self.waited_seconds = self._announced_wait = 0.0
         self._sent_before = self._attempts = 0
-        self._names: list[str] = []
+        self._members: list[HostStatus] = []
         self._adopted: list[Commit] = []
         self._waiting_since = time.monotonic()
+
+    @property
+    def _names(self) -> list[str]:
+        return [host.name for host in self._members]
 
     @property
     def sent_bytes(self) -> int:
@@ -109,6 +124,7 @@ class HostMembership:
         """
         self.status.step, self.status.saved, self._waiting_since = step, saved_step, time.monotonic()
         self.status.mixed, self._attempts = self._state.mixed, 0
+        self.status.loaded = 0 if self._names else step
         try:
             self.form_new_group(between_steps=True)
         except BaseException:
@@ -126,7 +142,14 @@ class HostMembership:
         self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
         self._monitor.joins.record_hosts_lost_after_join(step, self.slots)
         newcomers = list_hosts_ready_to_join(self._monitor.hosts)
-        if newcomers or self._has_member_left() or self.group.size < self.config.min_live_hosts:
+        if newcomers or self._has_member_left() or not is_majority(self.slots, self.config.slots):
+            self.form_new_group(between_steps=True)
+
+    def admit_first_host_at_end(self, total: int) -> None:
+        """Let slot 0 join after the last of ``total`` steps, so that it writes the final model."""
+        self.status.step, self._waiting_since = total, time.monotonic()
+        is_back = any(host.slot == 0 for host in list_hosts_ready_to_join(self._monitor.hosts))
+        if 0 not in self.slots and (is_back or not is_majority(self.slots, self.config.slots)):
             self.form_new_group(between_steps=True)
 
     @contextmanager
@@ -163,7 +186,7 @@ class HostMembership:
                 return job(_POLL_SECONDS)
             if not self.ending and time.monotonic() - self._waiting_since > _SILENT_SECONDS:
                 _raise_if_sigterm_received()
-            if self.ending and len(self.find_hosts_at_later_step()) >= self.config.min_live_hosts:
+            if self.ending and is_majority(self.find_hosts_at_later_step(), self.config.slots):
                 raise HostFinishedBeforeMajority
             if self._has_member_left():
                 raise GroupBrokenError("another host has left the group")
@@ -171,6 +194,15 @@ class HostMembership:
             for peer in self.group.peers:
                 if live and self._names[peer] not in live:
                     self.group.check_connection(peer)
+                    self._announce_silence(peer)
+
+    def _announce_silence(self, peer: int) -> None:
+        is_long = time.monotonic() - self._waiting_since > _SILENT_SECONDS
+        if is_long and self._announced_wait != self._waiting_since:
+            self._announced_wait, name = self._waiting_since, describe_host(self._members[peer].slot)
+            notices.announce(
+                f"No answer from {name}. Waiting up to {self.config.comm_timeout:g} s (comm_timeout)."
+            )
 
     def _has_member_left(self) -> bool:
         return any(h.name in self._names and h.group != self.status.group for h in self._monitor.hosts)
@@ -247,9 +279,10 @@ class HostMembership:
             names = [host.name for host in plan.members]
             # Attempts with joiners are counted against those, and so cannot end the run.
             self._attempts = self._attempts + 1 if names == self._names and not plan.joiners else 0
-            self._names = names
-            if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS):
-                raise self._make_unreachable_error(plan, cause)
+            self._members = plan.members
+            outlasts = is_majority([self.config.slot], self.config.slots)  # and then trains on alone
+            if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS + outlasts):
+                raise notices.make_failed_exchanges_error(plan, self.status, self._attempts, cause)
             try:
                 self._connect_planned_group(plan)
                 break
@@ -258,7 +291,9 @@ class HostMembership:
             if plan.joiners:
                 self._record_failed_join(plan, cause)
                 began = time.monotonic()
-        self._log_membership_change(plan, cause, time.monotonic() - paused_at)
+        before, self.slots = self.slots, [host.slot for host in plan.members]
+        seconds = time.monotonic() - paused_at
+        notices.report_new_group(plan, before, self.status.step, cause, seconds, self._tally)
 
     def _leave_if_join_caused_failures(self, cause: str) -> None:
         """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
@@ -270,15 +305,15 @@ class HostMembership:
             self.leave_and_mark_state_outdated()
             self.status.group = ""
             raise LaunchError(
-                f"step {self.status.step} failed {self._attempts + 1} times since slot {self.config.slot} "
-                f"joined at {self.status.store}: {cause}",
+                f"step {self.status.step} failed {self._attempts + 1} times since "
+                f"{describe_host(self.config.slot)} joined at {self.status.store}: {cause}",
                 "a host that joins exchanges with all others within comm_timeout; they train on without it",
                 "check this host's firewall, MTU and speed, or raise --comm_timeout on all hosts",
             )
 
     def _record_failed_join(self, plan: NextGroupPlan, cause: str) -> None:
         slots = [host.slot for host in plan.joiners]
-        logger.warning("Step %d: %s could not join (%s).", plan.step, _format_host_indices(slots), cause)
+        notices.announce(f"Step {plan.step}: {describe_hosts(slots)} could not join ({cause}).")
         if self.config.slot not in slots:
             self._monitor.joins.record_failed_join(slots)
 
@@ -289,10 +324,15 @@ class HostMembership:
                 answer = self._monitor.answers.get(timeout=_SIGNAL_SECONDS)
                 break
             _raise_if_sigterm_received()
+            hosts = self._monitor.list_live_hosts()
+            if has_run_finished() and not has_majority(hosts) and not self.ending:
+                if self.config.slot == 0:
+                    raise notices.make_missed_end_error(self.config, self.status.step)
+                raise RunFinished
             if (waited := time.monotonic() - start_time) > self.patience:
-                raise self._make_no_majority_error()
+                raise notices.make_no_majority_error(self.config, hosts, self.status.step, self.patience)
             if waited > report_at:
-                logger.warning("Slot %d is waiting: %s.", self.config.slot, self._describe_live_hosts())
+                notices.announce(f"Waiting for {notices.describe_wait(self.config, hosts)}.")
                 report_at *= 2
         self._monitor.active_at = time.monotonic()
         if isinstance(answer, DecentralizedError):
@@ -300,7 +340,7 @@ class HostMembership:
         if answer is None:
             self.leave_and_mark_state_outdated()
             raise LeftBehind(
-                f"the run has continued without slot {self.config.slot} since step {self.status.step}",
+                f"the run went on without {describe_host(self.config.slot)} from step {self.status.step}",
                 f"a host answers within comm_timeout ({self.config.comm_timeout:g} s)",
                 "start this host again, or catch LeftBehind and call plugin.steps() again: it then rejoins",
                 (self.config.slot,),
@@ -320,6 +360,7 @@ class HostMembership:
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
+        status.loaded = 0
         self._confirm_collective_on_all_hosts(self._make_next_collective_id(plan.step, plan.committed))
         if plan.committed:
             self._monitor.joins.record_join_step((host.slot for host in plan.joiners), plan.step)
@@ -375,7 +416,7 @@ class HostMembership:
         channel = transfer.InterHostChannel(
             self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
         )
-        slots = _format_host_indices(host.slot for host in plan.joiners)
+        slots = describe_hosts(host.slot for host in plan.joiners)
         logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
         try:
             transfer.send_state(channel, ranks, self._state)
@@ -384,74 +425,21 @@ class HostMembership:
         except Exception as error:  # such as a state_dict() that fails; training does not depend on it
             if not plan.committed:
                 raise
-            raise GroupBrokenError(f"slot {self.config.slot} cannot send its state: {error!r}") from None
+            raise GroupBrokenError(
+                f"{describe_host(self.config.slot)} cannot send its state: {error!r}"
+            ) from None
         channel.send_progress_to_waiting_hosts(is_done=True)
 
     def _receive_state(self, plan: NextGroupPlan, channel: transfer.InterHostChannel) -> None:
         status, donor = self.status, plan.donor
         if status.step > donor.step:
-            logger.warning("Slot %d goes back from step %d to the live run's.", status.slot, status.step)
+            logger.warning("This host goes back from step %d to the live run's.", status.step)
         status.prepared = []  # of an earlier attempt, whose state is overwritten now
         try:
             transfer.receive_state(channel, plan.members.index(donor), self._state)
         finally:
             status.mixed = self._state.mixed
         status.step = donor.step
-
-    def _log_membership_change(self, plan: NextGroupPlan, cause: str, seconds: float) -> None:
-        before, self.slots = self.slots, [host.slot for host in plan.members]
-        news = []
-        if left := set(before) - set(self.slots):
-            news.append(f"lost {_format_host_indices(left)}")
-        if plan.joiners:
-            joined = _format_host_indices(host.slot for host in plan.joiners)
-            news.append(f"{joined} joined with the state of slot {plan.donor.slot}")
-        if plan.committed and (faults := self._tally.faults) is not None:  # not when the run begins
-            faults.lost_hosts += len(left)
-            faults.joined_hosts += len(plan.joiners)
-            faults.reconnections += not news
-            faults.paused_seconds += seconds
-        missing = set(range(self.config.slots)) - set(self.slots)
-        is_unread = missing and not self._tally.is_balanced
-        logger.warning(
-            "Step %d: %s. Training with %s after a pause of %.1f s.%s",
-            self.status.step,
-            "; ".join(news) or f"reconnected ({cause or 'at the request of another host'})",
-            _format_host_indices(self.slots),
-            seconds,
-            f" The data of {_format_host_indices(missing)} goes unread." if is_unread else "",
-            extra={"event": "group"},
-        )
-
-    def _describe_live_hosts(self) -> str:
-        config, slots = self.config, [host.slot for host in self._monitor.hosts]
-        if not slots:
-            return f"the lighthouse at {config.lighthouse} does not answer"
-        seen = f"the lighthouse sees {_format_host_indices(slots)}"
-        started = any(host.committed for host in self._monitor.hosts)
-        if not started and config.min_live_hosts <= len(set(slots)) < config.slots:
-            return f"{seen}; training starts without the rest after {config.comm_timeout:g} s"
-        return f"{seen}; training needs {config.min_live_hosts} of {config.slots}"
-
-    def _make_no_majority_error(self) -> PeerLost:
-        return PeerLost(
-            f"slot {self.config.slot} found no group within {self.patience:g} s: "
-            f"{self._describe_live_hosts()}",
-            "expected a running lighthouse and more than half of the hosts",
-            "start them, unless the run has ended; --join_timeout sets how long to wait",
-            tuple(sorted(set(range(self.config.slots)) - {host.slot for host in self._monitor.hosts})),
-            self.status.step,
-        )
-
-    def _make_unreachable_error(self, plan: NextGroupPlan, cause: str) -> PeerLost:
-        hosts = ", ".join(f"slot {host.slot} at {host.store}" for host in plan.members)
-        return PeerLost(
-            f"step {self.status.step} failed {self._attempts} times among live hosts ({hosts}): {cause}",
-            "hosts reach each other at these addresses, make the same calls, and meet the deadline",
-            "check firewalls and GLOO_SOCKET_IFNAME, or raise --comm_timeout",
-            tuple(host.slot for host in plan.members if host.slot != self.config.slot),
-            self.status.step,
-        )
 
     def close(self) -> None:
         """Disconnect this host from the other hosts and from the lighthouse server."""
@@ -465,8 +453,3 @@ def _raise_if_sigterm_received() -> None:
     """
     if number := getattr(signal.getsignal(signal.SIGTERM), "received", 0):
         raise Preempted(128 + number)
-
-
-def _format_host_indices(host_indices: Iterable[int]) -> str:
-    numbers = sorted(host_indices)
-    return f"slot{'s' * (len(numbers) != 1)} {', '.join(map(str, numbers))}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 import threading
 import time
@@ -14,12 +13,12 @@ from hf_decentral.elastic import quorum
 from hf_decentral.elastic.admission import JoinFailureTracker, ReachabilityTester
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.lighthouse import LighthouseConnection
+from hf_decentral.elastic.names import describe_lighthouse
+from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan
 from hf_decentral.errors import DecentralizedError
 
-logger = logging.getLogger(__name__)
 _CALM_SECONDS, _URGENT_SECONDS = 0.5, 0.05  # between quorums
-_SILENT_SECONDS = 10.0
 _REFUSALS = 3  # quorums in a row; a killed host may still appear in one, beside its successor
 
 
@@ -52,6 +51,10 @@ class QuorumMonitor:
         self._thread = threading.Thread(target=self._poll_lighthouse, name="hf_decentral quorum", daemon=True)
         self._thread.start()
 
+    def list_live_hosts(self) -> list[HostStatus]:
+        """Return the hosts last seen, or none if the lighthouse is silent. A quorum alone may be late."""
+        return [] if self._client.is_silent else self.last_seen
+
     def request_new_group(self, between_steps: bool, waiting_since: float) -> None:
         """Publish that this host has left its group and wants a new one; the reply arrives in ``answers``."""
         with self._lock:
@@ -66,12 +69,12 @@ class QuorumMonitor:
         """
         self._closed = True
         self._wake.set()
-        self._thread.join()
         self._client.close()
+        self._thread.join()
         self._reachability.close()
 
     def _poll_lighthouse(self) -> None:
-        answered_at, warned = time.monotonic(), False
+        warned = False
         while not self._closed:
             self._wake.clear()
             with self._lock:
@@ -85,14 +88,13 @@ class QuorumMonitor:
             self._reachability.update_connection_tests(statuses)
             with self._lock:
                 self._handle_host_statuses(statuses)
-            if statuses:
-                answered_at, warned = time.monotonic(), False
-            elif not warned and self.status.group and now - answered_at > _SILENT_SECONDS:
+            if not self._client.is_silent:
+                warned = False
+            elif not warned and self.status.group:
                 warned = True
-                logger.warning(
-                    "The lighthouse at %s does not answer. Training continues, but would pause at the next "
-                    "lost host until it is back.",
-                    self._config.lighthouse,
+                announce(
+                    f"No answer from {describe_lighthouse(self._config.lighthouse)}. Until it is back, "
+                    "training pauses if a host is lost."
                 )
             self._wake.wait(_URGENT_SECONDS if self.status.request else _CALM_SECONDS)
 
@@ -106,7 +108,7 @@ class QuorumMonitor:
         self._refusals = Counter({name: self._refusals[name] + 1 for name in refused})
         for name, error in refused.items():
             if name != self.status.name and self._refusals[name] == _REFUSALS:
-                logger.warning("Refused a host. %s", " ".join(str(error).split("\n  ")[:2]))
+                announce("Refused a host. " + " ".join(str(error).split("\n  ")[:2]))
         me = next((host for host in statuses if host.name == self.status.name), None)
         if me is None or not me.request or me.request != self.status.request:
             return

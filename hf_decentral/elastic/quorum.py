@@ -9,6 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from hf_decentral.elastic.config import is_majority
+from hf_decentral.elastic.names import describe_host
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, MismatchError
 from hf_decentral.network import is_loopback, split_host_port
 
@@ -38,6 +40,7 @@ class HostStatus:
     overdue: bool = False  # it has waited for others beyond the deadline
     stalled: bool = False  # it has neither stepped nor waited within the deadline
     saved: int = 0  # the step of results on its disk, which a run at an earlier step would replace
+    loaded: int = 0  # the step of the checkpoint that it has started from, until it first joins
     compute_seconds: float = 0.0  # of a step without its waits, for the report
     link: list[Any] = field(default_factory=list)  # as measured when the run began
     reached: dict[str, str] = field(default_factory=dict)  # by tested store: "", or why connecting failed
@@ -134,10 +137,10 @@ def get_failed_join_count(host: HostStatus, hosts: Sequence[HostStatus]) -> int:
 
 def _make_repeated_join_failure_error(host: HostStatus) -> LaunchError:
     return LaunchError(
-        f"slot {host.slot} at {host.store} has failed to join {MAX_FAILED_JOINS} times in a row",
+        f"{describe_host(host.slot)} at {host.store} has failed to join {MAX_FAILED_JOINS} times in a row",
         "a joining host loads the state and takes its first steps, and is never silent for comm_timeout",
         "see its earlier messages, and check its memory and its firewall; the others train on, and accept "
-        f"this slot again after {REFUSAL_TIMEOUTS} times comm_timeout",
+        f"this host again after {REFUSAL_TIMEOUTS} times comm_timeout",
     )
 
 
@@ -170,14 +173,15 @@ def _find_unreachable_host(hosts: Sequence[HostStatus]) -> tuple[HostStatus, Lau
 
 def _make_unreachable_error(host: HostStatus, source: HostStatus, target: HostStatus) -> LaunchError:
     advice = (
-        f"on slot {target.slot}, give --lighthouse as the others do, and no GLOO_SOCKET_IFNAME of loopback"
+        f"on {describe_host(target.slot)}, give --lighthouse as the others do, "
+        "and no GLOO_SOCKET_IFNAME of loopback"
         if has_loopback_address(target)
         else "open the firewall between the hosts; in a container use the host network, or a VPN interface "
         "named in GLOO_SOCKET_IFNAME"
     )
     return LaunchError(
-        f"slot {host.slot} cannot join: slot {source.slot} cannot connect to slot {target.slot} at "
-        f"{target.store} ({source.reached[target.store]})",
+        f"{describe_host(host.slot)} cannot join: {describe_host(source.slot)} cannot connect to "
+        f"{describe_host(target.slot)} at {target.store} ({source.reached[target.store]})",
         "all hosts reach each other on any TCP port of the addresses that they advertise",
         advice,
     )
@@ -202,9 +206,9 @@ def list_hosts_ready_to_join(hosts: Sequence[HostStatus]) -> list[HostStatus]:
 def _make_mismatch_error(host: HostStatus, reference: HostStatus) -> MismatchError:
     subject = next(key for key in reference.run | host.run if host.run.get(key) != reference.run.get(key))
     return MismatchError(
-        f"slot {host.slot} differs from the run in {subject}: {host.run.get(subject)}",
-        f"expected {reference.run.get(subject)}, as on slot {reference.slot}",
-        "start every host with the same code, model, data and settings, and give each run its own lighthouse",
+        f"{describe_host(host.slot)} differs from the run in {subject}: {host.run.get(subject)}",
+        f"expected {reference.run.get(subject)}, as on {describe_host(reference.slot)}",
+        "start every host of a run with the same code, model, data and settings",
     )
 
 
@@ -228,7 +232,7 @@ def find_checkpoint_overwrite_error(plan: NextGroupPlan) -> CheckpointError | No
 
 def _make_checkpoint_overwrite_error(host: HostStatus, run_step_text: str) -> CheckpointError:
     return CheckpointError(
-        f"{run_step_text}, but slot {host.slot} has a later checkpoint or a model in its output_dir",
+        f"{run_step_text}, but {describe_host(host.slot)} has a later checkpoint or a model in output_dir",
         "a restart does not replace them",
         "continue with resume_from_checkpoint=True, give another output_dir, or delete them",
     )
@@ -237,12 +241,27 @@ def _make_checkpoint_overwrite_error(host: HostStatus, run_step_text: str) -> Ch
 def has_latest_collective_result(host: HostStatus, hosts: Sequence[HostStatus]) -> bool:
     """Return whether a host has the result of the run's latest collective."""
     latest = max(other.committed for other in hosts)
-    return bool(latest) and latest in (host.committed, host.prepared)
+    return (
+        bool(latest) and latest in (host.committed, host.prepared) and not _has_first_half_trained_on(hosts)
+    )
+
+
+def _has_first_half_trained_on(hosts: Sequence[HostStatus]) -> bool:
+    """Return whether slot 0 has restarted from a checkpoint that it wrote while the other half waited."""
+    live, total = [host for host in hosts if host.committed], hosts[0].slots
+    reach = max(host.step for host in live) + total  # gossiping hosts may be that many steps apart
+    return 2 * len(live) == total and any(h.slot == 0 and h.loaded > reach and not h.mixed for h in hosts)
 
 
 def has_majority(hosts: Sequence[HostStatus]) -> bool:
-    """Return whether more than half of the run's expected hosts are present and admitted."""
-    return bool(hosts) and 2 * len(hosts) > hosts[0].slots
+    """Return whether these hosts are enough to train.
+
+    Only hosts that hold the latest state break a tie: a new one cannot know what the other half has done.
+    """
+    if not hosts:
+        return False
+    current = [host.slot for host in hosts if has_latest_collective_result(host, hosts)]
+    return 2 * len(hosts) > hosts[0].slots or is_majority(current, hosts[0].slots)
 
 
 def plan_next_group(hosts: Sequence[HostStatus]) -> NextGroupPlan | None:

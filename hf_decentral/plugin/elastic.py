@@ -14,9 +14,10 @@ from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.gossip import ElasticGossip
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.lighthouse import require_torchft
+from hf_decentral.elastic.names import describe_host, get_elastic_flag
 from hf_decentral.engine.handler import SyncConfig, describe_workers
 from hf_decentral.errors import SettingsError, TopologyError
-from hf_decentral.log import warn_once
+from hf_decentral.launched import read_launch_info
 from hf_decentral.network import JOIN_TIMEOUT
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.figures import RunSummary
@@ -26,7 +27,7 @@ from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 
 def make_unsupported_error(given: str, reason: str) -> SettingsError:
     """Return the SettingsError for an option that fault-tolerant (lighthouse) runs do not support."""
-    return SettingsError(f"{given} was given with a lighthouse", reason, "leave one of them out")
+    return SettingsError(f"{given} was given with {get_elastic_flag()}", reason, "leave one of them out")
 
 
 def reject_sharding_and_custom_topology(accelerator: Accelerator, topology_object: object) -> None:
@@ -43,8 +44,6 @@ def make_elastic_handler(settings: Settings, config: SyncConfig) -> ElasticHandl
         _check_elastic_gossip_settings(settings)
         _check_topology_survives_host_loss(settings.topology, elastic)
     require_torchft()
-    if elastic.min_live_hosts == elastic.slots:
-        warn_once("With fewer than 3 hosts, training pauses until a lost host is back.")
     return (ElasticGossip if settings.strategy.uses_gossip else ElasticAllReduce)(
         config, elastic, settings.topology
     )
@@ -84,15 +83,22 @@ def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> Non
 class ElasticRunReport(RunReport):
     """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
 
+    def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
+        if read_launch_info().attached:
+            self._rank = 1  # only rank 0 prints, and the first machine's output is shown beside this one's
+            self._start_traffic_accounting()
+        else:
+            super()._print_start_line(*args, **kwargs)
+
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         run, slots = self._settings, self._settings.slots or 1
         how = describe_strategy(run.strategy, several_hosts=slots > 1)
         sentence = (
             f"up to {slots} host{'s' * (slots != 1)} with {describe_workers(workers, processes)} each {how}"
         )
-        return format_start_line(
-            f"{sentence}. This is slot {run.slot} of the lighthouse at {run.lighthouse}", run
-        )
+        if not read_launch_info().names:
+            sentence += f". This is slot {run.slot} of the lighthouse at {run.lighthouse}"
+        return format_start_line(sentence, run)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
         # The handler measures the link, once the hosts have met.
@@ -104,5 +110,6 @@ class ElasticRunReport(RunReport):
         tally, slot = self._tally, self._settings.slot or 0
         own = tally.get_totals()
         seconds = tally.others | {slot: own.compute_seconds}
-        names, note = {k: f"slot {k}" for k in seconds}, f", on slot {slot} ({socket.gethostname()})"
+        names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
+        note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
         return RunSummary("host", [[own]], seconds, names, tally.link, tally.faults, note)

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from transformers.trainer import TRAINING_ARGS_NAME
-from transformers.trainer_callback import ExportableState, TrainerCallback
+from transformers.trainer_callback import ExportableState, PrinterCallback, ProgressCallback, TrainerCallback
 
 from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
@@ -19,7 +19,10 @@ from hf_decentral.checkpoint.directory import (
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
+from hf_decentral.elastic.names import describe_host
+from hf_decentral.elastic.notices import announce
 from hf_decentral.errors import LeftBehind
+from hf_decentral.launched import read_launch_info
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
@@ -85,6 +88,9 @@ class ElasticTrainerPatches:
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
+        if read_launch_info().attached:  # the first machine shows the same
+            trainer.remove_callback(ProgressCallback)
+            trainer.remove_callback(PrinterCallback)
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -126,9 +132,9 @@ class ElasticTrainerPatches:
         if loader is not None:
             return loader
         logger.warning(
-            "The training loader is not one that Accelerate shards, so slot %d reads one in %d rows of "
+            "The training loader is not one that Accelerate shards, so %s reads one in %d rows of "
             "train_dataset, chosen before its sampler runs.",
-            *(config.slot, config.slots),
+            *(describe_host(config.slot), config.slots),
         )
         whole = trainer.train_dataset
         own = trainer.train_dataset = shard_dataset(whole, config.slot, config.slots)
@@ -138,7 +144,7 @@ class ElasticTrainerPatches:
             trainer.train_dataset = whole
         if trainer.num_examples(loader) > len(own):
             raise make_unsupported_error(
-                "a training loader with other data", "each slot reads its share of train_dataset"
+                "a training loader with other data", "each host reads its share of train_dataset"
             )
         return loader
 
@@ -166,7 +172,7 @@ class ElasticTrainerPatches:
                 run_epoch(**loop)
                 return
             except LeftBehind as error:
-                logger.warning("%s Joining again.", str(error).splitlines()[0])
+                announce(f"{str(error).splitlines()[0]} Joining again.")
 
     def _join_run(self, loader: Any) -> None:
         """Join the hosts that are already training, and take over their step and training state."""
@@ -183,7 +189,7 @@ class ElasticTrainerPatches:
         counted = trainer._globalstep_last_logged
         step = self._handler.join_run(state.global_step, objects, run | self._rows, self._saved)
         if self._handler.started_run and step == 0 and self._resume:
-            logger.warning("No host has a checkpoint to resume from. Starting at step 0.")
+            announce("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
         self._handler.save_on_signal = partial(trainer._save_before_exit, trainer.model, None)
         _trained_in.add(self._slot_folder)
@@ -232,7 +238,8 @@ class ElasticTrainerPatches:
 
     def _finalize_training(self, finalize: Method, *args: Any, **kwargs: Any) -> Any:
         if self._handler.joined:
-            self._handler.finish_training()
+            state = self._trainer.state
+            self._handler.finish_training(state.global_step if state.global_step >= state.max_steps else None)
         return finalize(*args, **kwargs)
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
@@ -265,9 +272,7 @@ class ElasticTrainerPatches:
         """
         wanted = output_dir or self._output
         if not self._handler.writes_final_outputs and not Path(wanted).is_relative_to(self._slot_folder):
-            logger.warning(
-                "Only the publishing host saves to %s. This one saves to %s.", wanted, self._slot_folder
-            )
+            announce(f"Only the first live host saves to {wanted}. This one saves to {self._slot_folder}.")
             output_dir = self._slot_folder
         save(output_dir, *args, **kwargs)
 

@@ -15,11 +15,11 @@ from tests import processes
 _servers, _numbers = ExitStack(), count()
 
 
-def start_lighthouse(rank, store):
+def start_lighthouse(rank, store, heartbeat_timeout=8):
     """Point all hosts to a new lighthouse. Collective. An old one makes a run wait for the last to expire."""
     key = f"lighthouse {next(_numbers)}"
     if rank == 0:
-        store.set(key, _servers.enter_context(serve_lighthouse("127.0.0.1:0", heartbeat_timeout=8)))
+        store.set(key, _servers.enter_context(serve_lighthouse("127.0.0.1:0", heartbeat_timeout)))
     os.environ["DECENTRAL_LIGHTHOUSE"] = store.get(key).decode()
 
 

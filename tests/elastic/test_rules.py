@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from itertools import combinations
 from types import SimpleNamespace
 
 import pytest
@@ -16,6 +17,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.elastic import quorum
+from hf_decentral.elastic.config import is_majority
 from hf_decentral.elastic.configs import describe_model_configs
 from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.errors import DataError, SettingsError
@@ -36,7 +38,21 @@ def fresh(slot, **more):
     return host(slot, between_steps=True, **more)
 
 
+def out_of(slots, *hosts):
+    return [replace(host, slots=slots, overdue=True) for host in hosts]
+
+
 GROUPS = {
+    "the first of two": (out_of(2, host(0, NEW, between_steps=True)), ([0], [])),
+    "the second of two": (out_of(2, host(1, NEW)), None),
+    "the first of two never starts alone": (out_of(2, fresh(0, step=3, loaded=3)), None),
+    "it takes the newer state": (
+        out_of(2, fresh(0, step=3, loaded=3), host(1, NEW, step=5, between_steps=True)),
+        ([0, 1], [0]),
+    ),
+    "the first half of four": (out_of(4, host(0, NEW), host(2, NEW)), ([0, 2], [])),
+    "the other half": (out_of(4, host(1, NEW), host(2, NEW)), None),
+    "a half that may have missed steps": (out_of(4, host(0, OLD), fresh(1)), None),
     "a minority": ([host(0, NEW, overdue=True)], None),
     "a member is still computing": ([host(0, NEW, overdue=True), host(1, NEW), host(2, NEW, "")], None),
     "a member hangs": (
@@ -71,6 +87,18 @@ def test_members_and_joiners_of_the_next_group(case):
     hosts, expected = GROUPS[case]
     plan = quorum.plan_next_group(hosts)
     assert expected == (plan and ([h.slot for h in plan.members], [h.slot for h in plan.joiners]))
+
+
+@pytest.mark.parametrize("total", range(1, 7))
+def test_exactly_one_side_of_any_split_may_train(total):
+    for side in (side for size in range(total + 1) for side in combinations(range(total), size)):
+        assert is_majority(side, total) != is_majority(set(range(total)) - set(side), total)
+
+
+def test_what_the_first_host_has_trained_alone_and_saved_outranks_the_state_of_one_that_waited():
+    first, waited = hosts = out_of(2, fresh(0, step=99, loaded=99), host(1, NEW, step=5, between_steps=True))
+    assert quorum.plan_next_group(hosts) is None and not quorum.has_latest_collective_result(waited, hosts)
+    assert quorum.plan_next_group([first, replace(waited, committed=[])]).donor is first
 
 
 def test_one_hosts_results_keep_all_from_starting_before_them():

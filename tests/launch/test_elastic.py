@@ -42,10 +42,10 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
         for launcher in (first, victim, last):
             launcher.expect("'loss'")
         machines.kill(1)
-        first.expect("lost slot 1")
+        first.expect("lost machine beta")
         first.expect("To bring it back")
         returned = machines.launch(1, first.join_line())
-        returned.expect("slot 1 joined with the state of slot")
+        returned.expect("machine beta joined with the state of machine")
         machines.write("hurry", "")
         assert [launcher.end() for launcher in (first, returned, last)] == [0, 0, 0], first.output
         machines.wait_until_empty()

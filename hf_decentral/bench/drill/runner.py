@@ -16,6 +16,7 @@ from typing import Any
 from hf_decentral.bench.drill.cluster import EmulatedCluster
 from hf_decentral.bench.drill.plan import DONOR, LIGHTHOUSE, Fault, FaultDrillSettings
 from hf_decentral.bench.drill.summary import Event, summarize_drill
+from hf_decentral.elastic.config import is_majority
 
 _SIGNALS = {"kill": signal.SIGKILL, "term": signal.SIGTERM, "stop": signal.SIGSTOP}
 _LAST_STEPS = 10  # these are slowed down more and more while a host is on its way back
@@ -89,7 +90,7 @@ class _FaultInjectionRunner:
         idle = self._elapsed_seconds() - self._step_at - self._drill.comm_timeout - self._drill.sleep
         if (
             idle > 10
-            and 2 * len(self._get_live_hosts()) <= self._drill.hosts
+            and not is_majority(self._get_live_hosts(), self._drill.hosts)
             and 0 <= self._step < self._drill.steps
         ):
             return "No majority is left, so training has paused."

@@ -76,7 +76,9 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
     """Train, evaluate and save a tiny GPT-2 with the stock Trainer, as one host of a fault-injection test."""
     library: Any = sys.modules["transformers"]
     reporter = StepReporterCallback(folder, slot, drill["sleep"])
-    logging.getLogger("hf_decentral.elastic").addHandler(reporter)
+    logger = logging.getLogger("hf_decentral.elastic")
+    logger.setLevel(logging.INFO)  # the start of a run and of a transfer are events too
+    logger.addHandler(reporter)
     library.set_seed(drill["seed"])
     config = library.GPT2Config(
         vocab_size=_VOCABULARY, n_positions=_CONTEXT, n_embd=drill["width"], n_layer=1, n_head=1,
