@@ -31,7 +31,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.codecs.tiles import GradientChunk, Shapes, choose_chunk_size
 from hf_decentral.engine.checks import check_parameters
-from hf_decentral.engine.parameters import to_local
+from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_group
+from hf_decentral.engine.parameters import is_dtensor, to_local
 from hf_decentral.engine.reduction import QuantizedReducer, get_bits_per_element
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
 from hf_decentral.topology.base import Hosts
@@ -101,7 +102,7 @@ class QuantizedAllReduce:
         _check_hosts_has_entry_per_worker(hosts, len(layout.ranks_by_worker))
         self._shard_group = next(worker for worker in layout.ranks_by_worker if dist.get_rank() in worker)
         self._pipeline = CollectivePipeline.open(layout, hosts, timeout)
-        self._closed = False
+        self._mesh, self._closed = mesh, False
         self._workers, self._numel, self._bytes_offset = len(layout.ranks_by_worker), 0, 0
         self._shapes: Shapes = {}
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
@@ -162,14 +163,12 @@ class QuantizedAllReduce:
             )
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         check_parameters(list(names), 0, names.__getitem__, self._shard_group)
-        for tensor in (*names, *model.buffers()):
-            own = to_local(tensor.detach())
-            # Offloaded shards are on the CPU, which the groups of a GPU mesh may not serve.
-            mesh = getattr(tensor, "device_mesh", None)
-            first = own.to(own.device if mesh is None else mesh.device_type).contiguous()
-            self._pipeline.broadcast_(first)
-            own.copy_(first)
-        self._pipeline.init_nccl_communicators(first)
+        synchronize_over_group(
+            get_named_tensors(model), None if self._mesh is None else self._mesh.get_group()
+        )
+        # Offloaded shards are on the CPU, but their gradients are reduced on the mesh's device.
+        device = next((p.device_mesh.device_type for p in names if is_dtensor(p)), None)
+        self._pipeline.init_nccl_communicators(torch.zeros(1, device=device))
         self._numel = _count_trainable_elements(model)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:

@@ -16,11 +16,11 @@ from hf_decentral.engine.checks import check_parameters, check_sharded_model
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handshake import (
     SettingRows,
-    broadcast_from_first_worker,
     build_and_check_ranks_agree,
     describe_parameters,
 )
 from hf_decentral.engine.hooks import install_hooks
+from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.engine.parameters import (
     find_fsdp_modules,
     get_params,
@@ -278,7 +278,7 @@ def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> Settin
 
 
 def _find_frozen_params_and_buffers(optimizer: Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
-    """Return the frozen parameters and buffers by name; they are broadcast once at the start, and never
+    """Return the frozen parameters and buffers by name; they are made equal at the start, and never
     averaged by gossip.
     """
     trained = {id(p) for p in get_trainable_params(optimizer)}
@@ -318,9 +318,11 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
                 other.average_parameters(model)  # keep what all have learned, not only worker 0
             other.stop_gossip()
     if handle.workers > 1:
-        broadcast_from_first_worker(handle.transport, get_trainable_params(optimizer))
+        shared = [
+            *get_trainable_params(optimizer),
+            *_find_frozen_params_and_buffers(optimizer, model).values(),
+        ]
+        names = {id(t): name for name, t in get_named_tensors(model).items()} if model is not None else {}
+        named = {names.get(id(t), f"parameter {k}"): t for k, t in enumerate(shared)}
+        synchronize_over_transport(named, handle.transport)
         handle.mark_synchronized(params)
-        if len(handle.transport.local) == 1:
-            broadcast_from_first_worker(
-                handle.transport, list(_find_frozen_params_and_buffers(optimizer, model).values())
-            )

@@ -16,7 +16,7 @@ from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import decentralize
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.handshake import broadcast_from_first_worker, check_worker_settings_match
+from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_transport
 from hf_decentral.engine.parameters import find_trained_models
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
@@ -71,13 +71,8 @@ class GossipHandler(SyncHandler):
             model, (), rules.parse_per_parameter_rules(self.config.averaging)[1]
         )
         registry.notify_averaging_rules_changed()
-        named = {**dict(model.named_parameters()), **dict(model.named_buffers())}
-        tensors = {name: tensor for name, tensor in named.items() if not rules.is_worker_local(tensor)}
-        shapes = [(f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}") for name, t in tensors.items()]
-        check_worker_settings_match(
-            self.transport, (("the number of parameters and buffers", str(len(tensors))), *shapes)
-        )
-        broadcast_from_first_worker(self.transport, list(tensors.values()))
+        tensors = {name: t for name, t in get_named_tensors(model).items() if not rules.is_worker_local(t)}
+        synchronize_over_transport(tensors, self.transport)
 
     def close(self) -> None:
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,

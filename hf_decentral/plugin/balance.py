@@ -56,6 +56,9 @@ def create_batch_balancer(
     modules = (module for model in handler.models for module in model.modules())
     if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
         raise CannotBalanceError("DDP's static_graph needs the same passes in every step")
+    plugin.report.data.compare_loaders(accelerator._dataloaders, gather)
+    if plugin.report.data.differences:
+        raise CannotBalanceError("the machines have different data")
     processes = accelerator.num_processes
     if settings.slots:
         hosts: Sequence[int] = [slot for slot in range(settings.slots) for _ in range(processes)]

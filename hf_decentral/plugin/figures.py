@@ -13,7 +13,9 @@ from hf_decentral.transport.link_test import LinkBandwidth
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
 _NOTICEABLE = 1.1  # a smaller ratio of two times is called level
+_LITTLE_WAITING = 0.2  # of a step
 _WORTH_A_LINE = 0.05  # of the bytes sent
+_ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; `hf-decentral launch` adds machines"
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,7 @@ class RunSummary:
         shares: the part of the last step's rows that each host or worker computed, if they were balanced.
         equal_reason: why they were not, although the settings ask for it.
         loads: the usual rows of each one's workers, as a multiple of an equal share.
+        data_differences: how the machines' data differ.
     """
 
     unit: str
@@ -45,6 +48,7 @@ class RunSummary:
     shares: Mapping[int, float] = field(default_factory=dict)
     equal_reason: str = ""
     loads: Mapping[int, float] = field(default_factory=dict)
+    data_differences: Sequence[str] = ()
 
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
@@ -121,8 +125,10 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
         "shares": _describe_batch_shares(summary, known),
+        "data": "; ".join(summary.data_differences),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
+        "advice": _ONE_MACHINE if summary.unit == "worker" else _explain_missing_gain(summary, known),
     }
     head = f"{PREFIX} {steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}."
     return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
@@ -179,10 +185,11 @@ def _describe_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) ->
     if not summary.shares:
         return summary.equal_reason and f"equal, because {summary.equal_reason}"
     text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
+    names = " : ".join(summary.names.get(unit, f"{summary.unit} {unit}") for unit in summary.shares)
     is_uneven = metrics.get("slowest_factor", 1) >= _NOTICEABLE
     is_reversed = is_uneven and summary.loads.get(int(metrics["slowest"]), 1) > 1
     advice = "; the slowest has too many, so try balance=speed" * is_reversed
-    return f"{text} of the rows, by {summary.unit}{advice}"
+    return f"{text} of the rows, for {names}{advice}"
 
 
 def _describe_host_failures(faults: HostFaultCounts | None) -> str:
@@ -217,6 +224,30 @@ def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
         verdict = f"this run was {'not clearly' if high / own >= _NOTICEABLE else 'not'} faster than DDP"
     span = _format_range(format_seconds(low), format_seconds(high))
     return f"a step of DDP would take {span} on this link: {verdict}"
+
+
+def _explain_missing_gain(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    """Return why a run was not clearly faster than DDP, and what to try; nothing if it was."""
+    if summary.link is None or "ddp_step_seconds_min" not in metrics:
+        return ""
+    step, sent, ddp = metrics["step_seconds"], metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
+    if metrics["ddp_step_seconds_min"] / step >= _NOTICEABLE:
+        return ""
+    waited, rate = metrics["wait_share"], summary.link.bits_per_second / 8
+    if waited < _LITTLE_WAITING:
+        return (
+            f"computing takes {1 - waited:.0%} of a step, so fewer bytes gain little; "
+            "try --topology allreduce --averaging plain, which is exact"
+        )
+    # The fastest host idles for this part of the computing; then that explains half of the mean wait.
+    if not summary.shares and 1 - 1 / metrics.get("slowest_factor", 1) > waited:
+        cure = "see why the shares are equal" if summary.equal_reason else "try balance=speed"
+        return f"the others wait for {summary.names[int(metrics['slowest'])]} to compute; {cure}"
+    if metrics.get("averaged_bytes_per_step", 0.0) > sent / 2:
+        return "most bytes served to average all replicas; evaluate and save less often"
+    if sent > ddp / 3 and sent / rate > waited * step / 2:
+        return "this run's own bytes fill the link; try --topology allreduce --averaging int4"
+    return "steps are short against their waits, as for latency; try more gradient accumulation"
 
 
 def _format_range(low: str, high: str) -> str:

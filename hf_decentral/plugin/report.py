@@ -24,23 +24,27 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch._C._distributed_c10d import PrefixStore
+from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.engine.machines import get_machine
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.engine.progress import transfer_totals
 from hf_decentral.engine.tally import TrainingTotals
-from hf_decentral.log import print_status
+from hf_decentral.log import format_with_unit, print_status
+from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth
-from hf_decentral.transport.processes import assign_host_numbers, get_comm_device, get_hostname_and_node_rank
+from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
 _PATIENCE_SECONDS = 5.0
+_LARGE_BUFFER_BYTES = 4_000_000
 _unfinished: dict[RunReport, None] = {}
 
 
@@ -55,9 +59,11 @@ class RunReport:
 
     Attributes:
         remark: an extra line of text to print after the run's start message.
+        optimizer: the name of this package's optimizer, if the run uses one.
+        data: the comparison of the machines' data.
     """
 
-    remark = ""
+    remark = optimizer = ""
 
     def __init__(
         self, handler: SyncHandler, settings: Settings, log: Callable[[Figures], object] | None = None
@@ -71,6 +77,7 @@ class RunReport:
         self._names: dict[int, str] = {}
         self._store: Any = None
         self._equal_reason = ""
+        self.data, self._awaits_backward = DataCheck(), False
         self._result: tuple[Figures, str] | None = None
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
@@ -80,6 +87,7 @@ class RunReport:
             sharding: the name of the library, such as FSDP, that shards one model over all processes.
                 Its traffic cannot be counted, so such a run gets no final report.
         """
+        self._awaits_backward = True
         if not self._units and (handler := self._handler()) is not None:
             self._print_start_line(handler, model, device, sharding)
         if self._tally.remote is not None:
@@ -91,13 +99,14 @@ class RunReport:
         self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str
     ) -> None:
         size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
-        everybody = handler.gather((get_hostname_and_node_rank(), size, uuid.uuid4().hex))
-        places = [own[0] for own in everybody]
+        everybody = handler.gather((get_machine(), size, uuid.uuid4().hex))
+        places = self.data.machines = [own[0] for own in everybody]
         workers, devices = handler.config.workers, len(places) // handler.config.workers
         hosts = list(handler.config.hosts or assign_host_numbers(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
-            print_status(self._describe_run(workers, len(places), len(set(hosts)), sharding))
+            line = self._describe_run(workers, len(places), len(set(hosts)), sharding)
+            print_status(line + f" Optimizer: {self.optimizer}." * bool(self.optimizer))
         if self._rank == 0 and self.remark:
             print_status(self.remark)
         self._start_traffic_accounting(
@@ -121,8 +130,11 @@ class RunReport:
         self._units = [unit for unit in units for _ in range(devices)]
         if not count_traffic:
             return
-        for unit, (name, _) in zip(self._units, places, strict=True):
-            self._names[unit] = f"host {unit} ({name})" if self._unit == "host" else f"worker {unit}"
+        names = {unit: name for unit, (name, _) in zip(self._units, places, strict=True)}
+        are_distinct = len(set(names.values())) == len(names)
+        for unit, name in names.items():
+            host = name if are_distinct else f"host {unit} ({name})"
+            self._names[unit] = host if self._unit == "host" else f"worker {unit}"
         self._store = PrefixStore(
             f"hf_decentral/report/{tokens[0]}", dist.distributed_c10d._get_default_store()
         )
@@ -134,6 +146,28 @@ class RunReport:
                 self._tally.link = measure_link_bandwidth(
                     _all_reduce_mean_, len(places), max(sizes), get_comm_device(device)
                 )
+
+    def check_loop(self, accelerator: Accelerator) -> None:
+        """Warn of unused settings and different data before a backward pass. The first call is collective."""
+        self.warn_if_balance_setting_unused()
+        if self._awaits_backward and (handler := self._handler()) is not None:
+            self._awaits_backward = False
+            # Under join_uneven_inputs a worker may have no batch at all.
+            if not any(hasattr(m, "_join_config") and m._join_config.enable for m in accelerator._models):
+                self.data.compare_loaders(accelerator._dataloaders, handler.gather)  # some follow the model
+
+    def warn_of_large_buffers(self, model: nn.Module) -> None:
+        """Warn if DDP sends large buffers between hosts in every step, such as GPTQ's frozen weights."""
+        ddp = getattr(model, "_orig_mod", model)
+        if self._rank or self.num_hosts == 1 or not isinstance(ddp, DistributedDataParallel):
+            return
+        size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))
+        if size >= _LARGE_BUFFER_BYTES and ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+            logger.warning(
+                "DDP sends the model's buffers, %s, to all machines in every step. If they are constant, "
+                "pass --ddp_broadcast_buffers false to a Trainer, or broadcast_buffers=False to DDP.",
+                format_with_unit(size, "B"),
+            )
 
     def warn_of_balancing_fallback(self, reason: str) -> None:
         """Say once, and again in the final report, why the workers keep equal shares despite ``balance``."""
@@ -180,6 +214,7 @@ class RunReport:
             self._result = {}, ""
             with _suppress_errors():
                 if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
+                    run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
                     figures = compute_run_metrics(run := self._add_batch_shares_to_summary(run))
                     self._result = figures, format_report(run, figures)
         return self._result[0]

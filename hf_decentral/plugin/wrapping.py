@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
 from types import FrameType
@@ -34,6 +34,7 @@ from hf_decentral.engine.all_reduce import suggest_bucket_mb
 from hf_decentral.engine.gradient_handler import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.engine.hooks import find_optimizer_step_frame
+from hf_decentral.engine.initial_weights import replace_ddp_broadcast
 from hf_decentral.engine.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.engine.registry import find_gossip_handle
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
@@ -91,11 +92,16 @@ class AcceleratorPatches:
         self._depth += 1
         try:
             sharded = has_model and self._handler.config.mesh is not None
-            with self._shard_fsdp_within_replica() if sharded else nullcontext():
+            with (
+                send_only_differing_weights(self._accelerator),
+                self._shard_fsdp_within_replica() if sharded else nullcontext(),
+            ):
                 result = self._original["prepare"](*args, **kwargs)
         finally:
             self._depth -= 1
         self._register_prepared_objects()
+        if has_model:
+            self._report.data.compare_loaders(self._accelerator._dataloaders, self._handler.gather)
         return result
 
     def _check_settings_and_start_report(self, model: nn.Module) -> None:
@@ -128,7 +134,7 @@ class AcceleratorPatches:
 
     @_disable_dynamo
     def _backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        self._report.warn_if_balance_setting_unused()
+        self._report.check_loop(self._accelerator)
         self._handler.before_backward(loss, self._accelerator.scaler)
         with self._handler.backward_context(self._accelerator.sync_gradients):
             self._original["backward"](loss, **kwargs)
@@ -149,13 +155,15 @@ class AcceleratorPatches:
             accelerator.ddp_handler = build_ddp_kwargs(handler, own, model)
         try:
             # evaluation_mode skips only DDP: device placement, autocast and compilation stay.
-            prepared = self._original["prepare_model"](
-                model, device_placement=device_placement, evaluation_mode=not wraps
-            )
+            with replace_ddp_broadcast():
+                prepared = self._original["prepare_model"](
+                    model, device_placement=device_placement, evaluation_mode=not wraps
+                )
         finally:
             accelerator.ddp_handler = own
         if not evaluation_mode:
             self._new_models.append(prepared)
+            self._report.warn_of_large_buffers(prepared)
             if not handler.uses_stock_all_reduce and not hasattr(
                 prepared, "no_sync"
             ):  # loops written for DDP call it
@@ -278,6 +286,15 @@ class AcceleratorPatches:
             "keep even_batches=True of the loaders (the default), or drop_last=True, or train a fixed "
             "number of steps",
         )
+
+
+def send_only_differing_weights(accelerator: Accelerator) -> AbstractContextManager[None]:
+    """Return a context in which ``accelerator.prepare`` sends no weights that all workers have."""
+    if not accelerator.is_fsdp2:
+        return replace_ddp_broadcast()
+    from hf_decentral.plugin.sharded_start import replace_fsdp_broadcast  # DTensor is slow to import
+
+    return replace_fsdp_broadcast(accelerator)
 
 
 def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | None:

@@ -27,6 +27,7 @@ from hf_decentral.engine.all_reduce import comm_hook
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.engine.handshake import check_same_on_all_workers
+from hf_decentral.engine.initial_weights import replace_ddp_broadcast
 from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
@@ -102,8 +103,10 @@ class DDPPatches:
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
             call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])
-        original(*call.args, **call.kwargs)
+        with replace_ddp_broadcast():
+            original(*call.args, **call.kwargs)
         report.start(model, model.device)
+        report.warn_of_large_buffers(model)
         if not handler.uses_stock_all_reduce:
             slot = _ReplaceableCommHook()
             model.register_comm_hook(slot, comm_hook)

@@ -29,6 +29,7 @@ from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
+from hf_decentral.plugin.wrapping import send_only_differing_weights
 from hf_decentral.run.loop import GRACE_SECONDS
 from hf_decentral.run.rendezvous import AllRanksCallDetector, get_call_site_id
 
@@ -71,7 +72,9 @@ class PlainDDPLoopPatches:
         run report.
         """
         accelerator, handler = self._accelerator, self._handler
-        prepared = original(*args, **kwargs)
+        known = len(handler.models)
+        with send_only_differing_weights(accelerator):
+            prepared = original(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
         for model in (item for item in items if isinstance(item, nn.Module)):
             # One process alone may prepare a model for evaluation, which is then not wrapped.
@@ -80,7 +83,10 @@ class PlainDDPLoopPatches:
                 wrapped or accelerator.num_processes == 1 or not self._unsharded
             ) and model not in handler.models:
                 self._report.start(model, accelerator.device, launch.get_sharding_backend_name(accelerator))
+                self._report.warn_of_large_buffers(model)
                 handler.prepare_model(model)
+        if len(handler.models) > known:
+            self._report.data.compare_loaders(accelerator._dataloaders, handler.gather)
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)
@@ -88,7 +94,7 @@ class PlainDDPLoopPatches:
 
     @_disable_dynamo
     def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
-        self._report.warn_if_balance_setting_unused()
+        self._report.check_loop(self._accelerator)
         self._handler.before_backward(loss, self._accelerator.scaler)
         original(loss, **kwargs)
 

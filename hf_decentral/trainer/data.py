@@ -50,6 +50,17 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
         args.output_dir = folder
 
 
+def compare_data_between_machines(trainer: Any) -> None:
+    """Warn if a machine has other training or evaluation data, or another tokenizer. Collective."""
+    datasets, evaluated = {"the training data": trainer.train_dataset}, trainer.eval_dataset
+    if isinstance(evaluated, dict):
+        datasets |= {f"the evaluation data {name!r}": dataset for name, dataset in evaluated.items()}
+    else:
+        datasets["the evaluation data"] = evaluated
+    tokenizers = trainer.processing_class, trainer.data_collator
+    trainer.plugin.report.data.compare(datasets, tokenizers, trainer.plugin.handler.gather)
+
+
 def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
     """Average a token count over the processes that share one FSDP2 replica. All of them must call it."""
     group = accelerator.torch_device_mesh["dp_shard_cp"].get_group()

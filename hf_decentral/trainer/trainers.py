@@ -117,6 +117,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
                 "start with `accelerate launch` or `torchrun --nproc-per-node`, or make one GPU visible "
                 "(CUDA_VISIBLE_DEVICES=0)",
             )
+        self.plugin.report.data.follows_loaders = False
         self._consensus = WeightAverager(self.plugin)
         arguments.warn_of_all_reduce_or_fsdp_fallback(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:
@@ -188,6 +189,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             silence_unused_parameters_warning()
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
+        data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(self)
         self._residuals.restore(self.plugin.handler, self.model)
         self._worker_metrics.reset(self.plugin)

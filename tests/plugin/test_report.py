@@ -109,6 +109,25 @@ def test_the_verdict_claims_only_what_the_bounds_allow():
     assert "survived 2 host losses, 1 join; paused for 12 s" in text
 
 
+def test_a_run_that_gains_nothing_gets_the_reason_and_advice():
+    def advice(waited, sent=1.25e6, averaged=0.0, seconds=(0.5, 0.5), rate=1e9, unit="host"):
+        totals = [[TrainingTotals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)]] * 2
+        run = RunSummary(unit, totals, dict(enumerate(seconds)), {0: "a", 1: "b"}, LinkBandwidth(rate, False))
+        return format_report(run, compute_run_metrics(run)).partition("advice")[2]
+
+    assert not advice(4.0, rate=1e6)
+    assert "95%" in advice(0.5) and "--averaging plain" in advice(0.5)
+    assert "balance=speed" in advice(3.0, seconds=(0.4, 1.0))
+    assert "less often" in advice(5.0, averaged=1e6)
+    assert "int4" in advice(5.0, sent=2e7, rate=4e7)
+    assert "accumulation" in advice(5.0)
+    assert "one machine" in advice(5.0, unit="worker")
+
+
+def test_shares_say_whose_they_are():
+    assert "75% : 25% of the rows, for b : host 2" in lines(1.0, None, shares={1: 0.75, 2: 0.25})
+
+
 def test_the_bytes_of_evaluations_and_checkpoints_are_named():
     assert "of which  50 kB to average all replicas" in lines(1.0, None, averaged=5e5)
     assert "of which" not in lines(1.0, None, averaged=1e4)

@@ -1,0 +1,181 @@
+"""Give all workers the first one's weights, sending only the tensors whose checksums differ."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import xxhash
+from torch import Tensor, nn
+
+from hf_decentral.engine.checksums import compute_tensor_checksum, list_plain_tensors, split_into_views
+from hf_decentral.engine.handshake import check_same_on_all_workers
+from hf_decentral.engine.machines import get_machine, name_ranks
+from hf_decentral.engine.parameters import is_dtensor
+from hf_decentral.engine.progress import TransferProgress
+from hf_decentral.transport import Transport, messages
+from hf_decentral.transport.processes import Place
+
+logger = logging.getLogger(__name__)
+Gather = Callable[[Any], list[Any]]
+Broadcast = Callable[[Tensor], object]
+MESSAGE_BYTES = 1 << 23  # the deadline applies to each message, so a slow link is not taken for a lost worker
+# PEFT freezes these too, though they may be fresh: inactive adapters, and the unused original of a new head.
+_NOT_BASE_WEIGHTS = ("lora_", "original_module.", "modules_to_save.")
+
+
+def get_named_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return a model's parameters and buffers by name."""
+    return {**dict(model.named_parameters()), **dict(model.named_buffers())}
+
+
+def synchronize_over_transport(tensors: Mapping[str, Tensor], transport: Transport) -> None:
+    """Give all workers of a transport the first one's tensors. Collective."""
+    if len(transport.local) < transport.workers:
+        _synchronize(tensors, transport.local[0], transport.gather, lambda t: transport.broadcast_(t[None]))
+
+
+def synchronize_over_group(tensors: Mapping[str, Tensor], group: dist.ProcessGroup | None) -> None:
+    """Give all ranks of a process group the first one's tensors, or local shards of them. Collective."""
+    # Offloaded shards are on the CPU, which the groups of a GPU mesh may not serve.
+    device = next((t.device_mesh.device_type for t in tensors.values() if is_dtensor(t)), None)
+
+    def broadcast(message: Tensor) -> None:
+        dist.broadcast(staged := message.to(device), group=group, group_src=0)
+        message.copy_(staged)
+
+    if dist.get_world_size(group) > 1:
+        _synchronize(tensors, dist.get_rank(group), partial(messages.gather, group=group), broadcast)
+
+
+@contextmanager
+def replace_ddp_broadcast() -> Iterator[None]:
+    """Make DDP's constructor send only the tensors that differ, inside this context.
+
+    ``init_sync=False`` would also drop its check of shapes, and its rules for what stays a rank's own.
+    """
+    ddp = vars(torch.nn.parallel.distributed)
+    original, ddp["_sync_module_states"] = ddp["_sync_module_states"], _synchronize_ddp_module
+    try:
+        yield
+    finally:
+        ddp["_sync_module_states"] = original
+
+
+def _synchronize_ddp_module(
+    module: nn.Module,
+    process_group: dist.ProcessGroup,
+    params_and_buffers_to_ignore: Container[str],
+    broadcast_buffers: bool = True,
+    **_: object,
+) -> None:
+    named = get_named_tensors(module).items() if broadcast_buffers else module.named_parameters()
+    synchronize_over_group({n: t for n, t in named if n not in params_and_buffers_to_ignore}, process_group)
+
+
+@torch.no_grad()
+def _synchronize(tensors: Mapping[str, Tensor], worker: int, gather: Gather, broadcast: Broadcast) -> None:
+    checksums = [compute_tensor_checksum(tensor) for tensor in tensors.values()]
+    names, receivers = compare_checksums(tensors, checksums, gather, warns=worker == 0)
+    if not names:
+        return
+    plain = [part for name in names for part in list_plain_tensors(tensors[name])]
+    size = sum(part.nbytes for part in plain)
+    with TransferProgress(f"sending weights to {receivers}", size, shown=worker == 0) as progress:
+        for pieces in _group_into_messages(plain):
+            message = torch.cat([piece.reshape(-1).to(pieces[0].device) for piece in pieces])
+            broadcast(message.view(torch.uint8))  # the backends lack some dtypes
+            if worker:
+                for piece, values in zip(
+                    pieces, torch.split(message, [p.numel() for p in pieces]), strict=True
+                ):
+                    piece.copy_(values.view(piece.shape))
+            wait_for_device(message)
+            progress.advance(message.nbytes)
+
+
+def wait_for_device(message: Tensor) -> None:
+    """Wait until a GPU has sent or received a message, since NCCL's deadline counts from queueing."""
+    if message.is_cuda:
+        torch.cuda.current_stream(message.device).synchronize()
+
+
+def _group_into_messages(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+    """Yield lists of views of one dtype that fill a message, since each message costs a round trip."""
+    pieces: list[Tensor] = []
+    size = 0
+    for tensor in sorted(tensors, key=lambda t: str(t.dtype)):
+        for piece in split_into_views(tensor, MESSAGE_BYTES):
+            if pieces and (size + piece.nbytes > MESSAGE_BYTES or piece.dtype != pieces[0].dtype):
+                yield pieces
+                pieces, size = [], 0
+            pieces.append(piece)
+            size += piece.nbytes
+    if pieces:
+        yield pieces
+
+
+def compare_checksums(
+    tensors: Mapping[str, Tensor], checksums: Sequence[int | None], gather: Gather, warns: bool
+) -> tuple[list[str], str]:
+    """Return the names of the tensors that differ from the first worker's, and on which machines. Collective.
+
+    Args:
+        checksums: this worker's checksum of each tensor; None for one that it has not loaded.
+        warns: whether this process names the machines that have other base weights.
+
+    Raises:
+        MismatchError: the workers' tensors differ in number, shape or dtype.
+    """
+    shapes = {"the number of parameters and buffers": str(len(tensors))}
+    shapes |= {f"the shape of {name!r}": _describe_shape(tensor) for name, tensor in tensors.items()}
+    digest = xxhash.xxh3_64_intdigest(repr(list(shapes.values())).encode())
+    machines, digests, every = zip(*gather((get_machine(), digest, checksums)), strict=True)
+    if len(set(digests)) > 1:
+        for subject, *values in zip(shapes, *gather(list(shapes.values())), strict=False):
+            check_same_on_all_workers(subject, values)
+    different = {name: sums for name, *sums in zip(tensors, *every, strict=True) if len(set(sums)) > 1}
+    if not different:
+        return [], ""
+    if warns:
+        _warn_of_other_base_weights(tensors, different, machines)
+    return list(different), _name_differing_workers(different.values(), machines)
+
+
+def _describe_shape(tensor: Tensor) -> str:
+    shape = f"{list(tensor.shape)} of {tensor.dtype}"
+    if tensor.layout != torch.strided or tensor.is_quantized:  # these cannot be overwritten piece by piece
+        return f"{shape} with the checksum {compute_tensor_checksum(tensor)}"
+    return shape + " on the meta device" * tensor.is_meta
+
+
+def _name_differing_workers(checksums: Iterable[Sequence[int]], machines: Sequence[Place]) -> str:
+    return name_ranks({k for sums in checksums for k, own in enumerate(sums) if own != sums[0]}, machines)
+
+
+def list_base_weights(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the frozen parameters that all machines should have loaded alike."""
+    frozen = (name for name, t in tensors.items() if isinstance(t, nn.Parameter) and not t.requires_grad)
+    return [name for name in frozen if not any(part in name for part in _NOT_BASE_WEIGHTS)]
+
+
+def _warn_of_other_base_weights(
+    tensors: Mapping[str, Tensor], different: Mapping[str, Sequence[int]], machines: Sequence[Place]
+) -> None:
+    base = list_base_weights(tensors)
+    loaded = [name for name in base if name in different and None not in different[name]]
+    # What differs even between the workers of one machine was drawn at random, not read from its files.
+    other = [n for n in loaded if len(set(zip(machines, different[n], strict=True))) == len(set(machines))]
+    if other:
+        logger.warning(
+            "The frozen weights on %s differ from those on %s, and are replaced by them (%d of %d tensors, "
+            "such as %r). Load the same revision of the model on all machines, and call set_seed() before.",
+            _name_differing_workers((different[name] for name in other), machines),
+            name_ranks((k for k, machine in enumerate(machines) if machine == machines[0]), machines),
+            *(len(other), len(base), other[0]),
+        )

@@ -1,0 +1,90 @@
+"""Fingerprints of data sets find one changed row, and ignore what may differ between machines."""
+
+from dataclasses import dataclass
+
+import datasets
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
+from transformers import BatchEncoding
+
+from hf_decentral.balance import fingerprint
+from hf_decentral.balance.fingerprint import compute_data_fingerprint as compute
+
+ROWS = [[k, k + 1] for k in range(50)]
+
+
+class Own(Dataset):
+    def __init__(self, stored, rows=50):
+        self.stored, self.rows, self.seed, self.rng = stored, rows, id(self), np.random.default_rng()
+
+    def __len__(self):
+        return self.rows
+
+    def __getitem__(self, row):
+        raise AssertionError("this may draw random numbers, or open a file")
+
+
+@dataclass
+class Features:
+    ids: list
+
+
+def table(values):
+    return datasets.Dataset.from_dict({"column": values})
+
+
+KINDS = {
+    "tokens": table,
+    "text": lambda rows: table([None, *map(str, rows[1:])]),
+    "chat": lambda rows: table([[{"role": "user", "content": str(row)}] for row in rows]),
+    "matrices": lambda rows: table([[row] for row in rows]).cast_column(
+        "column", datasets.Array2D((1, 2), "int32")
+    ),
+    "shuffled": lambda rows: table(rows).shuffle(0).with_format("torch"),
+    "wrapped": lambda rows: Own(table(rows)),
+    "list": lambda rows: [{"ids": torch.tensor(row)} for row in rows],
+    "records": lambda rows: Own(list(map(Features, rows))),
+    "encoding": lambda rows: Own(BatchEncoding({"ids": rows})),
+    "flat": lambda rows: Own(np.array(rows).ravel()),
+    "frame": lambda rows: Own(pd.DataFrame({"text": list(map(str, rows))})),
+    "subset": lambda rows: Subset(TensorDataset(torch.tensor(rows)), range(50)),
+    "joined": lambda rows: ConcatDataset([table(rows[:9]), rows[9:]]),
+}
+
+
+@pytest.mark.parametrize("make", KINDS.values(), ids=KINDS)
+def test_one_changed_row_or_another_order_is_found(make):
+    same = compute(make(ROWS))
+    assert same == compute(make(ROWS)) and same.rows == 50
+    assert same != compute(make([*ROWS[:37], [37, 0], *ROWS[38:]]))
+    assert same != compute(make(ROWS[::-1]))
+
+
+def test_storage_transforms_and_folders_do_not_count():
+    whole = compute(table(ROWS))
+    assert whole == compute(datasets.concatenate_datasets([table(ROWS[:7]), table(ROWS[7:])]))
+    assert whole == compute(table(ROWS[::-1]).select(range(49, -1, -1)))
+    assert whole == compute(table(ROWS).with_transform(lambda rows: 1 / 0))
+    here, there, other = (
+        compute(table([{"path": p}])) for p in ("/data/a/1.png", "/mnt/1.png", "/mnt/2.png")
+    )
+    assert here == there != other
+
+
+def test_a_stream_is_not_read():
+    class Stream(IterableDataset):
+        def __iter__(self):
+            raise AssertionError
+
+    assert compute(Stream()) == compute(table(ROWS).to_iterable_dataset()) == compute(None) == (None, {})
+
+
+def test_huge_data_is_sampled_evenly(monkeypatch):
+    monkeypatch.setattr(fingerprint, "_BUDGET_BYTES", 2**16)
+    assert compute(Own(np.broadcast_to(1, 10**14), 10**11)).checksums
+    changed = np.zeros(10**6)
+    changed[700_000:720_000] = 1
+    assert compute(changed) != compute(np.zeros(10**6))

@@ -1,0 +1,213 @@
+"""Two machines send only the weights that differ, and name other base weights and other data."""
+
+import logging
+import os
+from contextlib import contextmanager
+from logging.handlers import BufferingHandler
+from types import SimpleNamespace
+
+import psutil
+import pytest
+import torch
+from tokenizers import Tokenizer, models
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+from transformers import PreTrainedTokenizerFast
+
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.engine import initial_weights
+from hf_decentral.errors import MismatchError
+from hf_decentral.launched import LaunchInfo
+from hf_decentral.plugin import report
+from hf_decentral.run.ddp import DDPPatches
+from hf_decentral.run.flags import DecentralFlagExtractor
+from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from tests.plugin import test_sharded_workers as sharded
+from tests.plugin.loops import accelerator
+from tests.processes import run
+from tests.trainer import runs
+
+pytestmark = pytest.mark.processes
+BASE_BYTES = 2_000_000
+PLAIN, GOSSIP = {"topology": "allreduce"}, {"topology": "ring"}
+MODES = [PLAIN, PLAIN | {"averaging": "int4"}, GOSSIP, {"topology": "then(ring, 1, allreduce)"}]
+
+
+def become_machine(number, allowed=()):
+    os.environ.update(LaunchInfo(["home", "rented"], [1, 1], number, list(allowed)).to_environment())
+    os.environ["GROUP_RANK"] = str(number)
+    report.measure_link_bandwidth = lambda *_: None  # its bytes would hide those of the weights
+
+
+@contextmanager
+def observe():
+    """Record the messages, and the kernel's count of bytes that this process writes to sockets and files."""
+    seen, records, logger = SimpleNamespace(), BufferingHandler(1000), logging.getLogger("hf_decentral")
+    logger.setLevel(logging.INFO)
+    logger.addHandler(records)
+    before = psutil.Process().io_counters().write_chars
+    yield seen
+    report.finish_reports()
+    seen.sent = psutil.Process().io_counters().write_chars - before
+    logger.removeHandler(records)
+    seen.text = "\n".join(record.getMessage() for record in records.buffer)
+
+
+def add_base(model, changed=False):
+    model.base = nn.Parameter(torch.ones(1000, BASE_BYTES // 4000), requires_grad=False)
+    model.base[-1, -1] += changed
+    return model
+
+
+def attach(own, settings):
+    if settings:
+        return DecentralizedPlugin(**settings).attach(own)
+    PlainDDPLoopPatches(own, resolve_settings(PLAIN))
+
+
+def train_loop(model, settings):
+    optimizer, backward = torch.optim.SGD(model.parameters(), 0.1), torch.Tensor.backward
+    if settings == "ddp":
+        wrapped = DistributedDataParallel(model)
+    else:
+        attach(own := accelerator(), settings)
+        (wrapped, optimizer), backward = own.prepare(model, optimizer), own.backward
+    for _ in range(11):  # the tenth compares the replicas
+        backward(wrapped(torch.ones(2)).sum())
+        optimizer.step()
+    if settings != "ddp":
+        own.get_state_dict(wrapped)
+        own.wait_for_everyone()
+
+
+def _weights_in_loops(rank):
+    become_machine(rank)
+    DDPPatches(DecentralFlagExtractor({}, [], []))
+    initial_weights.MESSAGE_BYTES, results = 300_000, []
+    for settings in [*MODES, None, "ddp"]:
+        for changed in (False, True):
+            torch.manual_seed(rank)
+            model = add_base(nn.Linear(2, 1), changed and rank)
+            model.original_module = nn.Linear(2, 1).requires_grad_(False)  # as PEFT keeps of a fresh head
+            model.register_buffer("mask", torch.full((3, 2), bool(rank)).t())
+            with observe() as seen:
+                train_loop(model, settings)
+            assert not model.mask.any()
+            results.append(runs.weights(model).double().sum())
+            if rank == 0:
+                assert round(seen.sent / BASE_BYTES, 1) == changed, (settings, seen.sent)
+                assert ("weights on rented" in seen.text) == ("'base'" in seen.text) == changed
+                assert f"start     {'2 MB' if changed else '30 B'}" in seen.text
+    _check_ddp_options(rank)
+    return results
+
+
+def _check_ddp_options(rank):
+    model = add_base(nn.Linear(2, 1), rank)
+    DistributedDataParallel(model, init_sync=False)
+    model._ddp_params_and_buffers_to_ignore = ["base"]
+    model.register_buffer("packed", torch.zeros(1_250_000))
+    with observe() as seen:
+        DistributedDataParallel(model)
+    assert model.base[-1, -1] == 1 + rank and ("5 MB" in seen.text) == (rank == 0)
+    model.packed = torch.zeros(3, dtype=[torch.float16, torch.bfloat16][rank])
+    with pytest.raises(MismatchError, match="packed"):
+        DistributedDataParallel(model)
+    with pytest.raises(RuntimeError, match="DDP expects same model"):
+        DistributedDataParallel(nn.Linear(2, 1, bias=bool(rank)))
+
+
+def test_loops_and_ddp_scripts_send_only_the_weights_that_differ():
+    first, second = run(2, _weights_in_loops)
+    assert first == second
+
+
+def _weights_in_shards(rank):
+    become_machine(rank // 2)
+    cases = [(settings, True, False) for settings in (*MODES[:3], None)]
+    for settings, efficient, changed in [
+        *cases,
+        (GOSSIP, True, True),
+        (PLAIN, False, True),
+        (MODES[1], False, True),
+    ]:
+        own = sharded.accelerator(2, 2)
+        own.state.fsdp_plugin.cpu_ram_efficient_loading = efficient
+        attach(own, settings)
+        model = add_base(runs.model(), changed and rank >= 2)
+        if efficient and rank % 2:
+            model.base.zero_()  # transformers loads weights in a machine's first process only
+        with observe() as seen:
+            model, _ = own.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+        assert model.base.full_tensor().eq(1).all() and not model.base.requires_grad
+        assert ("weights on rented" in seen.text) == (changed and rank == (0 if efficient else 1))
+        if not changed:  # once inside each machine
+            assert round(seen.sent / BASE_BYTES, 1) == (rank % 2 == 0), (settings, seen.sent)
+
+
+def test_sharded_workers_send_only_the_weights_that_differ():
+    run(4, _weights_in_shards, timeout=60)
+
+
+def _trainers(rank, folder):
+    from peft import LoraConfig, get_peft_model
+
+    become_machine(rank)
+    for k, settings in enumerate(MODES):
+        steps = {"max_steps": 2, "save_strategy": "steps", "save_steps": 1, "eval_strategy": "steps"}
+        args = runs.DecentralizedTrainingArguments(**runs.settings(f"{folder}/{k}", **settings, **steps))
+        base = runs.model(n_positions=BASE_BYTES // 32)
+        torch.manual_seed(rank)
+        model = get_peft_model(base, LoraConfig(task_type="CAUSAL_LM", fan_in_fan_out=True))
+        own = runs.DecentralizedTrainer(model, args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(4))
+        with observe() as seen:
+            metrics = own.train().metrics
+            own.train(f"{folder}/{k}/checkpoint-1")
+        assert seen.sent < BASE_BYTES and "differ" not in seen.text, (settings, seen)
+        assert rank or metrics["sync_transfer_bytes"] == 8 * 16 * 4  # lora_A
+    for allowed in ([], ["data"]):
+        become_machine(rank, allowed)
+        own = runs.shallow_trainer(folder, **PLAIN, balance="3,1", max_steps=2)
+        own.train_dataset.ids[5, 0] ^= rank
+        own.eval_dataset = {"news": runs.Rows(9 - rank)}
+        own.processing_class = PreTrainedTokenizerFast(
+            tokenizer_object=Tokenizer(models.WordLevel({"ab"[rank]: 0}))
+        )
+        with observe() as seen:
+            own.train()
+        assert not own.plugin.handler.tally.is_balanced
+        if rank == 0:
+            assert ("--allow-different data" in seen.text) == (not allowed)
+            for part in ("24 rows each; see ids", "'news' has 8 rows on rented, but 9 on home", "tokenizer"):
+                assert seen.text.count(part) == 2 - len(allowed), seen.text
+
+
+def test_trainers_send_no_base_weights_and_name_other_data(tmp_path):
+    run(2, _trainers, str(tmp_path))
+
+
+def _data_in_loops(rank):
+    become_machine(rank)
+    for settings in (None, GOSSIP, PLAIN | {"balance": "3,1"}):
+        for is_late, changed in ((False, True), (True, True), (True, False)):
+            plugin, model = attach(own := accelerator(), settings), nn.Linear(2, 1)
+            loader = DataLoader(rows := torch.zeros(16, 2), 4)
+            rows[3] += changed and rank
+            with observe() as seen:
+                if rank == 0 and not changed:
+                    own.prepare(DataLoader(torch.ones(5, 2)))  # evaluates alone
+                loader = loader if is_late else own.prepare(loader)
+                model, optimizer = own.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+                loader = own.prepare(loader) if is_late else loader
+                balances = "balance" in (settings or ())
+                for batch in plugin.balance(loader) if balances else loader:
+                    own.backward(model(batch).mean())
+                    optimizer.step()
+            assert rank or seen.text.count("on rented") == 2 * changed, seen.text
+            assert not balances or plugin.handler.tally.is_balanced != changed
+
+
+def test_loops_name_other_data_whenever_the_loader_is_prepared():
+    run(2, _data_in_loops)
