@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import wraps
+from types import ModuleType
 from typing import Any
 
 Method = Callable[..., Any]
 
 
-def wrap_method(owner: type, name: str, wrapper: Method) -> None:
+def wrap_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
     """Replace the method ``name`` of the class ``owner`` by one that calls ``wrapper(original, self,
     ...)``.
     """

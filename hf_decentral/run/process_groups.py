@@ -6,6 +6,9 @@ they import what they need at their first call.
 
 from __future__ import annotations
 
+import inspect
+import os
+from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -14,11 +17,67 @@ from hf_decentral.run.methods import Method, wrap_method
 
 
 def patch_process_groups() -> None:
-    """Make the process groups of a tunnelled run connect through ssh's forwards."""
+    """Run barriers on each worker's own GPU, and connect the groups of a tunnelled run through ssh."""
     import torch.distributed as dist
 
+    if not dist.is_available():
+        return
+    wrap_method(dist.ProcessGroup, "barrier", _run_barrier_on_own_gpu)
     if read_launch_info().tunnel_port:
         wrap_method(dist.ProcessGroupGloo, "__init__", _init_gloo_on_forwarded_device)
+        wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
+
+
+def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> object:
+    """Name the GPU of a barrier where NCCL's guess, the global rank modulo the GPUs, is another worker's.
+
+    A wrong guess gives only some ranks a second communicator, and they hang.
+    """
+    import torch
+
+    options = kwargs.get("opts")
+    if options is not None and options.device == torch.device("cuda") and not options.device_ids:
+        gpus, rank = torch.cuda.device_count(), torch.distributed.get_rank()
+        if gpus and (local := int(os.environ.get("LOCAL_RANK", rank)) % gpus) != rank % gpus:
+            used = [gpu for gpu in range(gpus) if torch.cuda.memory_reserved(gpu)]
+            # GPU 0 is also the current one in a script that has selected none.
+            own = torch.cuda.current_device() or (used[0] if len(used) == 1 else local)
+            options.device, options.device_ids = torch.device("cuda", own), [own]
+    return original(*args, **kwargs)
+
+
+def _list_machines(ranks: Sequence[int], size: int) -> list[int]:
+    """Return the machine of each member of a new group; the default group names no ranks."""
+    if os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):  # as with --elastic
+        return [0] * size
+    machines = [machine for machine, workers in enumerate(read_launch_info().workers) for _ in range(workers)]
+    return [machines[rank] for rank in ranks or range(size)]
+
+
+def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, object]:
+    """Create a process group as torch does, but a staged one where NCCL would span machines."""
+    from torch.distributed import distributed_c10d as c10d
+
+    from hf_decentral.transport.staged import STAGED_BACKEND
+
+    given = inspect.signature(original).bind(*args, **kwargs).arguments
+    asked, machines = given["backend"], _list_machines(given["global_ranks_in_group"], given["group_size"])
+    if len(set(machines)) > 1 and "nccl" in str(c10d.BackendConfig(asked)):
+        if STAGED_BACKEND not in c10d.Backend.backend_list:
+            c10d.Backend.register_backend(STAGED_BACKEND, _create_staged_group, True, ["cpu", "cuda"])
+        # With a device_id, torch would make later groups by splitting this one's NCCL communicator.
+        given |= {"backend": STAGED_BACKEND, "device_id": None}
+    group, store = original(**given)
+    if given["backend"] != asked and group in c10d._world.pg_map:
+        c10d._world.pg_map[group] = asked, store  # which later groups inherit, and get_backend() returns
+    return group, store
+
+
+def _create_staged_group(group: Any, nccl_options: object) -> object:
+    from hf_decentral.transport.staged import StagedGroup
+
+    machines = _list_machines(group.global_ranks_in_group, group.group_size)
+    return StagedGroup(group.store, group.group_rank, machines, group.timeout)
 
 
 def _init_gloo_on_forwarded_device(

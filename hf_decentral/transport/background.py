@@ -47,6 +47,32 @@ class BackgroundThread:
         self._queue.put((future, work))
         return future.result
 
+    def submit_for(
+        self, like: torch.Tensor | None, work: Callable[[], T], lane: int | None = None
+    ) -> Callable[..., T]:
+        """Queue a job that computes on the device of ``like``, and may block.
+
+        On a GPU it runs on the side stream ``lane``, once the current stream's kernels are done. It ends when
+        its own are, so any stream may use its results.
+        """
+        if like is None or not like.is_cuda:
+            return self.submit(work)
+        device = like.device
+        inputs, done = (torch.cuda.Event(blocking=True) for _ in range(2))  # type: ignore[no-untyped-call]
+        inputs.record(torch.cuda.current_stream(device))
+
+        def run() -> T:
+            torch.cuda.set_device(device)
+            inputs.synchronize()  # wait_event would hold back the jobs of other threads on this stream
+            with torch.cuda.stream(_get_stream(device.index, lane)):
+                try:
+                    return work()
+                finally:
+                    done.record()
+                    done.synchronize()
+
+        return self.submit(run)
+
     def close(self) -> None:
         """Stop the thread once its queued jobs are done, as garbage collection also does. A later job starts
         a new thread.
@@ -76,6 +102,11 @@ def _get_stream(device: int, lane: int | None) -> torch.cuda.Stream:
 def get_side_stream(device: torch.device) -> torch.cuda.Stream:
     """Return the CUDA side stream on which fault-tolerant training communicates with other hosts."""
     return _get_stream(device.index or 0, 0)
+
+
+def get_copy_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return the CUDA side stream that only copies what gloo has received to the GPU."""
+    return _get_stream(device.index or 0, -1)
 
 
 def is_on_gossip_stream() -> bool:

@@ -3,7 +3,7 @@
 A reduction yields an :class:`CollectiveRequest` and is sent what arrived, so it reads from top to bottom
 although many are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread
 for CPU tensors, a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one
-before is decoded.
+before is decoded. CUDA tensors in staged groups need threads too, since waiting for them blocks.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from hf_decentral.transport.background import BackgroundThread, run_on_side_stre
 from hf_decentral.transport.exchange import DeadlineWaiter
 from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.transport.lost import WorkerStatusStore
+from hf_decentral.transport.staged import StagedGroup, get_staged_backend
 
 _serial = count()
 
@@ -99,6 +100,7 @@ class CollectivePipeline:
         self, groups: Mapping[CollectiveKind, Any], waiter: DeadlineWaiter, peers: tuple[int, ...]
     ) -> None:
         self._groups, self._waiter, self._peers = dict(groups), waiter, peers
+        self._staged = isinstance(groups[CollectiveKind.SCATTER], StagedGroup)
         self.partners = peers
         axes = [
             groups[hop] for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE) if hop in groups
@@ -118,15 +120,14 @@ class CollectivePipeline:
         machines = group_by_host(workers, hosts)
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
+        staged = get_staged_backend()  # for all hops that a thread starts, which must not call NCCL
         groups = {
-            hop: layout.new_group(zip(*machines, strict=True), timeout)
+            hop: layout.new_group(zip(*machines, strict=True), timeout, staged)
             for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
         }
         if len(machines) < workers:
-            groups |= {
-                hop: layout.new_group(machines, timeout)
-                for hop in (CollectiveKind.SCATTER_INSIDE, CollectiveKind.GATHER_INSIDE)
-            }
+            groups[CollectiveKind.SCATTER_INSIDE] = layout.new_group(machines, timeout)
+            groups[CollectiveKind.GATHER_INSIDE] = layout.new_group(machines, timeout, staged)
         if len(layout.ranks) > 1:
             groups[CollectiveKind.GATHER_SHARDS] = create_groups_and_get_own(layout.ranks_by_worker, timeout)
         notes = WorkerStatusStore(me, f"gradients{next(_serial)}.{layout.shard}")
@@ -165,16 +166,19 @@ class CollectivePipeline:
         ``like``.
         """
         previous: Callable[..., _PendingCollective | None] | None = None
+        blocks = self._staged or not like.is_cuda
         for lane, thread in enumerate(self._threads):
             stage = partial(self._start_next_collective, collectives, previous)
-            previous = done = run_on_side_stream(stage, lane) if like.is_cuda else thread.submit(stage)
-        if like.is_cuda:
-            self._pending.append(partial(self._waiter.time_stream_wait, done))
-        else:
-            self._pending.append(partial(self._waiter.wait_for_job, done, self._peers))
+            if like.is_cuda and (lane == 0 or not blocks):  # the first stage waits for nothing
+                previous = done = run_on_side_stream(stage, lane)
+            else:
+                previous = done = thread.submit_for(like, stage, lane=1)
+        if blocks:
+            done = partial(self._waiter.wait_for_job, done, self._peers)
+        self._pending.append(partial(self._waiter.time_stream_wait, done) if like.is_cuda else done)
 
     def wait(self) -> None:
-        """Wait for all reductions; with CUDA tensors only the current stream waits.
+        """Wait for all reductions; under NCCL only the current stream waits.
 
         Raises:
             PeerLost: a worker did not answer.
@@ -217,7 +221,9 @@ class CollectivePipeline:
         """Advance a reduction's generator by one collective: wait for the previous one, pass its result in,
         and start the one that is yielded next. Return None when the generator ends.
         """
-        if self._lost is not None:  # or each queued chunk would wait for a deadline of its own
+        # Or each queued chunk would wait for a deadline of its own. With staged groups the first hop starts
+        # anyway, since the host's other GPUs may be waiting for it in NCCL.
+        if self._lost is not None and (previous or not self._staged):
             raise self._lost
         try:
             flight = previous() if previous else None

@@ -146,7 +146,9 @@ class DeadlineWaiter:
         """Call a function that makes the current CUDA stream wait, and time that wait on the GPU."""
         before, after = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
         before.record()
+        counted = self._seconds
         result = wait()
+        self._seconds = counted  # the GPU may have computed while this thread was blocked
         after.record()
         self._stalls.append((before, after))
         self._add_finished_stream_waits()

@@ -20,6 +20,7 @@ from hf_decentral import network
 from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.transport.messages import gather
+from hf_decentral.transport.staged import get_staged_backend
 from hf_decentral.transport.tunnel import is_tunnelled
 
 if TYPE_CHECKING:
@@ -67,7 +68,8 @@ class TransportGroups:
             mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
             rounds: whether to create the group for gossip messages too.
         """
-        backend, all_workers = get_backend_string_with_gloo(), range(len(layout.ranks_by_worker))
+        backend = get_staged_backend() or get_backend_string_with_gloo()
+        all_workers = range(len(layout.ranks_by_worker))
         config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
         shared = None
         if "cpu:gloo" in config and "nccl" in config:

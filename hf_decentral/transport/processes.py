@@ -345,8 +345,8 @@ class ProcessTransport:
             return [((j,), call(box, None, group, tag, j)) for call, box, j in calls]
 
     def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
-        if self._nccl and like.is_cuda:
-            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=True))
+        if like.is_cuda:
+            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._nccl))
         else:
             self._waiter.wait(waits, step)
 
@@ -373,7 +373,9 @@ class ProcessTransport:
         """
         if self._nccl and (like is None or like.is_cuda):
             return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
-        return partial(self._waiter.wait_for_job, self._background.submit(work), self._list_other_workers())
+        job = self._background.submit_for(like, work)
+        wait = partial(self._waiter.wait_for_job, job, self._list_other_workers())
+        return partial(self._run_and_time_stream_wait, wait) if like is not None and like.is_cuda else wait
 
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
