@@ -109,7 +109,7 @@ else:
         os.dup2(os.open({folder!r} + "/log", os.O_CREAT | os.O_WRONLY), 1)
         os.dup2(1, 2)
         os.closerange(3, 1024)
-        os.execve({python!r}, [{python!r}, "-m", "tests.warm", {parent!r}], {environment!r})
+        os.execve({python!r}, [{python!r}, "-m", {server!r}, {parent!r}], {environment!r})
     listener.close()
     os.rename({folder!r} + "/binding", {folder!r} + "/socket")
 while True:
@@ -155,24 +155,26 @@ os._exit(code)
 """
 
 
-def _prepare() -> None:
-    """Write the program; nothing is imported before somebody starts it."""
+def write_program(folder: Path, server: str = "tests.warm") -> str:
+    """Write a program like ``PYTHON`` and return its path. Its first start runs the module ``server``."""
     environment = {
         **{name: value for name, value in os.environ.items() if name not in ("RANK", "WORLD_SIZE")},
         "OMP_NUM_THREADS": "1", "HF_HOME": HF_HOME, "HF_HUB_OFFLINE": "1", "CUDA_VISIBLE_DEVICES": "",
-        "TORCH_CPP_LOG_LEVEL": "ERROR", "WARM_FOLDER": str(FOLDER),
+        "TORCH_CPP_LOG_LEVEL": "ERROR", "WARM_FOLDER": str(folder),
         "PYTHONPATH": os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))),
     }  # fmt: skip
-    (FOLDER / "processes").mkdir()
-    Path(PYTHON).write_text(
+    (folder / "processes").mkdir(parents=True)
+    program = folder / "python"
+    program.write_text(
         STAND_IN.format(
-            python=sys.executable, folder=str(FOLDER), parent=str(os.getpid()), environment=environment,
-            forwarded=FORWARDED,
+            python=sys.executable, folder=str(folder), parent=str(os.getpid()), environment=environment,
+            forwarded=FORWARDED, server=server,
         )
     )  # fmt: skip
-    Path(PYTHON).chmod(0o700)
+    program.chmod(0o700)
     owner = os.getpid()
-    atexit.register(lambda: os.getpid() == owner and shutil.rmtree(FOLDER, ignore_errors=True))
+    atexit.register(lambda: os.getpid() == owner and shutil.rmtree(folder, ignore_errors=True))
+    return str(program)
 
 
 class Fork:
@@ -491,6 +493,6 @@ if __name__ == "__main__":
     _end(code)
 else:
     if "WARM_FOLDER" not in os.environ:
-        _prepare()
+        write_program(FOLDER)
         os.environ["WARM_FOLDER"] = str(FOLDER)  # for the workers of pytest-xdist, which share one server
     _show_families()

@@ -1,0 +1,63 @@
+"""Count what happens on the virtual GPUs in each optimizer step, and report it."""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import sys
+from collections import Counter
+from pathlib import Path
+
+from tests.virtual_gpu.build import TORCH
+
+FINDINGS = ("race", "reuse", "foreign")
+MARK = "[virtual GPU"
+steps: list[Counter[str]] = [Counter()]
+_printed: set[str] = set()
+
+
+def note(kind: str, what: str) -> None:
+    """Count an event under the innermost line outside torch, and print each finding once."""
+    frame = sys._getframe().f_back
+    while frame and frame.f_code.co_filename.startswith((str(TORCH), __file__)):
+        frame = frame.f_back
+    where = f"{'/'.join(frame.f_code.co_filename.split('/')[-3:])}:{frame.f_lineno}" if frame else "autograd"
+    if kind == "kernel":
+        what, index = what.rsplit(" cuda:")
+        if index != os.environ.get("LOCAL_RANK", index):
+            note("foreign", f"cuda:{index}")
+    key = f"{kind}|{what}|{where}"
+    steps[-1][key] += 1
+    if kind in FINDINGS and key not in _printed:
+        _printed.add(key)
+        print(f"{MARK}, rank {os.environ.get('RANK')}] {kind}: {what} at {where}", file=sys.stderr)
+
+
+def end_step(live_bytes: int, peak_bytes: int) -> None:
+    steps[-1].update(live=live_bytes, peak=peak_bytes)
+    steps.append(Counter())
+
+
+def count(step: Counter[str], kind: str) -> int:
+    return sum(number for key, number in step.items() if key.startswith(kind))
+
+
+def write_log(folder: Path) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / f"rank{os.environ.get('RANK', '')}-{os.getpid()}.json").write_text(json.dumps(steps[:-1]))
+
+
+def print_report(folder: Path) -> None:
+    for file in sorted(folder.glob("*.json")):
+        log: list[Counter[str]] = [Counter(step) for step in json.loads(file.read_text())]
+        steady, whole = log[2:-1] or log, sum(log, Counter[str]())
+        kinds = ("kernel", "nccl", "sync", "live", "peak")
+        medians = {kind: statistics.median(count(step, kind) for step in steady) for kind in kinds}
+        print(f"{file.stem}: {len(log) - 1} steps, median {medians}")
+        print(f"    peak {max(step['peak'] for step in log)}, {count(whole, 'communicator')} communicators")
+        for key in sorted(whole):
+            if key.startswith("sync") and (number := statistics.median(step[key] for step in steady)):
+                print(f"    {number:g} a step: {key}")
+            elif key.startswith(FINDINGS):
+                print(f"    {whole[key]} in all: {key}")
