@@ -9,8 +9,9 @@ from dataclasses import asdict, dataclass, field
 VARIABLE = "HF_DECENTRAL_LAUNCH"
 FOLDER_VARIABLE = "HF_DECENTRAL_LAUNCH_FOLDER"
 """Names a temporary folder that a machine's launcher and workers share."""
+FORWARD_ATTEMPTS = 8
 FORWARD_REQUESTS = "hf_decentral/launch/forwards"
-"""The store's key for lines of ``MACHINE PORT ID``. ``KEY/LINE`` gets the answer: nothing, or a problem."""
+"""The store's key for lines of ``SSH_INDEX PORT ID``. ``KEY/LINE`` gets the answer: nothing, or a problem."""
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,7 @@ class LaunchInfo:
         allowed: the values of ``--allow-different``.
         attached: whether this machine's output is shown on the first machine, as under ``--ssh``.
         tunnel_port: the loopback port of the launchers' store if all traffic goes through ssh, else 0.
+        ssh_index: this machine's position in ``--ssh``, from 1; otherwise 0.
     """
 
     names: list[str] = field(default_factory=list)
@@ -32,6 +34,7 @@ class LaunchInfo:
     allowed: list[str] = field(default_factory=list)
     attached: bool = False
     tunnel_port: int = 0
+    ssh_index: int = 0
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable from which :func:`read_launch_info` reads this description."""

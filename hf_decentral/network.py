@@ -12,6 +12,7 @@ import re
 import socket
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import psutil
@@ -42,14 +43,15 @@ def join_host_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def parse_ip(address: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Parse a numeric address; one of IPv4 that is written as IPv6 becomes IPv4."""
     parsed = ipaddress.ip_address(address.partition("%")[0])
     return getattr(parsed, "ipv4_mapped", None) or parsed
 
 
 def is_loopback(address: str) -> bool:
     """Return whether a numeric address is one that only this host can reach."""
-    return _parse_ip(address).is_loopback
+    return parse_ip(address).is_loopback
 
 
 def get_local_address_for_host(host: str) -> str:
@@ -62,15 +64,15 @@ def get_local_address_for_host(host: str) -> str:
     family, kind, _, _, target = candidates[0]  # IPv4 first
     with socket.socket(family, kind) as probe:
         probe.connect(target)
-        return str(_parse_ip(probe.getsockname()[0]))
+        return str(parse_ip(probe.getsockname()[0]))
 
 
 def find_interface(address: str) -> str | None:
     """Return the name of the interface that has this numeric address, if there is one."""
-    wanted = _parse_ip(address)
+    wanted = parse_ip(address)
     for name, entries in psutil.net_if_addrs().items():
         for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6) and _parse_ip(entry.address) == wanted:
+            if entry.family in (socket.AF_INET, socket.AF_INET6) and parse_ip(entry.address) == wanted:
                 return str(name)
     return "lo" if wanted.is_loopback else None
 
@@ -86,6 +88,22 @@ def list_addresses(interface: str | None = None) -> list[str]:
     found = (entries for name, entries in psutil.net_if_addrs().items() if interface in (None, name))
     families = (socket.AF_INET, socket.AF_INET6)
     return sorted({entry.address for entries in found for entry in entries if entry.family in families})
+
+
+def _list_connections(process: psutil.Process) -> list[Any]:
+    return list((getattr(process, "net_connections", None) or process.connections)("tcp"))  # psutil 6, 5
+
+
+def list_listening_ports(process: psutil.Process | None = None) -> set[int]:
+    """Return the TCP ports at which a process listens; by default this one."""
+    connections = _list_connections(process or psutil.Process())
+    return {found.laddr.port for found in connections if found.status == psutil.CONN_LISTEN}
+
+
+def list_peer_addresses(port: int) -> set[str]:
+    """Return the remote addresses of this process's connections to or from a port."""
+    connections = [found for found in _list_connections(psutil.Process()) if found.raddr]
+    return {str(parse_ip(c.raddr.ip)) for c in connections if port in (c.laddr.port, c.raddr.port)}
 
 
 def gloo_binds_loopback() -> bool:
@@ -109,7 +127,7 @@ def configure_socket_ifname() -> None:
     if one_host or not os.environ.get("MASTER_ADDR"):
         return
     named = {name: os.environ.get(name) for name in INTERFACE_VARIABLES}
-    named["NCCL_SOCKET_IFNAME"] = named["NCCL_SOCKET_IFNAME"] or read_nccl_conf_interface()
+    named["NCCL_SOCKET_IFNAME"] = read_nccl_setting("NCCL_SOCKET_IFNAME")
     if all(named.values()):
         return
     given = next(filter(None, named.values()), "").removeprefix("=")
@@ -120,11 +138,13 @@ def configure_socket_ifname() -> None:
         os.environ.update({k: v for k, v in make_socket_ifname_vars(str(interface)).items() if not named[k]})
 
 
-def read_nccl_conf_interface() -> str | None:
-    """Return the interface that NCCL's configuration files set, if any. The environment overrides it."""
+def read_nccl_setting(name: str) -> str | None:
+    """Return what the environment, or else NCCL's configuration files, set one of its variables to."""
+    if os.environ.get(name):
+        return os.environ[name]
     for path in (os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"):
         with suppress(OSError):
-            if found := re.search(r"^NCCL_SOCKET_IFNAME=(\S+)", Path(path).read_text(errors="replace"), re.M):
+            if found := re.search(rf"^{name}=(\S+)", Path(path).read_text(errors="replace"), re.M):
                 return found[1]
     return None
 
@@ -147,12 +167,11 @@ def _find_launcher_address() -> str | None:
     (a parent process); None if it has no such connection.
     """
     for parent in psutil.Process().parents():
-        # psutil 6 renamed the method.
-        connections = (getattr(parent, "net_connections", None) or parent.connections)("tcp")
+        connections = _list_connections(parent)
         remote = [found for found in connections if found.raddr and not is_loopback(found.laddr.ip)]
         if remote:
             remote.sort(key=lambda found: str(found.laddr.port) != os.environ.get("MASTER_PORT"))
-            return str(_parse_ip(remote[0].laddr.ip))
+            return str(parse_ip(remote[0].laddr.ip))
         if connections:
             break  # all hosts are on this machine
     return None

@@ -81,7 +81,7 @@ NO_MATTER = (
     "PYTHONPATH", "PYTHONUNBUFFERED", "HF_HUB_OFFLINE", "TORCH_CPP_LOG_LEVEL",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "HF_DECENTRAL_SAVE_ON_SIGNAL",
     "HF_DECENTRAL_RUNNING", "HF_DECENTRAL_BENCH", "HF_DECENTRAL_AUTORUN", "HF_DECENTRAL_MNIST",
-    "HF_DECENTRAL_LAUNCH", "HF_DECENTRAL_LAUNCH_FOLDER",
+    "HF_DECENTRAL_LAUNCH", "HF_DECENTRAL_SSH", "HF_DECENTRAL_LAUNCH_FOLDER",
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
@@ -235,7 +235,15 @@ def _show_families() -> None:
             process: forks.get(process) or forks.get(above) or above for process, above in parents().items()
         }
 
-    linux.Process.ppid, psutil._ppid_map = ppid, ppid_map
+    def children(self: Any, recursive: bool = False) -> list[Any]:
+        return [
+            child
+            for child in below(psutil.Process(_stand_in(self.pid) or self.pid), recursive)
+            if child != self
+        ]
+
+    below = psutil.Process.children
+    linux.Process.ppid, psutil._ppid_map, psutil.Process.children = ppid, ppid_map, children
 
 
 # --- the server ---

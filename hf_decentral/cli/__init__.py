@@ -8,10 +8,15 @@ from __future__ import annotations
 import sys
 
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.launch import SSH_TASK_FLAG
 
 
 def main() -> None:
     """Run the command in ``sys.argv``; print this package's errors without a traceback."""
+    if sys.argv[1:2] == [SSH_TASK_FLAG]:
+        from hf_decentral.launch.ssh_tasks import TASKS
+
+        return TASKS[sys.argv[2]]()
     from hf_decentral.cli.app import build_app  # keeps `import hf_decentral.cli` fast
 
     try:

@@ -19,7 +19,7 @@ import typer
 from rich.console import Console
 from typer.core import TyperCommand, TyperGroup
 
-from hf_decentral.launch.versions import get_package_versions
+from hf_decentral.launch.versions import get_library_versions, get_package_versions
 
 console = Console()
 """Prints results to stdout."""
@@ -60,13 +60,22 @@ def _field_to_typer_parameter(field: Field[Any], field_type: Any) -> inspect.Par
 
 
 class _HelpWithoutMetavarMixin:
-    """A mixin that lists ``--help`` without the ``<bool>`` that typer appends to every switch."""
+    """A mixin that lists ``--help`` without typer's ``<bool>``, and suggests no hidden flag for a typo."""
 
     def get_help_option(self, context: Any) -> Any:
         option = super().get_help_option(context)  # type: ignore[misc]
         if option is not None:
             option.metavar = ""
         return option
+
+    def parse_args(self, context: Any, words: list[str]) -> Any:
+        try:
+            return super().parse_args(context, words)  # type: ignore[misc]
+        except Exception as error:  # its class is click's or typer's own, by version
+            if suggested := getattr(error, "possibilities", None):
+                hidden = {o for p in context.command.params if getattr(p, "hidden", False) for o in p.opts}
+                suggested[:] = [flag for flag in suggested if flag not in hidden]
+            raise
 
 
 def _subclass_without_help_metavar(command_class: type[Any]) -> Any:
@@ -101,10 +110,11 @@ def _normalize_flag(flag: str) -> str:
 
 def _print_version(requested: bool) -> None:
     if requested:
-        console.out(
-            "\n".join(f"{name} {version}" for name, version in get_package_versions().items()),
-            highlight=False,
-        )
+        from hf_decentral.launch.nccl import find_nccl_version
+
+        versions = get_package_versions() | get_library_versions()
+        lines = [*(f"{name} {version}" for name, version in versions.items()), find_nccl_version()]
+        console.out("\n".join(filter(None, lines)), highlight=False)
         raise typer.Exit
 
 

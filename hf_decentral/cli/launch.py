@@ -19,12 +19,13 @@ _ANY_MACHINE_PANEL = {"rich_help_panel": "On any machine"}
 
 @dataclass(frozen=True)
 class LaunchCommand:
-    """Train a script on several machines, with one command on each.
+    """Train a script on several machines.
 
-    Start with `hf-decentral launch --machines 2 train.py ARGS`, which prints the command for the others. The
-    script needs no change. Gradients cross the network in 4 bits; with --optim accumadam the workers gossip.
+    `hf-decentral launch --ssh HOST train.py ARGS` starts the other machine too, and needs only its ssh port.
+    `hf-decentral launch --machines 2 train.py ARGS` prints the command for it instead. The script needs no
+    change. Gradients cross the network in 4 bits; with --optim accumadam the workers gossip.
 
-    Nothing is authenticated or encrypted: use a private network or a VPN.
+    Outside the ssh tunnel nothing is authenticated or encrypted: use a private network.
     """
 
     command: list[str] = option(
@@ -45,6 +46,12 @@ class LaunchCommand:
     ssh_command: str = option(
         "The ssh client, with its flags.", "ssh", metavar="COMMAND", **_FIRST_MACHINE_PANEL
     )
+    tunnel: bool = option(
+        "Send everything through ssh. Default: if the machines cannot connect, or meet on public addresses.",
+        False,
+        **_FIRST_MACHINE_PANEL,
+    )
+    no_tunnel: bool = option("Connect the machines of --ssh directly.", False, **_FIRST_MACHINE_PANEL)
     elastic: bool = option(
         "Keep training when a machine is lost, and let it rejoin.", False, **_FIRST_MACHINE_PANEL
     )
@@ -55,7 +62,7 @@ class LaunchCommand:
         f"Port to listen on; 0 picks a free one. Default: {PORT}.", metavar="PORT", **_FIRST_MACHINE_PANEL
     )
     allow_different: str = option(
-        "What may differ between machines: versions, script, arguments.",
+        "What may differ between machines: versions, script, arguments, data.",
         "",
         metavar="WHAT,...",
         **_FIRST_MACHINE_PANEL,
@@ -84,6 +91,12 @@ class LaunchCommand:
     )
     set: list[str] | None = option(
         "Any other setting, as look_ahead=0.", metavar="NAME=VALUE", **_SETTINGS_PANEL
+    )
+    config_file: str = option(
+        "A file of `accelerate launch`, for FSDP2, mixed precision and settings.",
+        "",
+        metavar="FILE",
+        **_ANY_MACHINE_PANEL,
     )
     module: bool = option(
         "SCRIPT is a module, as after `python -m`.", False, short="-m", **_ANY_MACHINE_PANEL

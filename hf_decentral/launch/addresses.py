@@ -18,8 +18,9 @@ from hf_decentral.network import (
     find_interface,
     get_local_address_for_host,
     join_host_port,
+    list_listening_ports,
     make_socket_ifname_vars,
-    read_nccl_conf_interface,
+    read_nccl_setting,
     split_host_port,
 )
 
@@ -57,7 +58,7 @@ def format_endpoints(endpoints: Sequence[Endpoint]) -> str:
     return ",".join(join_host_port(*endpoint) for endpoint in endpoints)
 
 
-def _list_interface_addresses(interface: str) -> list[str]:
+def list_interface_addresses(interface: str) -> list[str]:
     """Return an interface's addresses, IPv4 first, without link-local IPv6 ones."""
     entries = sorted(psutil.net_if_addrs().get(interface, []), key=lambda entry: entry.family)
     found = [entry.address for entry in entries if entry.family in (socket.AF_INET, socket.AF_INET6)]
@@ -67,14 +68,14 @@ def _list_interface_addresses(interface: str) -> list[str]:
 def get_socket_ifname_address() -> str | None:
     """Return the address of the interface in ``GLOO_SOCKET_IFNAME``, else ``NCCL_SOCKET_IFNAME``, or None."""
     gloo, nccl = (os.environ.get(name, "").split(",")[0] for name in INTERFACE_VARIABLES)
-    if gloo and not _list_interface_addresses(gloo):
+    if gloo and not list_interface_addresses(gloo):
         raise SettingsError(
             f"GLOO_SOCKET_IFNAME={gloo!r} is set, but this machine has no address on such an interface",
-            f"expected one of {', '.join(filter(_list_interface_addresses, psutil.net_if_addrs()))}",
+            f"expected one of {', '.join(filter(list_interface_addresses, psutil.net_if_addrs()))}",
             "unset it: the launcher then finds the interface",
         )
     # NCCL's variable may also hold a prefix or an exclusion, which name no single interface.
-    return next(iter(_list_interface_addresses(gloo or nccl.removeprefix("="))), None)
+    return next(iter(list_interface_addresses(gloo or nccl.removeprefix("="))), None)
 
 
 def choose_training_address(source_address: str) -> str:
@@ -84,7 +85,7 @@ def choose_training_address(source_address: str) -> str:
     address of the interface that has ``source_address``, the local address used to reach the other machines.
     """
     return get_socket_ifname_address() or next(
-        iter(_list_interface_addresses(find_interface(source_address) or "")), source_address
+        iter(list_interface_addresses(find_interface(source_address) or "")), source_address
     )
 
 
@@ -92,7 +93,7 @@ def make_default_socket_ifname_vars(address: str) -> dict[str, str]:
     """Return the variables that bind gloo and NCCL to this address, except those that the user has set."""
     interface = find_interface(address)
     variables = make_socket_ifname_vars(interface) if interface else {}
-    if read_nccl_conf_interface():
+    if read_nccl_setting("NCCL_SOCKET_IFNAME"):
         variables.pop("NCCL_SOCKET_IFNAME", None)
     return {name: value for name, value in variables.items() if not os.environ.get(name)}
 
@@ -105,7 +106,7 @@ def list_reachable_addresses() -> list[str]:
     with suppress(OSError):
         default = get_local_address_for_host(_OUTSIDE_ADDRESS)
     up = [name for name, stats in psutil.net_if_stats().items() if stats.isup and name != "lo"]
-    first = {name: addresses[0] for name in up if (addresses := _list_interface_addresses(name))}
+    first = {name: addresses[0] for name in up if (addresses := list_interface_addresses(name))}
     found = [a for name, a in first.items() if a == default or not name.startswith(_LOCAL_INTERFACES)]
     found.sort(key=lambda address: (ipaddress.ip_address(address).is_global, address != default))
     return found or list(first.values()) or ["127.0.0.1"]
@@ -127,12 +128,22 @@ def open_listener(address: str, port: int) -> socket.socket:
         ) from error
 
 
-def reserve_port() -> socket.socket:
-    """Return a socket that holds a free port. It does not listen, so a server can bind the same port."""
-    holder = socket.socket()
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    holder.bind(("", 0))
-    return holder
+def find_prefix_length(address: str) -> int:
+    """Return the bits of the subnet mask of one of this machine's addresses."""
+    entries = (entry for entries in psutil.net_if_addrs().values() for entry in entries)
+    mask = next((entry.netmask for entry in entries if entry.address == address), None)
+    return (
+        int(ipaddress.ip_address(mask)).bit_count() if mask else ipaddress.ip_address(address).max_prefixlen
+    )
+
+
+def is_port_of_this_launch(port: int) -> bool:
+    """Return whether this process or one of its descendants listens at a port."""
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with suppress(psutil.Error):
+            if port in list_listening_ports(process):
+                return True
+    return False
 
 
 def describe_socket_error(error: OSError) -> str:

@@ -6,10 +6,13 @@ import secrets
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from hf_decentral.errors import DecentralizedError
 from hf_decentral.launch.addresses import REFUSED, choose_training_address, find_reachable_endpoint
+from hf_decentral.launch.checks import combine_errors, find_mismatches
 from hf_decentral.launch.messages import (
     ConnectionTestRequest,
     JoinRequest,
@@ -19,9 +22,10 @@ from hf_decentral.launch.messages import (
     RunAnnouncement,
     RunFullNotice,
 )
+from hf_decentral.launch.nccl import is_rdma_address
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, LauncherSession
-from hf_decentral.network import find_interface, get_local_address_for_host, is_loopback
+from hf_decentral.network import LOOPBACK, find_interface, get_local_address_for_host, is_loopback
 
 _REPLACE_SECONDS = 4.0  # after this silence, a joining machine may take the slot
 _SUSPECT_SECONDS = 2.0
@@ -32,9 +36,13 @@ class MachineAdmitter:
     """Admits machines to the run, and removes those whose heartbeats stop. Runs on the first machine."""
 
     def __init__(
-        self, session: LauncherSession, offer: RunAnnouncement, first: MachineInfo, port: int
+        self,
+        session: LauncherSession,
+        offer: RunAnnouncement,
+        first: MachineInfo,
+        report_refusal: Callable[[MachineInfo, DecentralizedError], None],
     ) -> None:
-        self._session, self._offer, self._first, self._port = session, offer, first, port
+        self._session, self._offer, self._first, self._report_refusal = session, offer, first, report_refusal
         self._waiting: dict[str, tuple[MachineInfo, float]] = {}
         self._decided: set[str] = set()  # already accepted or refused; the log may not show it yet
         self._lost: set[str] = set()
@@ -55,10 +63,18 @@ class MachineAdmitter:
         if len(state.checks) < self._checks:
             return
         joins = [join for join in state.joins.values() if join.sender not in self._decided]
+        joins = [join for join in joins if not self._refuse_if_different(join.machine)]
         if not state.checks:
             self._admit_initial_machines(joins[: self._offer.machines - 1])
         elif joins:
             self._admit_during_training(joins[0])
+
+    def _refuse_if_different(self, machine: MachineInfo) -> bool:
+        if problems := find_mismatches(self._offer, self._first, machine):
+            error = combine_errors(problems)
+            self._announce_admit_or_drop(RunFullNotice(self._first.id, machine.id, str(error)), machine.id)
+            self._report_refusal(machine, error)
+        return bool(problems)
 
     def _get_heartbeat_timeout(self, machine: str) -> float:
         state = self._session.state
@@ -115,9 +131,15 @@ class MachineAdmitter:
         )
         if missing:
             return
-        first = replace(self._first, address=_choose_advertised_address(join_requests))
+        address = LOOPBACK if self._first.tunnelled else _choose_advertised_address(join_requests)
+        first = replace(
+            self._first, address=address, rdma=is_rdma_address(self._first.nccl_address or address)
+        )
+        with suppress(ValueError):  # not an address
+            mapped = (join.dialed for join in join_requests if find_interface(join.dialed) is None)
+            first = replace(first, mapped_from=next(mapped, ""))
         # Not by arrival: a machine that resumes from its own disk needs the rank that it had.
-        others = sorted((join.machine for join in join_requests), key=lambda m: (m.host, m.address, m.folder))
+        others = sorted((join.machine for join in join_requests), key=_identify)
         machines = [replace(machine, rank=rank) for rank, machine in enumerate([first, *others])]
         self._start_connection_tests(machines, [machine.id for machine in machines])
 
@@ -131,7 +153,7 @@ class MachineAdmitter:
         if waiting_note and time.monotonic() > self._remind_at:
             self._remind_at += 5 * _REMIND_SECONDS
             print_message(
-                f"{waiting_note.strip()} If one was started, allow TCP port {self._port} "
+                f"{waiting_note.strip()} If one was started, allow TCP port {self._session.port} "
                 "in this one's firewall."
             )
 
@@ -142,7 +164,7 @@ class MachineAdmitter:
         waited = time.monotonic() - asked_at
         present = state.list_present_machines()
         free = sorted(set(range(self._offer.machines)) - {other.rank for other in present})
-        is_open = self._offer.elastic and 2 * len(state.done) <= self._offer.machines
+        is_open = self._offer.elastic and not state.has_majority_finished()
         # A launcher that was killed a moment ago still counts as present. It may be this machine's own.
         silent = [
             other.id for other in present[1:] if self._session.log.seconds_since_heartbeat(other.id) > 1
@@ -152,19 +174,17 @@ class MachineAdmitter:
                 self._drop_if_heartbeat_expired(other, _REPLACE_SECONDS)
         elif is_open and free:
             former = [
-                m.rank for m in state.machines.values() if m.rank in free and _is_same_machine(machine, m)
+                m.rank
+                for m in state.machines.values()
+                if m.rank in free and _identify(machine) == _identify(m)
             ]
             self._start_connection_tests([*present, replace(machine, rank=(former or free)[0])], [machine.id])
         else:
             self._announce_admit_or_drop(RunFullNotice(self._first.id, machine.id), machine.id)
 
 
-def _is_same_machine(machine: MachineInfo, other_machine: MachineInfo) -> bool:
-    return (machine.host, machine.address, machine.folder) == (
-        other_machine.host,
-        other_machine.address,
-        other_machine.folder,
-    )
+def _identify(machine: MachineInfo) -> tuple[str, str, str, int]:
+    return machine.host, machine.address, machine.folder, machine.ssh_index
 
 
 def _choose_advertised_address(join_requests: list[JoinRequest]) -> str:

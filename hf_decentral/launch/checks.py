@@ -19,6 +19,7 @@ from hf_decentral.launch.messages import (
 )
 from hf_decentral.launch.output import escape_control_characters, format_count, format_table
 from hf_decentral.launch.probe import STALLS
+from hf_decentral.launch.script import FOLDER
 from hf_decentral.launch.settings import FILES
 
 AllLinks = Mapping[str, Mapping[str, ConnectionTestResult]]
@@ -37,7 +38,8 @@ def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -
     for machine in test_request.machines:
         link = from_first.get(machine.id, ConnectionTestResult())
         rate, round_trip = _format_bit_rate(link.bits_per_second), f"{link.round_trip_seconds * 1000:.2f} ms"
-        cells = (str(machine.rank), machine.host, machine.address, describe_devices(machine))
+        address = ("ssh" if machine.rank else "-") if machine.tunnelled else machine.address
+        cells = (str(machine.rank), machine.host, address, describe_devices(machine))
         rows.append((*cells, str(machine.processes), rate, round_trip if link.round_trip_seconds else "-"))
     return format_table(rows)
 
@@ -58,15 +60,55 @@ def find_mismatch_and_link_errors(
     problems: list[DecentralizedError] = []
     for machine in others:
         if machine.id in test_request.new:
-            problems += _find_device_mismatches(announcement, first, machine)
-            problems += _find_script_and_version_mismatches(announcement, first, machine)
-            problems += _find_setting_mismatches(announcement, first, machine)
+            problems += find_mismatches(announcement, first, machine)
     if len(test_request.machines) == announcement.machines:
         problems += find_balance_flag_errors(announcement.settings.get("balance", ""), test_request.machines)
     for source, target in permutations(test_request.machines, 2):
         if links.get(source.id, {}).get(target.id, ConnectionTestResult()).problem:
             return [*problems, _make_connection_error(source, target, links)]
     return problems
+
+
+def find_mismatches(
+    announcement: RunAnnouncement, first: MachineInfo, other: MachineInfo
+) -> list[DecentralizedError]:
+    """Return an error for each difference that keeps a machine from training with the first one."""
+    return [
+        *_find_device_mismatches(announcement, first, other),
+        *_find_script_and_version_mismatches(announcement, first, other),
+        *_find_setting_mismatches(announcement, first, other),
+    ]
+
+
+def combine_errors(errors: Sequence[DecentralizedError]) -> DecentralizedError:
+    """Return the first error, with the messages of the others after its own."""
+    first, *others = errors
+    first.args = ("\n".join([str(first), *(f"{type(error).__name__}: {error}" for error in others)]),)
+    return first
+
+
+def describe_tolerated_differences(
+    announcement: RunAnnouncement, first: MachineInfo, other: MachineInfo
+) -> str:
+    """Return a warning for each kind of difference that a run may have on purpose; "" if there is none."""
+    ours, theirs = first.program, other.program
+    versions = [
+        f"{name} {theirs.libraries[name]} instead of {version}"
+        for name, version in ours.libraries.items()
+        if theirs.libraries.get(name, version) != version
+    ]
+    # A folder, such as the output's, often exists on one machine only.
+    data = [
+        f"{'another' if name in theirs.data else 'no'} file {name}"
+        for name, digest in ours.data.items()
+        if ours.arguments == theirs.arguments and digest not in (FOLDER, theirs.data.get(name))
+    ]
+    return "\n".join(
+        f"Warning: machine {other} has {escape_control_characters(', '.join(found))}. If that is meant, "
+        f"give --allow-different {subject}."
+        for subject, found in (("versions", versions), ("data", data))
+        if found and subject not in announcement.allowed
+    )
 
 
 def find_balance_flag_errors(balance: str, machines: Sequence[MachineInfo]) -> Iterator[SettingsError]:
@@ -109,6 +151,12 @@ def _find_script_and_version_mismatches(
     if names := [name for name, version in ours.versions.items() if theirs.versions.get(name) != version]:
         here, there = (", ".join(f"{n} {p.versions.get(n)}" for n in names) for p in (ours, theirs))
         differences.append(("versions", there, here, "install the same versions on every machine"))
+    here, there = first_machine.nccl, other_machine.nccl
+    if here and there and here != there and announcement.joins_by_nccl(first_machine):
+        advice = (
+            "NCCL connects only equal versions: install the same build of torch, or use --ssh with --tunnel"
+        )
+        differences.append(("versions", there, here, advice))
     if ours.digest != theirs.digest:
         here, there = (f"the script {p.script} with checksum {p.digest}" for p in (ours, theirs))
         differences.append(("script", there, here, "copy the same script to every machine"))
@@ -156,24 +204,41 @@ def _find_setting_mismatches(
             )
 
 
+def _describe_nat(source: MachineInfo, target: MachineInfo, target_seen_as: str) -> str:
+    """Return what shows that NAT is between two machines that cannot connect, or ""."""
+    if target_seen_as not in ("", target.address):
+        return f"it is behind NAT, and its connections arrive from {target_seen_as}"
+    if source.address == target.address:
+        return "both have the same address, so they are behind NAT"
+    mapped = (machine for machine in (source, target) if machine.mapped_from)
+    return next((f"{m.host} is behind NAT, and was joined at {m.mapped_from}" for m in mapped), "")
+
+
 def _make_connection_error(source: MachineInfo, target: MachineInfo, links: AllLinks) -> LaunchError:
     problem = escape_control_characters(links[source.id][target.id].problem)
     back = links.get(target.id, {}).get(source.id, ConnectionTestResult("unknown"))
     given = f"machine {source} cannot connect to {target} at port {target.probe_port} ({problem})"
     expected = "every machine connects to every other, at ports that gloo and NCCL choose freely"
-    if target.address.startswith(_LOOPBACK) and not source.address.startswith(_LOOPBACK):
+    if target.tunnelled:
+        expected, advice = "ssh forwards that port", "start again; if it recurs, look at sshd's log there"
+    elif links[source.id][target.id].is_nccl:
+        given += (
+            f" of {escape_control_characters(target.nccl_address)}, to which its NCCL_SOCKET_IFNAME leads"
+        )
+        advice = (
+            "remove that setting from its environment or nccl.conf: the launcher then finds the interface"
+        )
+    elif target.address.startswith(_LOOPBACK) and not source.address.startswith(_LOOPBACK):
         advice = (
             f"only {target} itself reaches that address: join at the address that the first machine prints"
         )
     elif problem == STALLS:
         advice = LOWER_MTU
-    elif back.seen_as not in ("", target.address):
-        given += (
-            f": it is behind NAT, and its connections arrive from {escape_control_characters(back.seen_as)}"
-        )
+    elif nat := _describe_nat(source, target, back.seen_as):
+        given += f": {escape_control_characters(nat)}"
         advice = (
-            "put the machines on one network: a VPN such as WireGuard or Tailscale, `--network host` for "
-            "Docker, mirrored networking for WSL2"
+            "start all machines from one with --ssh, which needs only ssh's port; or join their networks: "
+            "a VPN, `--network host` for Docker, mirrored networking for WSL2"
         )
     else:
         given += "" if back.problem else ", although the opposite direction works"

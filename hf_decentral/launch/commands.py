@@ -52,6 +52,8 @@ def make_join_args(
     for name, default in defaults.items():
         if getattr(options, name) != default:
             words += [f"--{name.replace('_', '-')}", f"{getattr(options, name):.12g}"]
+    if options.config_file:
+        words += ["--config_file", options.config_file]
     for name in FILES:
         if name in settings:
             words += ["--set", f"{name}={settings[name]}"]

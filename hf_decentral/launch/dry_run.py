@@ -18,10 +18,15 @@ from hf_decentral.launch.settings import make_settings_environment
 from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
 
 
-def format_torchrun_commands(options: LaunchOptions, settings: Mapping[str, str]) -> str:
+def format_torchrun_commands(
+    options: LaunchOptions, settings: Mapping[str, str], extra: Mapping[str, str]
+) -> str:
     """Return the torchrun command that each machine would run, for ``--dry-run``.
 
     If this machine has GPUs, the other machines are assumed to have GPUs too.
+
+    Args:
+        extra: further environment variables.
     """
     address = options.address or list_reachable_addresses()[0]
     gpus = len(find_gpus())
@@ -45,6 +50,6 @@ def format_torchrun_commands(options: LaunchOptions, settings: Mapping[str, str]
         command = ["torchrun", *flags, f"--nproc-per-node={processes}", "-m", *words]
         lines += [
             f"# On machine {rank}{' (this one)' * (rank == 0)}:",
-            format_shell_command(command, variables),
+            format_shell_command(command, {**extra, **variables}),
         ]
     return "\n".join(lines)

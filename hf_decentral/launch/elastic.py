@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 import re
 import signal
-import time
 from collections.abc import Callable
+from pathlib import Path
 
+from hf_decentral.elastic.config import RUN_FINISHED_FILE
 from hf_decentral.launch.messages import (
     MachineDoneNotice,
     RunAnnouncement,
@@ -18,6 +18,7 @@ from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
+from hf_decentral.launch.ssh import DISCONNECTED
 from hf_decentral.launch.supervisor import (
     FAILED,
     STOP_SIGNALS,
@@ -29,7 +30,6 @@ from hf_decentral.launch.supervisor import (
 from hf_decentral.launch.workers import LocalWorkerProcesses
 
 _SIBLING_SECONDS = 2.0  # the worker that has failed first may exit last
-_LATE_SECONDS = 30.0
 # A restart would raise these errors again.
 _PERMANENT = re.compile(r"^(Settings|Topology|Data|Parameter)Error \(worker", re.MULTILINE)
 
@@ -63,7 +63,6 @@ class ElasticSupervisor:
         self._reported_failures = len(self._state.failures)
         self._reported_machines = {*self._state.machines}
         self._reported_gone = {*self._state.gone}
-        self._remind_at = math.inf
         self._is_permanent = False
 
     def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
@@ -83,7 +82,7 @@ class ElasticSupervisor:
                 status = self._watch_workers(workers)
             finally:
                 workers.kill()
-            if status != FAILED or self._is_permanent or self._has_majority_finished():
+            if status != FAILED or self._is_permanent or self._have_others_finished():
                 break
         else:
             print_message("This machine's workers are not restarted again; see --max-restarts.")
@@ -107,12 +106,15 @@ class ElasticSupervisor:
             if number := self._get_stop_signal():
                 return self._stop_workers(workers, number)
             if reason := session.get_disconnect_reason(self._offer.silence_seconds):
-                print_message(f"The first machine was lost: {reason}.")
+                print_message(f"The connection to the first machine was lost: {reason}.")
                 status = self._stop_workers(workers, int(signal.SIGTERM))
-                if self._options.attached or self._signals.received:
+                if self._signals.received:
                     return status
+                if self._options.attached:
+                    return DISCONNECTED  # the first machine dials again
                 raise FirstMachineLost
-            self._warn_if_others_finished()
+            if self._have_others_finished():  # workers that wait to join then exit; saving ones do not
+                Path(workers.folder, RUN_FINISHED_FILE).touch()
             session.poll()
         if number := self._get_stop_signal() or max(map(get_signal_from_exit_status, workers.poll())):
             return self._stop_workers(workers, number)
@@ -129,21 +131,8 @@ class ElasticSupervisor:
             print_message(describe_failure(session, failure))
         return FAILED
 
-    def _has_majority_finished(self) -> bool:
-        return 2 * len(self._state.done) > self._offer.machines
-
-    def _warn_if_others_finished(self) -> None:
-        """Warn if this machine's workers still run long after most other machines have finished.
-
-        They are not killed: they may be waiting forever, but they may also be saving.
-        """
-        if not self._has_majority_finished():
-            self._remind_at = time.monotonic() + _LATE_SECONDS
-        elif time.monotonic() > self._remind_at:
-            self._remind_at = math.inf
-            print_message(
-                "The other machines have finished. If the workers here still wait for them, press Ctrl-C."
-            )
+    def _have_others_finished(self) -> bool:
+        return self._state.has_majority_finished() or 0 < len(self._state.done) == self._offer.machines - 1
 
     def _stop_workers(self, workers: LocalWorkerProcesses, signum: int) -> int:
         if self._is_first and self._signals.received:
@@ -164,8 +153,8 @@ class ElasticSupervisor:
         """
         session, stopping = self._session, bool(self._signals.received)
         if status and not stopping and len(self._state.list_present_machines()) > 1:
-            print_message("The lighthouse stays while the other machines train. Ctrl-C stops them.")
-        # The slot of the first machine cannot be taken, and one of two machines is no majority.
+            print_message("This launcher stays while the other machines train. Ctrl-C stops them.")
+        # The slot of the first machine cannot be taken, and the second of two never trains alone.
         hopeless = status != 0 and self._offer.machines == 2
         while len(self._state.list_present_machines()) > 1 and not self._should_kill_now():
             if (self._signals.received or hopeless) and not self._state.stops:
@@ -183,10 +172,14 @@ class ElasticSupervisor:
                 print_message(describe_failure(self._session, failure))
         self._reported_failures = len(state.failures)
         for key in state.machines.keys() - self._reported_machines:
-            print_message(f"Machine {state.machines[key]} joins as slot {state.machines[key].rank}.")
+            print_message(f"Machine {state.machines[key]} has connected, and starts its workers.")
         for key in state.gone.keys() & state.machines.keys() - self._reported_gone - state.done - {me}:
             print_message(f"Machine {state.machines[key]} is gone: {state.gone[key]}.")
-            if self._join_line and not state.stops:
+            if (
+                self._join_line
+                and not state.stops
+                and not (state.machines[key].ssh_index and key in state.lost)
+            ):
                 print_message(
                     f"To bring it back, or another in its place, run there:\n\n    {self._join_line}\n"
                 )

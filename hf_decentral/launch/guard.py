@@ -1,10 +1,8 @@
-"""The parent of one worker, between it and torchrun: ``python -I -S guard.py FOLDER COMMAND...``.
+"""The parent of one worker: ``python -I -S guard.py FOLDER COMMAND...``.
 
-torchrun does not report a failed worker until the others have ended, which can take 30 s, and it kills
-workers that are saving. So the guard reports to the launcher, through files in FOLDER:
+It relays the worker's output, and communicates with the launcher through files in FOLDER:
 
-- it writes the worker's exit status and last output to ``LOCAL_RANK.json``, and stays alive, so that
-  torchrun does not act;
+- it writes the worker's exit status and last output to ``LOCAL_RANK.json``;
 - it sends the worker the signal whose number appears in ``signal``, once;
 - it kills its process group when the launcher's lock on FOLDER is gone, even if the launcher was killed.
 
@@ -94,7 +92,7 @@ def main(folder: str, *command: str) -> None:
 
     This wrapper process then stays alive until the launcher kills it or exits.
     """
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
     errors = _OutputRelay(2)
     output = (
@@ -106,7 +104,7 @@ def main(folder: str, *command: str) -> None:
     status = worker.wait()
     errors.wait_until_forwarded()
     output.wait_until_forwarded()
-    report = {"rank": os.environ["RANK"], "status": status, "output": errors.tail.decode(errors="replace")}
+    report = {"status": status, "output": errors.tail.decode(errors="replace")}
     write_atomically(os.path.join(folder, f"{os.environ['LOCAL_RANK']}.json"), json.dumps(report))
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, is_dataclass
+from dataclasses import asdict, dataclass, field, is_dataclass
 from typing import Any, get_args, get_origin, get_type_hints
 
 from hf_decentral.launch.output import escape_control_characters
@@ -19,6 +19,8 @@ class ScriptDescription:
         files: digests of the configuration files that the arguments name.
         versions: the version of each package.
         settings: the settings that the user gave on this machine.
+        data: digests of the other files and folders that the arguments name.
+        libraries: the versions of installed packages whose differences are only warned of.
     """
 
     script: str
@@ -27,6 +29,8 @@ class ScriptDescription:
     files: dict[str, str]
     versions: dict[str, str]
     settings: dict[str, str]
+    data: dict[str, str] = field(default_factory=dict)
+    libraries: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -39,6 +43,12 @@ class MachineInfo:
         probe_port: the port at which it answers other machines' connection tests.
         gpus: the names of its GPUs; empty on a machine that trains on CPUs.
         rank: its node rank (its host index with ``--elastic``); -1 until the first machine assigns one.
+        ssh_index: its position in ``--ssh``, from 1; 0 if it was not started that way.
+        tunnelled: whether its traffic goes through ssh.
+        nccl: NCCL's version, if it trains on GPUs.
+        nccl_address: where the user's ``NCCL_SOCKET_IFNAME`` makes NCCL listen, if that is set.
+        rdma: whether NCCL's address is on an InfiniBand or RoCE device.
+        mapped_from: the address at which the first machine was joined, if that is not one of its own.
     """
 
     id: str
@@ -51,9 +61,17 @@ class MachineInfo:
     processes: int
     program: ScriptDescription
     rank: int = -1
+    python: str = "python3"
+    ssh_index: int = 0
+    tunnelled: bool = False
+    nccl: str = ""
+    nccl_address: str = ""
+    rdma: bool = False
+    mapped_from: str = ""
 
     def __str__(self) -> str:
-        return escape_control_characters(f"{self.host} ({self.address})" if self.address else self.host)
+        shows_address = self.address and not self.tunnelled
+        return escape_control_characters(f"{self.host} ({self.address})" if shows_address else self.host)
 
 
 @dataclass(frozen=True)
@@ -64,12 +82,14 @@ class ConnectionTestResult:
         problem: the reason why the connection failed; empty on success.
         seen_as: the testing machine's address, as the tested machine saw it.
         bits_per_second: the rate of the slower direction; 0 if it was not measured.
+        is_nccl: whether the problem is that of the address which the user has set for NCCL.
     """
 
     problem: str = ""
     seen_as: str = ""
     round_trip_seconds: float = 0.0
     bits_per_second: float = 0.0
+    is_nccl: bool = False
 
 
 @dataclass(frozen=True)
@@ -80,7 +100,7 @@ class RunAnnouncement:
         settings: the settings that the user gave on the first machine; they apply to all workers.
         allowed: the ``--allow-different`` values, which name what may differ between machines, such as
             versions.
-        training_port: the port of torchrun's store, or with ``--elastic`` of the torchft lighthouse server.
+        training_port: the port of the workers' store, or with ``--elastic`` of the torchft lighthouse server.
         silence_seconds: the time without heartbeats after which a machine counts as lost.
     """
 
@@ -91,6 +111,10 @@ class RunAnnouncement:
     allowed: list[str]
     training_port: int
     silence_seconds: float
+
+    def joins_by_nccl(self, machine: MachineInfo) -> bool:
+        """Return whether NCCL connects a machine to the others; otherwise gloo does."""
+        return bool(machine.gpus) and not self.elastic and not machine.tunnelled
 
 
 @dataclass(frozen=True)
@@ -104,10 +128,11 @@ class JoinRequest:
 
 @dataclass(frozen=True)
 class RunFullNotice:
-    """The message that rejects ``machine``'s join request because the run already has all its machines."""
+    """The message that rejects ``machine``'s join request: for a ``mismatch``, or since the run is full."""
 
     sender: str
     machine: str
+    mismatch: str = ""
 
 
 @dataclass(frozen=True)
@@ -162,6 +187,18 @@ class WorkerSuccessNotice:
 
 
 @dataclass(frozen=True)
+class CheckpointNotice:
+    """The message that names a machine's latest checkpoint, or the problem that kept it from saving."""
+
+    sender: str
+    path: str
+    step: int
+    call: int
+    rescued: bool
+    problem: str
+
+
+@dataclass(frozen=True)
 class MachineDoneNotice:
     """The message that all workers of a machine have ended without a failure."""
 
@@ -194,6 +231,7 @@ Message = (
     | StopSignalNotice
     | WorkerFailureNotice
     | WorkerSuccessNotice
+    | CheckpointNotice
     | MachineDoneNotice
     | MachineLeftNotice
     | MachineLostNotice
@@ -208,6 +246,7 @@ _KINDS: dict[str, type[Message]] = {
     "Stop": StopSignalNotice,
     "Failure": WorkerFailureNotice,
     "Success": WorkerSuccessNotice,
+    "Checkpoint": CheckpointNotice,
     "Done": MachineDoneNotice,
     "Left": MachineLeftNotice,
     "Lost": MachineLostNotice,
@@ -244,6 +283,7 @@ def _convert_json_value(value: Any, expected_type: Any) -> Any:
             **{
                 name: _convert_json_value(value[name], inner)
                 for name, inner in get_type_hints(expected_type).items()
+                if name in value  # an older launcher lacks some, and must still learn that it is older
             }
         )
     return value

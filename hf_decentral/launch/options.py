@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.launch.addresses import PORT
 
-COMPARED = ("versions", "script", "arguments")
+COMPARED = ("versions", "script", "arguments", "data")
 MAX_MACHINES = 256
 JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
 
@@ -41,9 +41,13 @@ class LaunchOptions:
     save_timeout: float = SAVE_SECONDS
     dry_run: bool = False
     attached: bool = False
+    tunnel: bool = False
+    no_tunnel: bool = False
+    config_file: str = ""
 
     def __post_init__(self) -> None:
         self._check_flags_match_machine_role()
+        self._check_tunnel()
         if self.address and not _is_ip_address(self.address):
             raise out_of_range_error(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
@@ -80,6 +84,19 @@ class LaunchOptions:
         given = {word.partition("=")[0] for word in self.command[1:]}
         return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 
+    def _check_tunnel(self) -> None:
+        conflicts = [
+            f"with {_format_flag(n)}" for n in ("no_tunnel", "address", "dry_run") if getattr(self, n)
+        ]
+        if not self.ssh or self.num_machines > len(self.ssh) + 1:
+            conflicts.append("without all other machines in --ssh")
+        if self.tunnel and conflicts:
+            raise SettingsError(
+                f"--tunnel was given {conflicts[0]}",
+                "the tunnel joins the machines that this launcher starts, on their loopback addresses",
+                "write `hf-decentral launch --tunnel --ssh HOST,... SCRIPT`, or leave --tunnel out",
+            )
+
     def _check_flags_match_machine_role(self) -> None:
         if not self.join and self.machines is None and not self.ssh:
             raise SettingsError(
@@ -88,7 +105,7 @@ class LaunchOptions:
                 "start with `hf-decentral launch --machines 2 SCRIPT`, which prints the line for the others",
             )
         first_only = ("machines", "ssh", "address", "port", "allow_different", "elastic", "dry_run")
-        given = [name for name in first_only if getattr(self, name)]
+        given = [name for name in (*first_only, "tunnel", "no_tunnel") if getattr(self, name)]
         if self.join and given:
             raise SettingsError(
                 f"{_format_flag(given[0])} was given with --join",
@@ -98,7 +115,18 @@ class LaunchOptions:
 
 
 # Without --port, --address and the like, which many scripts have too.
-_LAUNCHER_ONLY_FLAGS = ("machines", "join", "ssh", "elastic", "processes", "allow_different", "dry_run")
+_LAUNCHER_ONLY_FLAGS = (
+    "machines",
+    "join",
+    "ssh",
+    "elastic",
+    "processes",
+    "allow_different",
+    "dry_run",
+    "tunnel",
+    "no_tunnel",
+    "ssh_command",
+)
 _RANGES = {
     "machines": (1, MAX_MACHINES),
     "port": (0, 65535),

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
+_CLEAR_LINE = "\r\x1b[K"
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
@@ -15,7 +16,8 @@ def print_message(text: str) -> None:
     still save.
     """
     with suppress(OSError):
-        sys.stderr.write(f"{text}\n")
+        # A worker's progress bar may stand on this line; it is drawn again below.
+        sys.stderr.write(f"{_CLEAR_LINE * sys.stderr.isatty()}{text}\n")
         sys.stderr.flush()
 
 

@@ -1,29 +1,60 @@
 """Probe the links between machines as gloo and NCCL will use them: by TCP, to an arbitrary port.
 
 The prober sends the target's id and one letter. The target answers with the address that it sees, then echoes
-what it receives, or sends or receives zeros so that the rate can be measured.
+what it receives.
 """
 
 from __future__ import annotations
 
+import re
 import select
 import socket
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from typing import NamedTuple
 
 from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_socket_error, open_listener
-from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo
+from hf_decentral.launch.messages import ConnectionTestResult
+from hf_decentral.network import list_addresses, parse_ip
 
 STALLS = "small packets pass and large ones do not"
-_ECHO, _SEND, _RECEIVE = b"e", b"s", b"r"
-_FIELD = 64  # bytes of an address or a number
+_ECHO = b"e"
+_FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
 _RATE_SECONDS, _ALL_RATES_SECONDS = 0.5, 4.0
+
+
+class ProbeTarget(NamedTuple):
+    """Where a launcher answers connection tests."""
+
+    id: str
+    address: str
+    port: int
+
+
+def may_probe(target: ProbeTarget, peers: Collection[str]) -> bool:
+    """Return whether to connect to a target from the log, to which anybody who reaches its port can write.
+
+    What only this machine reaches, loopback or a link-local address, is probed only if the launchers have
+    met that way.
+
+    Args:
+        peers: the addresses from which machines have joined this one, or at which it has joined.
+    """
+    try:
+        address = parse_ip(target.address)
+    except ValueError:
+        return False
+    if address.is_loopback:
+        return all(parse_ip(peer).is_loopback or peer in list_addresses() for peer in peers)
+    if address.is_link_local:
+        return any(parse_ip(own).is_link_local for own in list_addresses() if ":" not in own)
+    return not address.is_unspecified
 
 
 class ProbeServer:
@@ -31,9 +62,9 @@ class ProbeServer:
     id.
     """
 
-    def __init__(self, me: str) -> None:
+    def __init__(self, me: str, address: str = "") -> None:
         self._me = me.encode()
-        self._listener = open_listener("", 0)
+        self._listener = open_listener(address, 0)
         self.port: int = self._listener.getsockname()[1]
         threading.Thread(target=self._accept_connections, name="probes", daemon=True).start()
 
@@ -53,20 +84,14 @@ class ProbeServer:
             connection.settimeout(CONNECT_SECONDS)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             request = _receive_exactly(connection, len(self._me) + 1)
-            if request[:-1] != self._me:
+            if request != self._me + _ECHO:
                 return
             _send_padded_text(connection, peer[0].removeprefix("::ffff:"))
-            if request.endswith(_SEND):
-                _send_bandwidth_test_data(connection)
-            elif request.endswith(_RECEIVE):
-                seconds = min(float(_receive_padded_text(connection)), _RATE_SECONDS)
-                _send_padded_text(connection, str(_measure_receive_rate(connection, seconds)))
             while data := connection.recv(len(_ZEROS)):
-                if request.endswith(_ECHO):
-                    connection.sendall(data)
+                connection.sendall(data)
 
 
-def probe_links(targets: Sequence[MachineInfo], *, rates: bool) -> dict[str, ConnectionTestResult]:
+def probe_links(targets: Sequence[ProbeTarget], *, rates: bool) -> dict[str, ConnectionTestResult]:
     """Test the connection to each target machine, and return the results by machine id.
 
     With ``rates``, also measure the bandwidths, one after the other.
@@ -78,26 +103,31 @@ def probe_links(targets: Sequence[MachineInfo], *, rates: bool) -> dict[str, Con
             seconds = min(_RATE_SECONDS, _ALL_RATES_SECONDS / 2 / len(targets))
             with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
                 links[target.id] = replace(
-                    links[target.id], bits_per_second=_probe_bandwidth(target, seconds)
+                    links[target.id],
+                    bits_per_second=_probe_bandwidth(target, seconds, links[target.id].round_trip_seconds),
                 )
     return links
 
 
-def _connect_to_probe_server(target: MachineInfo, mode: bytes) -> tuple[socket.socket, str]:
+def _connect_to_probe_server(target: ProbeTarget) -> tuple[socket.socket, str]:
     """Return a connection to the target's probe server, and this machine's address as it sees it."""
-    connection = socket.create_connection((target.address, target.probe_port), CONNECT_SECONDS)
+    if not re.fullmatch("[0-9a-f]{16}", target.id) or not 0 < target.port < 1 << 16:
+        raise ConnectionError("its id or port is malformed")
+    connection = socket.create_connection((target.address, target.port), CONNECT_SECONDS)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.sendall(target.id.encode() + mode)
-        return connection, _receive_padded_text(connection)
+        connection.sendall(target.id.encode() + _ECHO)
+        with suppress(ValueError):  # the answer goes into the log, so it must be nothing but an address
+            return connection, str(parse_ip(_receive_padded_text(connection)))
+        raise ConnectionError("another program answers")
     except OSError:
         connection.close()
         raise
 
 
-def _probe_link(target: MachineInfo) -> ConnectionTestResult:
+def _probe_link(target: ProbeTarget) -> ConnectionTestResult:
     try:
-        connection, seen_as = _connect_to_probe_server(target, _ECHO)
+        connection, seen_as = _connect_to_probe_server(target)
     except OSError as error:
         return ConnectionTestResult(describe_socket_error(error))
     with connection:
@@ -112,53 +142,41 @@ def _probe_link(target: MachineInfo) -> ConnectionTestResult:
 
 
 def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
-    began = time.perf_counter()
-    connection.sendall(bytes(size))
-    _receive_exactly(connection, size)
+    """Return the time from sending the first of ``size`` bytes to receiving the echo of the last."""
+    began, sent, received = time.perf_counter(), 0, 0
+    while received < size:
+        readable, writable, _ = select.select([connection], [connection] * (sent < size), [], CONNECT_SECONDS)
+        if writable:
+            sent += connection.send(_ZEROS[: size - sent])
+        elif not readable:
+            raise TimeoutError
+        if readable:
+            received += len(_receive_some(connection, len(_ZEROS)))
     return time.perf_counter() - began
 
 
-def _probe_bandwidth(target: MachineInfo, seconds: float) -> float:
-    """Measure the bandwidth to and from a machine, and return the lower one in bits per second."""
-    with _connect_to_probe_server(target, _SEND)[0] as connection:
-        down = _measure_receive_rate(connection, seconds)
-    with _connect_to_probe_server(target, _RECEIVE)[0] as connection:
-        _send_padded_text(connection, str(seconds))
-        _send_bandwidth_test_data(connection)
-        up = float(_receive_padded_text(connection))
-    return min(down, up)
+def _probe_bandwidth(target: ProbeTarget, seconds: float, round_trip: float) -> float:
+    """Return the bits per second of the slower direction, from echoes that grow to about ``seconds``.
 
-
-def _send_bandwidth_test_data(connection: socket.socket) -> None:
-    """Send zeros for a bandwidth test until the receiver answers or closes the connection."""
-    deadline = time.monotonic() + CONNECT_SECONDS
-    while time.monotonic() < deadline:
-        readable, writable, _ = select.select([connection], [connection], [], CONNECT_SECONDS)
-        if readable or not writable:
-            return
-        connection.send(_ZEROS)
-
-
-def _measure_receive_rate(connection: socket.socket, seconds: float) -> float:
-    """Receive for ``seconds`` and return the bits per second, ignoring the first third because of TCP's slow
-    start.
+    Sending for a fixed time would leave megabytes in ssh's buffers, ahead of the first gradients.
     """
-    buffer = bytearray(len(_ZEROS))
-    rate = 0.0
-    for duration in (seconds / 3, seconds * 2 / 3):
-        began, received = time.perf_counter(), 0
-        while (elapsed := time.perf_counter() - began) < duration:
-            received += connection.recv_into(buffer)
-        rate = 8 * received / elapsed
-    return rate
+    with _connect_to_probe_server(target)[0] as connection:
+        size = 4 * _LARGE
+        while (elapsed := _measure_round_trip_seconds(connection, size) - round_trip) < seconds / 2:
+            size = int(size * seconds / max(elapsed, seconds / 8))
+    return 8 * size / elapsed
+
+
+def _receive_some(connection: socket.socket, size: int) -> bytes:
+    if not (data := connection.recv(size)):
+        raise ConnectionError("another program answers")
+    return data
 
 
 def _receive_exactly(connection: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
-        if not (part := connection.recv(size - len(data))):
-            raise ConnectionError("another program answers")
-        data += part
+        data += _receive_some(connection, size - len(data))
     return data
 
 

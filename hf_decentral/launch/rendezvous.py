@@ -6,19 +6,28 @@ import math
 import time
 from collections.abc import Sequence
 
-from hf_decentral.errors import LaunchError
+from hf_decentral.errors import LaunchError, MismatchError, unpickle_error
 from hf_decentral.launch.addresses import REFUSED, Endpoint, find_reachable_endpoint, format_endpoints
-from hf_decentral.launch.checks import LOWER_MTU, find_mismatch_and_link_errors, format_machine_table
+from hf_decentral.launch.checks import (
+    LOWER_MTU,
+    combine_errors,
+    find_mismatch_and_link_errors,
+    format_machine_table,
+)
 from hf_decentral.launch.messages import ConnectionTestRequest, RunAnnouncement
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
+from hf_decentral.launch.store import CONNECT_SECONDS
 
 _UNREACHABLE_SECONDS = 6.0
 _CHECK_SECONDS = 20.0
 # The log of the store is the first thing that needs full packets.
 _SILENCE_ADVICE = f"look at its output. If it was running, large packets may be lost: {LOWER_MTU}"
+_DNS_ADVICE = (
+    "torch waits for DNS, so remove servers that do not answer from /etc/resolv.conf on each machine"
+)
 
 
 def wait_for_first_machine(
@@ -42,8 +51,8 @@ def wait_for_first_machine(
             raise LaunchError(
                 f"the first machine cannot be reached at {', '.join(tried)}",
                 "expected a launcher there that was started with --machines",
-                f"check the address, and allow TCP port {endpoints[0][1]} in its firewall; machines on "
-                "different networks need a VPN",
+                f"check the address, and allow TCP port {endpoints[0][1]} in its firewall; for machines on "
+                "different networks, start all from one with --ssh, or use a VPN",
             )
         if may_come and not told:
             told = True
@@ -55,10 +64,23 @@ def wait_for_first_machine(
         signals.exit_if_signal_received()
 
 
+def _wait_for_store(session: LauncherSession, endpoint: Endpoint, signals: StopSignalRecorder) -> None:
+    while not session.log.has_answered and not session.log.broken:
+        session.poll()
+        signals.exit_if_signal_received()
+        if session.log.seconds_since_response() > CONNECT_SECONDS:
+            raise LaunchError(
+                f"the program at {format_endpoints([endpoint])} has not answered for {CONNECT_SECONDS:g} s",
+                "expected `hf-decentral launch --machines N` there",
+                f"check the address and the port; {_DNS_ADVICE}; or {LOWER_MTU}",
+            )
+
+
 def wait_for_run_announcement(
     session: LauncherSession, endpoint: Endpoint, signals: StopSignalRecorder
 ) -> RunAnnouncement:
     """Wait for the first machine's announcement of the run's size and settings, and return it."""
+    _wait_for_store(session, endpoint, signals)
     deadline = time.monotonic() + SILENT_BEFORE_TRAINING
     while session.state.offer is None:
         session.poll()
@@ -84,6 +106,9 @@ def wait_for_admission(
     state = session.state
     deadline = time.monotonic() + (options.join_timeout if announcement.sender == session.me else math.inf)
     while not (checks := [check for check in state.checks if session.me in check.new]):
+        if mismatch := state.refused.get(session.me):
+            # The first machine shows it for one that it has started.
+            raise SystemExit(2) if options.attached else unpickle_error(MismatchError, mismatch)
         _raise_if_first_machine_lost(session, announcement)
         if session.me in state.refused:
             raise LaunchError(
@@ -133,18 +158,14 @@ def wait_for_connection_tests(
     if not options.attached:
         print_message(format_machine_table(test_request, links))
     if problems := find_mismatch_and_link_errors(announcement, test_request, links):
-        for problem in problems[:-1]:
-            print_message(f"{type(problem).__name__}: {problem}")
-        raise problems[-1]
+        raise combine_errors(problems)
 
 
 def _raise_if_first_machine_lost(session: LauncherSession, announcement: RunAnnouncement) -> None:
-    reason = session.state.gone.get(announcement.sender) or session.get_disconnect_reason(
-        SILENT_BEFORE_TRAINING
-    )
+    reason = session.state.gone.get(announcement.sender) or session.get_disconnect_reason(CONNECT_SECONDS)
     if reason:
         raise LaunchError(
             f"the first machine was lost before training: {reason}",
             "it runs until the end of the run",
-            _SILENCE_ADVICE,
+            f"{_SILENCE_ADVICE}; or {_DNS_ADVICE}",
         )

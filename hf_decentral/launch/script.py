@@ -10,11 +10,19 @@ from pathlib import Path
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.versions import compute_files_checksum, get_package_versions
+from hf_decentral.launch.versions import (
+    compute_files_checksum,
+    compute_text_checksum,
+    get_library_versions,
+    get_package_versions,
+)
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 
 _CONFIGURATION_SUFFIXES = (".yaml", ".yml", ".json", ".toml")
 _LARGEST_CONFIGURATION = 1 << 20
+_DATA_BYTES = 1 << 26  # of a larger file, only the size and both ends are compared
+FOLDER = "folder"
+"""Stands for the digest of a folder, whose content is not compared."""
 # Under torchrun, these commands and modules would start a whole run in every worker. The values replace them.
 _LAUNCHERS = {
     **dict.fromkeys(("trl", "trl.cli"), "-m trl.scripts.sft ARGS"),
@@ -56,16 +64,32 @@ def build_script_description(options: LaunchOptions) -> ScriptDescription:
     name, *arguments = options.command
     path = find_runnable_module_spec(name).origin if options.module else name
     digest = compute_files_checksum(Path(path)) if path and os.path.isfile(path) else name
+    files, data = _hash_paths(arguments)
     return ScriptDescription(
-        name, digest, arguments, _hash_config_files(arguments), get_package_versions(), {}
+        name, digest, arguments, files, get_package_versions(), {}, data, get_library_versions()
     )
 
 
-def _hash_config_files(arguments: list[str]) -> dict[str, str]:
-    digests = {}
+def _hash_paths(arguments: list[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the digests of the configuration files among the arguments, and of all other paths."""
+    files, data = {}, {}
     for word in arguments:
         name = word.partition("=")[2] if word.startswith("-") else word
         with suppress(OSError):
-            if name.endswith(_CONFIGURATION_SUFFIXES) and os.path.getsize(name) <= _LARGEST_CONFIGURATION:
-                digests[name] = compute_files_checksum(Path(name))
-    return digests
+            if os.path.isdir(name):
+                if not Path.cwd().is_relative_to(Path(name).resolve()):  # "." or "/" is nothing to copy
+                    data[name] = FOLDER
+            elif name.endswith(_CONFIGURATION_SUFFIXES) and os.path.getsize(name) <= _LARGEST_CONFIGURATION:
+                files[name] = compute_files_checksum(Path(name))
+            elif os.path.isfile(name):  # not a pipe, which reading would empty
+                data[name] = _hash_data_file(Path(name))
+    return files, data
+
+
+def _hash_data_file(path: Path) -> str:
+    if (size := path.stat().st_size) <= _DATA_BYTES:
+        return compute_files_checksum(path)
+    with path.open("rb") as file:
+        start = file.read(_DATA_BYTES // 2)
+        file.seek(size - _DATA_BYTES // 2)
+        return f"{size}:{compute_text_checksum(start + file.read())}"

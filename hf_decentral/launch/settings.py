@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
 from hf_decentral.errors import SettingsError
 
@@ -32,19 +33,41 @@ def parse_name_value_settings(assignments: Sequence[str]) -> dict[str, str]:
     return settings
 
 
-def merge_settings_sources(flags: Mapping[str, str]) -> dict[str, str]:
-    """Merge and validate the settings from the launcher's flags, the environment and the ``DECENTRAL_CONFIG``
-    file, and return them.
+def merge_settings_sources(flags: Mapping[str, str], config_file: str = "") -> dict[str, str]:
+    """Return the checked settings of the flags, the environment, ``DECENTRAL_CONFIG`` and ``config_file``.
+
+    The earlier of these wins.
     """
-    named = {}
-    if any(name.startswith(_PREFIX) for name in os.environ):
+    found = {}
+    if config_file or any(name.startswith(_PREFIX) for name in os.environ):
+        from hf_decentral.config.launch_file import read_settings_from_file
+        from hf_decentral.config.settings import NAMES
         from hf_decentral.config.sources import read_raw_settings_with_sources
 
-        for name, (value, _) in read_raw_settings_with_sources().items():
-            named[name] = ",".join(map(str, value)) if isinstance(value, list) else str(value)
+        if config_file:
+            found = read_settings_from_file(Path(config_file), "--config_file", NAMES, prefix_optional=False)
+        found |= {name: value for name, (value, _) in read_raw_settings_with_sources().items()}
+    named = {name: ",".join(map(str, v)) if isinstance(v, list) else str(v) for name, v in found.items()}
     named |= flags
     check_settings(named)
+    if "optim" in named:
+        _check_optimizer_name(named["optim"])
     return named
+
+
+def _check_optimizer_name(name: str) -> None:
+    from hf_decentral.optimizers import table
+
+    if name.lower() not in table.names():  # the other names take seconds to import
+        from hf_decentral.trainer.arguments import parse_optimizer_name
+
+        parse_optimizer_name(name)
+
+
+def combine_settings(announced: Mapping[str, str], own: Mapping[str, str]) -> dict[str, str]:
+    """Return the first machine's settings, but with only the paths that were given on this machine."""
+    shared = {name: value for name, value in announced.items() if name not in FILES}
+    return shared | {name: own[name] for name in FILES if name in own}
 
 
 def check_settings(settings: Mapping[str, str]) -> None:

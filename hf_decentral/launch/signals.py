@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
 
 
 class StopSignalRecorder:
-    """Records SIGINT, SIGTERM and SIGHUP inside a ``with`` block.
+    """Records SIGINT, SIGTERM, SIGHUP and SIGUSR1 inside a ``with`` block.
 
     Attributes:
-        received: the signal to forward to the workers, or 0 if none has arrived. SIGHUP is recorded as
+        received: the signal to forward to the workers, or 0 if none has arrived. The last two count as
             SIGTERM, which makes workers save a checkpoint.
         kill_requested: whether a Ctrl-C has followed the first signal, to kill the workers at once.
     """
@@ -21,11 +23,11 @@ class StopSignalRecorder:
     def __init__(self) -> None:
         self.received = 0
         self.kill_requested = False
-        self._since = 0.0
+        self._since, self._exits = 0.0, False
         self._previous: dict[int, Any] = {}
 
     def __enter__(self) -> StopSignalRecorder:
-        numbers = [signal.SIGINT, signal.SIGTERM]
+        numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGUSR1]
         if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
             numbers.append(signal.SIGHUP)
         self._previous = {number: signal.signal(number, self._record_signal) for number in numbers}
@@ -37,10 +39,21 @@ class StopSignalRecorder:
 
     def _record_signal(self, signum: int, frame: object) -> None:
         if not self.received:
-            self.received = int(signal.SIGTERM if signum == signal.SIGHUP else signum)
+            self.received = int(signum if signum == signal.SIGINT else signal.SIGTERM)
             self._since = time.monotonic()
         elif signum == signal.SIGINT and time.monotonic() - self._since > _DUPLICATE_SECONDS:
             self.kill_requested = True
+        if self._exits:
+            self.exit_if_signal_received()
+
+    @contextmanager
+    def exit_at_once(self) -> Iterator[None]:
+        """Let a signal interrupt a ``with`` block that blocks before training."""
+        self._exits = True
+        try:
+            yield
+        finally:
+            self._exits = False
 
     def exit_if_signal_received(self) -> None:
         """Exit with status 128 plus the signal number if a stop signal has arrived.

@@ -16,7 +16,9 @@ from hf_decentral.launch.messages import Message, decode, encode
 
 _LOG, _LENGTH, _BEATS = (f"hf_decentral/launch/{name}" for name in ("log", "length", "beats"))
 _POLL_SECONDS = 0.2
-_TIMEOUT = timedelta(seconds=10)
+_LONGEST_TICK_SECONDS = 1.0
+CONNECT_SECONDS = 60.0
+"""Both ends of a new connection to a TCPStore look up the other's name: 10 s for each silent DNS server."""
 
 
 def import_torch_quietly() -> None:
@@ -57,16 +59,18 @@ class SharedMessageLog:
     Attributes:
         watched: the ids of the launchers whose heartbeats are read.
         broken: whether the connection has failed.
+        has_answered: whether the store has ever answered.
     """
 
     def __init__(self, address: str, port: int, me: str) -> None:
         self.watched: tuple[str, ...] = ()
-        self.broken = False
+        self.broken = self.has_answered = False
         self._me = me
         self._outbox: deque[Message] = deque()
         self._inbox: deque[Message] = deque()
         self._length = self._bytes_read = 0
-        self._answered_at = time.monotonic()
+        self._clock = self._answered_at = 0.0  # seconds, without those in which this process did not run
+        self._ticked_at = time.monotonic()
         self._beats: dict[str, tuple[int, float]] = {}
         self._wake, self._closing = threading.Event(), False
         self._thread = threading.Thread(
@@ -84,16 +88,18 @@ class SharedMessageLog:
         while self._inbox:
             yield self._inbox.popleft()
 
+    def advance_clock(self) -> None:
+        """Count the time since the last call, but not a sleep of this machine, in which nobody was silent."""
+        previous, self._ticked_at = self._ticked_at, time.monotonic()
+        self._clock += min(self._ticked_at - previous, _LONGEST_TICK_SECONDS)
+
     def seconds_since_response(self) -> float:
         """Return the seconds since the store last answered."""
-        return time.monotonic() - self._answered_at
+        return self._clock - self._answered_at
 
     def seconds_since_heartbeat(self, launcher: str) -> float:
-        """Return the age in seconds of another launcher's last heartbeat, at the time the TCPStore last
-        answered.
-        """
-        answered_at = self._answered_at
-        return answered_at - self._beats.get(launcher, (0, answered_at))[1]
+        """Return for how long the store has answered without a new heartbeat of another launcher."""
+        return self._beats.get(launcher, (0, 0.0))[1]
 
     def close(self) -> None:
         """Flush the queued messages and stop the background thread, waiting at most two seconds."""
@@ -105,7 +111,8 @@ class SharedMessageLog:
         from torch._C._distributed_c10d import TCPStore
 
         try:
-            store = TCPStore(address, port, timeout=_TIMEOUT)
+            store = TCPStore(address, port, timeout=timedelta(seconds=CONNECT_SECONDS))
+            store.set_timeout(timedelta(days=7))  # the launcher decides how long an outage may last
             while self._outbox or not self._closing:
                 self._wake.clear()
                 self._sync_log_and_heartbeats(store)
@@ -122,8 +129,9 @@ class SharedMessageLog:
             log = store.get(_LOG)
             self._inbox.extend(filter(None, map(decode, log[self._bytes_read :].splitlines())))
             self._length, self._bytes_read = length, len(log)
+        elapsed = min(self.seconds_since_response(), _LONGEST_TICK_SECONDS)  # a stalled store stalls all
         for launcher in self.watched:
             beats = store.add(f"{_BEATS}/{launcher}", 0)
-            if launcher not in self._beats or beats != self._beats[launcher][0]:
-                self._beats[launcher] = beats, time.monotonic()
-        self._answered_at = time.monotonic()
+            previous, silence = self._beats.get(launcher, (-1, 0.0))
+            self._beats[launcher] = beats, silence + elapsed if beats == previous else 0.0
+        self._answered_at, self.has_answered = self._clock, True

@@ -6,15 +6,19 @@ import hashlib
 from importlib import metadata
 from pathlib import Path
 
+PACKAGE = "hf-decentral"
+_LIBRARIES = ("peft", "trl", "datasets", "tokenizers")
 _PACKAGE = Path(__file__).resolve().parents[1]
 
 
+def compute_text_checksum(text: bytes) -> str:
+    """Return a short digest of a text, whatever its line endings."""
+    return hashlib.sha256(text.replace(b"\r\n", b"\n")).hexdigest()[:8]
+
+
 def compute_files_checksum(*paths: Path) -> str:
-    """Return a short digest of text files, whatever their line endings."""
-    total = hashlib.sha256()
-    for path in paths:
-        total.update(path.read_bytes().replace(b"\r\n", b"\n"))
-    return total.hexdigest()[:8]
+    """Return a short digest of text files."""
+    return compute_text_checksum(b"".join(path.read_bytes() for path in paths))
 
 
 def get_package_versions() -> dict[str, str]:
@@ -27,6 +31,11 @@ def get_package_versions() -> dict[str, str]:
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]
     versions["hf-decentral"] += f" (code {compute_files_checksum(*sources)})"
     return versions
+
+
+def get_library_versions() -> dict[str, str]:
+    """Return the versions of the installed packages that may change a script's data or model."""
+    return {name: version for name in _LIBRARIES if (version := _find_version(name)) != "unknown"}
 
 
 def _find_version(package: str) -> str:

@@ -1,8 +1,11 @@
-"""This machine's workers: one torchrun, and a guard (see guard.py) around each worker."""
+"""This machine's workers, each under a guard (see guard.py).
+
+They get torchrun's variables, but not torchrun: its store cannot be kept on loopback, it reports a failed
+worker only after the others have ended, and it kills workers that are saving.
+"""
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import json
 import os
@@ -16,30 +19,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import psutil
 
 from hf_decentral.launch import guard
-from hf_decentral.launch.commands import escape_for_torchrun
 from hf_decentral.launched import FOLDER_VARIABLE
 
-_PR_SET_PDEATHSIG = 1
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _RUNNER_FRAME = re.compile(r'^  File "(<frozen runpy>|.*/hf_decentral/run/__\w+__\.py)".*\n(    .*\n)*', re.M)
-
-
-def start_child_process(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
-    """Start a process that the terminal's Ctrl-C does not reach, and that is killed when this one ends."""
-    prctl = ctypes.CDLL(None).prctl
-    return subprocess.Popen(
-        command,
-        start_new_session=True,
-        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),
-        **options,
-    )
 
 
 def _is_alive(process: psutil.Process) -> bool:
@@ -77,18 +66,17 @@ class ProcessExitInfo:
 
 
 class LocalWorkerProcesses:
-    """This machine's worker processes, started under torchrun. Always call :meth:`kill` at the end.
+    """This machine's worker processes. Always call :meth:`kill` at the end.
 
     Args:
-        flags: torchrun's flags for the rendezvous.
+        ranks: the variables that give each worker its place in the run.
         words: the module and arguments that each worker runs with ``python -m``.
         variables: extra environment variables for the workers.
     """
 
     def __init__(
-        self, processes: int, flags: Sequence[str], words: Sequence[str], variables: Mapping[str, str]
+        self, ranks: Sequence[Mapping[str, str]], words: Sequence[str], variables: Mapping[str, str]
     ) -> None:
-        self._processes = processes
         self._signalled = False
         self._exits: dict[int, ProcessExitInfo] = {}
         self._temporary = tempfile.TemporaryDirectory(prefix="hf-decentral-", ignore_cleanup_errors=True)
@@ -96,31 +84,34 @@ class LocalWorkerProcesses:
         self._lock = os.open(folder, os.O_RDONLY)
         fcntl.flock(self._lock, fcntl.LOCK_EX)
         python = sys.executable
-        torchrun = [python, "-m", "torch.distributed.run", *flags, f"--nproc-per-node={processes}"]
-        torchrun += ["--max-restarts=0", f"--log-dir={folder}", "--no-python"]
-        worker = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
-        self._torchrun = start_child_process(
-            [*torchrun, *escape_for_torchrun(worker)], env=os.environ | variables | {FOLDER_VARIABLE: folder}
-        )
+        command = [python, "-I", "-S", guard.__file__, folder, python, "-u", "-m", *words]
+        common = {**os.environ, **variables, FOLDER_VARIABLE: folder}
+        self._names = [f"worker {own['RANK']}" for own in ranks]
+        # In sessions of their own, so that the terminal's Ctrl-C reaches only the launcher.
+        self._guards = [
+            subprocess.Popen(
+                command,
+                env={**common, **own, "TORCHELASTIC_ERROR_FILE": f"{folder}/error{index}.json"},
+                start_new_session=True,
+            )
+            for index, own in enumerate(ranks)
+        ]
 
     def poll(self) -> list[ProcessExitInfo]:
-        """Return the exit records of the workers that have ended so far, in order, plus torchrun's if it
-        ended early.
-        """
-        status = self._torchrun.poll()
-        for rank in set(range(self._processes)) - self._exits.keys():
-            with suppress(FileNotFoundError):
-                report = json.loads(Path(self.folder, f"{rank}.json").read_text())
-                self._exits[rank] = ProcessExitInfo(
-                    f"worker {report['rank']}", report["status"], report["output"]
-                )
-        if status is not None and len(self._exits) < self._processes:
-            return [*self._exits.values(), ProcessExitInfo("torchrun", status, "")]
+        """Return the exit records of the workers that have ended so far, in order."""
+        for index in set(range(len(self._guards))) - self._exits.keys():
+            status, name = self._guards[index].poll(), self._names[index]
+            try:
+                report = json.loads(Path(self.folder, f"{index}.json").read_text())
+                self._exits[index] = ProcessExitInfo(name, report["status"], report["output"])
+            except FileNotFoundError:
+                if status is not None:
+                    self._exits[index] = ProcessExitInfo(f"the parent of {name}", status, "")
         return list(self._exits.values())
 
     def have_ended(self) -> bool:
         """Return whether all of this machine's workers have exited."""
-        return len(self.poll()) >= self._processes or self._torchrun.returncode is not None
+        return len(self.poll()) == len(self._guards)
 
     def send_signal(self, signum: int) -> None:
         """Send a signal to the workers. Calls after the first do nothing."""
@@ -129,18 +120,20 @@ class LocalWorkerProcesses:
             guard.write_atomically(os.path.join(self.folder, guard.SIGNAL_FILE), str(int(signum)))
 
     def kill(self) -> None:
-        """Kill torchrun and everything below it."""
+        """Kill the workers and everything below them."""
         family = []
-        if self._torchrun.poll() is None:
-            with suppress(psutil.Error):
-                family = psutil.Process(self._torchrun.pid).children(recursive=True)
-        self._torchrun.kill()
-        self._torchrun.wait()
+        for parent in self._guards:
+            if parent.poll() is None:
+                with suppress(psutil.Error):
+                    family += psutil.Process(parent.pid).children(recursive=True)
+            with suppress(ProcessLookupError):
+                os.killpg(parent.pid, signal.SIGKILL)
+            parent.wait()
         for process in family:
             with suppress(psutil.Error):
                 process.kill()
         deadline = time.monotonic() + _RELEASE_SECONDS
         while any(map(_is_alive, family)) and time.monotonic() < deadline:
             time.sleep(0.02)
-        os.close(self._lock)  # ends guards that were not found
+        os.close(self._lock)
         self._temporary.cleanup()

@@ -15,15 +15,13 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, TypeVar
 
-import psutil
 from torch._C._distributed_c10d import ProcessGroupGloo, TCPStore
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launched import FORWARD_REQUESTS, read_launch_info
-from hf_decentral.network import COMM_TIMEOUT, LOOPBACK
+from hf_decentral.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS, LaunchInfo, read_launch_info
+from hf_decentral.network import COMM_TIMEOUT, LOOPBACK, list_listening_ports
 
 T = TypeVar("T")
-_ATTEMPTS = 8
 _device_lock = threading.Lock()
 
 
@@ -32,24 +30,25 @@ def is_tunnelled() -> bool:
     return bool(read_launch_info().tunnel_port)
 
 
-def open_forwarded(listen: Callable[[], tuple[T, int]]) -> tuple[T, int]:
+def open_forwarded(listen: Callable[[], tuple[T, int]], info: LaunchInfo | None = None) -> tuple[T, int]:
     """Return a listener and its port, once all machines can connect to that port on their own loopback.
 
     Args:
         listen: opens a listener at a free port of 127.0.0.1. It is called again if another machine uses
             that port.
+        info: by default, that of this worker.
     """
-    info = read_launch_info()
+    info = info or read_launch_info()
     store = TCPStore(LOOPBACK, info.tunnel_port, timeout=timedelta(seconds=COMM_TIMEOUT))
     tried = []  # kept open, so that each attempt gets another port
-    for _ in range(_ATTEMPTS):
+    for _ in range(FORWARD_ATTEMPTS):
         tried.append(listen())
-        request = f"{info.machine} {tried[-1][1]} {secrets.token_hex(8)}"
+        request = f"{info.ssh_index} {tried[-1][1]} {secrets.token_hex(8)}"
         store.append(FORWARD_REQUESTS, f"{request}\n")
         if not (problem := store.get(f"{FORWARD_REQUESTS}/{request}").decode(errors="replace")):
             return tried[-1]
     raise LaunchError(
-        f"ssh could not forward any of {_ATTEMPTS} ports ({problem})",
+        f"none of {FORWARD_ATTEMPTS} ports could be forwarded ({problem})",
         "expected an sshd that forwards any free port of 127.0.0.1",
         "remove PermitListen and PermitOpen from its sshd_config and from authorized_keys",
     )
@@ -69,9 +68,9 @@ def _open_forwarded_gloo_device(pid: int) -> Any:  # a fork lacks the device's t
 def _open_gloo_device() -> tuple[Any, int]:
     # Gloo neither takes nor tells a port. Repeat if another thread has opened one at the same time.
     while True:
-        before = _list_listening_ports()
+        before = list_listening_ports()
         device = ProcessGroupGloo.create_device(hostname=LOOPBACK)
-        if len(opened := _list_listening_ports() - before) == 1:
+        if len(opened := list_listening_ports() - before) == 1:
             return device, opened.pop()
         if not opened:
             raise LaunchError(
@@ -79,9 +78,3 @@ def _open_gloo_device() -> tuple[Any, int]:
                 "ssh must know it to forward it",
                 "use a container that shows its sockets, or a VPN and --no-tunnel",
             )
-
-
-def _list_listening_ports() -> set[int]:
-    process = psutil.Process()
-    connections = (getattr(process, "net_connections", None) or process.connections)("tcp4")  # psutil 6
-    return {found.laddr.port for found in connections if found.status == psutil.CONN_LISTEN}

@@ -15,6 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from hf_decentral.bench import sshd
 from hf_decentral.bench.namespaces import NamespaceHosts
 from tests import warm
 
@@ -22,7 +23,9 @@ needs_namespaces = pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc", "nft", "unshare"))),
     reason="needs root and iproute2, and nftables",
 )
+needs_sshd = pytest.mark.skipif(not os.path.exists(sshd.SSHD), reason="needs root and iproute2, and sshd")
 NAMES = ("alpha", "beta", "gamma", "delta")
+VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
 PATIENCE = 120  # for a test that fails; nothing is timed
 
 
@@ -127,12 +130,7 @@ class Machines:
             host, ["unshare", "--uts", "--mount", "sh", "-c", setup, "sh", *words]
         )
         environment = {k: v for k, v in os.environ.items() if not k.endswith("_SOCKET_IFNAME")}
-        environment |= {
-            "OMP_NUM_THREADS": "1",
-            "CUDA_VISIBLE_DEVICES": "",
-            "HF_HUB_OFFLINE": "1",
-            **variables,
-        }
+        environment |= VARIABLES | variables
         log = self._root / f"{len(self._started)}-{NAMES[host]}.log"
         with log.open("w") as file:
             process = subprocess.Popen(
@@ -158,6 +156,42 @@ class Machines:
         # The package's code counts as its version, and may be edited while tests run.
         first = self.launch(0, f"--machines {len(self.folders)} --allow-different versions {line}")
         return [first, *(self.launch(host, first.join_line()) for host in range(1, len(self.folders)))]
+
+    def start_sshd(self, host: int, *options: str, **variables: str) -> Started:
+        """Start sshd on a machine, with further lines of its configuration, and variables for its logins."""
+        sshd.make_client_command(self._root)
+        shared = {k: v for k, v in os.environ.items() if k.startswith(warm.READ_BY_IMPORTS)}
+        command = sshd.make_server_command(
+            self._root, self.address(host), shared | VARIABLES | variables, options
+        )
+        server = self.start(host, command)
+        server.expect("Server listening")
+        return server
+
+    def allow_only_ssh(self, host: int) -> None:
+        """Let machine 0 accept no connection, or another one only ssh. This also repairs a cut link."""
+        self.firewall(host, *sshd.FIREWALL, *[f"tcp dport {sshd.PORT} accept"] * bool(host), "reject")
+
+    def rent(self, *options: str, **variables: str) -> list[Started]:
+        """Make machine 0 one at home, and the others rented containers; return their sshds."""
+        for host in range(len(self.folders)):
+            self.allow_only_ssh(host)
+        return [self.start_sshd(host, *options, **variables) for host in range(1, len(self.folders))]
+
+    def cut(self, host: int) -> None:
+        """Drop all packets that reach a machine from the others."""
+        self.firewall(host, *sshd.FIREWALL[:1], "ct state established drop", "drop")
+
+    def launch_by_ssh(self, line: str, **variables: str) -> Started:
+        """Start all machines from the first."""
+        targets = ",".join(f"{self.address(k)}:{folder}" for k, folder in enumerate(self.folders) if k)
+        flags = shlex.join(["--ssh", targets, "--ssh-command", sshd.make_client_command(self._root)])
+        return self.launch(0, f"{flags} {line}", **variables)
+
+    def listeners(self, host: int) -> list[str]:
+        """Return the ``ADDRESS:PORT`` of all TCP and UDP listeners of a machine."""
+        table = subprocess.check_output(self.network.wrap_command(host, ["ss", "-Htuln"]), text=True)
+        return [line.split()[4] for line in table.splitlines()]
 
     def processes(self, host: int) -> list[int]:
         """Return the processes that live on a machine."""

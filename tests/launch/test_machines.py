@@ -104,20 +104,23 @@ def test_unequal_machines_get_ranks_interfaces_settings_and_untouched_arguments(
         assert not [name for name in seen if name.endswith("_AVERAGING")]
 
 
-def test_a_firewall_that_opens_only_the_port_and_all_differences_are_named_on_both(two):
+def test_a_different_machine_is_refused_and_a_firewall_that_opens_only_the_port_is_named(two):
     two.firewall(0, "ct state established accept", "iif lo accept", "tcp dport 29400 accept", "drop")
     (two.folders[1] / "records.py").write_text(RECORDS + "# changed")
     first = two.launch(0, "--machines 2 --balance 3,2,1 records.py --lr 1")
-    other = two.launch(1, f"--averaging int8 {first.join_line()}0")
-    for launcher in (first, other):
+    wrong = two.launch(1, f"--averaging int8 {first.join_line()}0")
+    assert wrong.end() == 2
+    for launcher in (first, wrong):
+        for words in ("has the script records.py with checksum", "`--lr 10`", "has averaging=int8"):
+            launcher.expect(words)
+
+    two.write("records.py", RECORDS)
+    for launcher in (first, two.launch(1, first.join_line())):
         assert launcher.end() == 2
         for words in (
             f"({two.address(1)}) cannot connect to",
             "(no answer), although the opposite direction works",
             f"sudo ufw allow from {two.address(1)}",
-            "has the script records.py with checksum",
-            "has the arguments `--lr 10`",
-            "has averaging=int8",
             "--balance 3,2,1",
         ):
             assert words in launcher.output

@@ -219,7 +219,7 @@ def test_only_well_formed_messages_are_read():
     for bad in (
         *changed,
         line[:50],
-        line.replace('"rank"', '"rang"'),
+        line.replace('"cores"', '"kores"'),
         "[]",
         '{"Machine": {}}',
         "[" * 100_000,

@@ -1,0 +1,78 @@
+"""Build the environment of a machine's workers: torchrun's variables, the network, and the run's layout."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from hf_decentral.launch import nccl
+from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
+from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
+from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launched import LaunchInfo
+from hf_decentral.network import make_socket_ifname_vars, read_nccl_setting
+
+
+def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -> list[dict[str, str]]:
+    """Return what torchrun would set for each worker of a machine, given the workers of all machines."""
+    common = {
+        "MASTER_ADDR": store[0],
+        "MASTER_PORT": store[1],
+        "WORLD_SIZE": sum(workers),
+        "ROLE_WORLD_SIZE": sum(workers),
+        "LOCAL_WORLD_SIZE": workers[machine],
+        "GROUP_RANK": machine,
+        "GROUP_WORLD_SIZE": len(workers),
+        "ROLE_NAME": "default",
+        "TORCHELASTIC_RUN_ID": "none",
+        "TORCHELASTIC_RESTART_COUNT": 0,
+        "TORCHELASTIC_MAX_RESTARTS": 0,
+        "TORCHELASTIC_USE_AGENT_STORE": True,  # or rank 0 would open a store on all interfaces
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
+    }
+    first = sum(workers[:machine])
+    own = [{"LOCAL_RANK": k, "RANK": first + k, "ROLE_RANK": first + k} for k in range(workers[machine])]
+    return [{name: str(value) for name, value in (common | ranks).items()} for ranks in own]
+
+
+def make_default_variables(me: MachineInfo) -> dict[str, str]:
+    """Return the variables for threads and output, except those that the user has set."""
+    defaults = {
+        "OMP_NUM_THREADS": str(me.cores // me.processes or 1),
+        "TORCH_CPP_LOG_LEVEL": "ERROR",  # its warnings describe a lost connection by pages of C++ frames
+    }
+    if me.ssh_index:
+        defaults["TQDM_DISABLE"] = "1"  # the first machine shows the progress
+    return {name: value for name, value in defaults.items() if not os.environ.get(name)}
+
+
+def make_network_variables(me: MachineInfo, machines: Sequence[MachineInfo]) -> dict[str, str]:
+    """Return the variables that keep gloo and NCCL on the network that was checked."""
+    if me.tunnelled:
+        return make_socket_ifname_vars("lo") | {"NCCL_NET": "Socket"}
+    variables = make_default_socket_ifname_vars(me.address)
+    # The interface selects only NCCL's sockets: it sends data over any active RDMA port, reachable or not.
+    is_chosen = read_nccl_setting("NCCL_NET") or read_nccl_setting("NCCL_IB_HCA")
+    if me.gpus and len(machines) > 1 and not is_chosen and not all(machine.rdma for machine in machines):
+        variables["NCCL_NET"] = "Socket"
+        if nccl.has_rdma_device():
+            print_message("NCCL uses TCP. If RDMA joins all the machines, set NCCL_NET=IB on each.")
+    return variables
+
+
+def describe_launch(
+    offer: RunAnnouncement, me: MachineInfo, machines: Sequence[MachineInfo], store_port: int
+) -> LaunchInfo:
+    """Return the run as this machine's workers see it. Of several machines with one rank, the last counts."""
+    by_rank = {machine.rank: machine for machine in machines}
+    ordered = [by_rank[rank] for rank in range(offer.machines)]
+    hosts = [escape_control_characters(machine.host) for machine in ordered]
+    return LaunchInfo(
+        names=[host if hosts.count(host) == 1 else f"{host}#{rank}" for rank, host in enumerate(hosts)],
+        workers=[machine.processes for machine in ordered],
+        machine=me.rank,
+        allowed=offer.allowed,
+        attached=bool(me.ssh_index),
+        tunnel_port=store_port if me.tunnelled else 0,
+        ssh_index=me.ssh_index,
+    )

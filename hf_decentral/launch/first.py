@@ -1,0 +1,159 @@
+"""Run the first machine's launcher: open the ports, start the ``--ssh`` machines, and admit the others."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+
+from hf_decentral.elastic import lighthouse
+from hf_decentral.errors import DecentralizedError, LaunchError
+from hf_decentral.launch import addresses, checks, commands, rendezvous, route
+from hf_decentral.launch.admission import MachineAdmitter
+from hf_decentral.launch.cures import RemoteCures, append_commands, format_commands
+from hf_decentral.launch.machine import MachineLauncher
+from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
+from hf_decentral.launch.options import JOIN_SECONDS, LaunchOptions
+from hf_decentral.launch.output import format_count, print_message
+from hf_decentral.launch.remotes import RemoteLauncher
+from hf_decentral.launch.session import LauncherSession
+from hf_decentral.launch.signals import StopSignalRecorder
+from hf_decentral.launch.ssh import SshTarget, parse_ssh_targets
+from hf_decentral.launch.store import serve_tcp_store
+from hf_decentral.launch.tunnel import Tunnel
+from hf_decentral.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
+
+_LEAST_SILENCE_SECONDS = 3.0
+
+
+class FirstLauncher(MachineLauncher):
+    """The launcher of the first machine, which serves the stores and decides who takes part."""
+
+    def __init__(self, options: LaunchOptions, machine: MachineInfo, signals: StopSignalRecorder) -> None:
+        super().__init__(options, machine, signals)
+        self._settings = dict(machine.program.settings)
+        if options.elastic and options.join_timeout != JOIN_SECONDS:
+            self._settings.setdefault("join_timeout", f"{options.join_timeout:.12g}")
+        default = LIGHTHOUSE_COMM_TIMEOUT if options.elastic else COMM_TIMEOUT
+        self._silence = max(float(self._settings.get("comm_timeout", default)), _LEAST_SILENCE_SECONDS)
+        self._addresses = [options.address] if options.address else addresses.list_reachable_addresses()
+        self._remotes: dict[int, RemoteLauncher] = {}
+        self._tunnel: Tunnel | None = None
+        self._resources = ExitStack()
+
+    def run(self) -> int:
+        """Wait for the other machines, train, and return the exit status."""
+        options = self._options
+        if options.elastic:
+            lighthouse.require_torchft()
+        with self._resources as resources:
+            with self._signals.exit_at_once():
+                targets = self._choose_route()
+                listener, training = map(resources.enter_context, self._open_listeners())
+            local, port = (
+                (LOOPBACK if self._tunnel else options.address or LOOPBACK),
+                listener.getsockname()[1],
+            )
+            self._invite_machines(targets, port)
+            resources.enter_context(serve_tcp_store(listener, local))
+            if self._tunnel:
+                self._tunnel.serve(port)
+            terms = (options.num_machines, options.elastic, self._settings, options.allow_different)
+            offer = RunAnnouncement(self._me.id, *terms, training.getsockname()[1], self._silence)
+            with self._open_session(local, port) as session:
+                self._admit_machines(session, offer)
+                self._serve_workers(training, session.state.machines[session.me].address)
+                for remote in self._remotes.values():
+                    remote.watch(session, redial=options.elastic)
+                status = self._run_workers(session, offer)
+                self._print_cures_for_failures(session)
+                return status
+
+    def _choose_route(self) -> list[SshTarget]:
+        """Open the tunnel if the run needs it, and return the machines of ``--ssh``."""
+        options = self._options
+        parsed = parse_ssh_targets(options.ssh_command, options.ssh)
+        direct = [replace(target, silence_seconds=self._silence) for target in parsed]
+        if direct:
+            print_message(f"Starting {', '.join(map(str, direct))} through ssh.")
+        if not direct or options.no_tunnel or options.num_machines > len(direct) + 1:
+            return direct
+        reason = (
+            "--tunnel was given" if options.tunnel else route.find_reason_to_tunnel(direct, self._addresses)
+        )
+        if not reason:
+            return direct
+        tunnelled = [replace(target, role=replace(target.role, tunnelled=True)) for target in direct]
+        tunnel = self._resources.enter_context(closing(Tunnel()))
+        try:
+            tunnel.connect(tunnelled)
+        except LaunchError as error:
+            if reason != route.PUBLIC:
+                raise
+            print_message(f"Warning: {reason}, and train without encryption or authentication. {error}")
+            return direct
+        print_message(f"All traffic goes through ssh, since {reason}.")
+        self._tunnel, self._addresses = tunnel, [LOOPBACK]
+        self._me = replace(self._me, tunnelled=True)
+        return tunnelled
+
+    def _open_listeners(self) -> tuple[socket.socket, socket.socket]:
+        """Return the sockets at which the launchers meet, and the workers."""
+        options = self._options
+        if self._tunnel:
+            return self._tunnel.open_listener(options.port or 0), self._tunnel.open_listener()
+        return addresses.open_listener(options.address, options.listen_port), addresses.open_listener("", 0)
+
+    def _invite_machines(self, targets: Sequence[SshTarget], port: int) -> None:
+        options = self._options
+        words = commands.make_join_args(options, [(a, port) for a in self._addresses], self._settings)
+        if not self._tunnel:
+            self._join_line = commands.format_shell_command(["hf-decentral", "launch", *words])
+        if missing := options.num_machines - 1 - len(targets):
+            where = "it" if missing == 1 else "each"
+            print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
+            print_message(f"\n    {self._join_line}\n")
+        for target in targets:
+            cures = RemoteCures(target, self._me.program, options.elastic)
+            remote = self._remotes[target.role.index] = RemoteLauncher(target, words, self._tunnel, cures)
+            self._resources.callback(remote.close)
+
+    def _admit_machines(self, session: LauncherSession, offer: RunAnnouncement) -> None:
+        def report_refusal(machine: MachineInfo, error: DecentralizedError) -> None:
+            append_commands(error, self._list_cures(machine))
+            if machine.ssh_index and not session.state.checks:
+                raise error  # nobody would start it again
+            print_message(f"Refused a machine, which may join again. {type(error).__name__}: {error}")
+
+        session.log.post(offer)
+        exits = [remote.raise_if_exited for remote in self._remotes.values()]
+        session.callbacks += [MachineAdmitter(session, offer, self._me, report_refusal), *exits]
+        check = rendezvous.wait_for_admission(session, offer, self._options, self._signals)
+        session.callbacks = [callback for callback in session.callbacks if callback not in exits]
+        rendezvous.wait_for_connection_tests(session, offer, check, self._options, self._signals)
+        for machine in check.machines[1:]:
+            if warnings := checks.describe_tolerated_differences(offer, check.machines[0], machine):
+                print_message(warnings + format_commands(self._list_cures(machine)))
+
+    def _list_cures(self, machine: MachineInfo) -> list[str]:
+        remote = self._remotes.get(machine.ssh_index)
+        return remote.cures.fix_differences(machine, self._options.allow_different) if remote else []
+
+    def _serve_workers(self, listener: socket.socket, address: str) -> None:
+        """Start the server at which the workers of all machines meet."""
+        if self._options.elastic:
+            bind = addresses.format_endpoints([(address, listener.getsockname()[1])])
+            listener.close()  # torchft binds by itself
+            self._resources.enter_context(
+                lighthouse.serve_lighthouse(bind, lighthouse.SLOW_LINK_HEARTBEAT_TIMEOUT)
+            )
+        else:
+            self._resources.enter_context(serve_tcp_store(listener, LOOPBACK))
+
+    def _print_cures_for_failures(self, session: LauncherSession) -> None:
+        for failure in {failure.sender: failure for failure in reversed(session.state.failures)}.values():
+            machine = session.state.machines[failure.sender]
+            remote = self._remotes.get(machine.ssh_index)
+            if remote and (lines := remote.cures.fix_failure(machine, failure.output)):
+                print_message(f"To give {machine} what it lacks, run here:{format_commands(lines)}")

@@ -1,0 +1,144 @@
+"""Run the launchers of the ``--ssh`` machines, show their output, and with ``--elastic`` dial lost ones."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.launch import SSH_TASK_FLAG
+from hf_decentral.launch.cures import RemoteCures, append_commands
+from hf_decentral.launch.messages import MachineInfo, MachineLostNotice
+from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.session import LauncherSession
+from hf_decentral.launch.ssh import DISCONNECTED, NO_FOLDER, NO_PACKAGE, SSH_FAILED, SshTarget, end_client
+from hf_decentral.launch.tunnel import Tunnel
+
+_POLL_SECONDS, _LAST_OUTPUT_SECONDS = 0.1, 3.0
+_REDIAL_SECONDS, _REFUSED_SECONDS = 8.0, 60.0  # firewalls commonly allow six logins in 30 s
+_REFUSED = 2  # the exit status after an error of this package
+
+
+class RemoteLauncher:
+    """The launcher of one other machine. It exits when this machine's store closes, even without its ssh.
+
+    Args:
+        words: the arguments with which it joins.
+    """
+
+    def __init__(
+        self, target: SshTarget, words: Sequence[str], tunnel: Tunnel | None, cures: RemoteCures
+    ) -> None:
+        self.target, self.cures = target, cures
+        self._words, self._tunnel = words, tunnel
+        self._closing = threading.Event()
+        self._former: set[str] = set()  # the ids of its earlier launchers
+        self._last_line = ""
+        self._start()
+
+    def _start(self) -> None:
+        self._client = self.target.start(["launch", "--attached", *self._words])
+        if self._client.stdin:
+            self._client.stdin.close()  # a script's prompt must fail, not wait
+        self._relay = threading.Thread(target=self._relay_output, args=(self._client,), daemon=True)
+        self._relay.start()
+
+    def _relay_output(self, client: subprocess.Popen[bytes]) -> None:
+        for line in client.stdout or ():
+            if text := line.decode(errors="replace").rstrip().rpartition("\r")[2]:
+                self._last_line = text
+                print_message(escape_control_characters(f"[{self.target}] {text}"))
+
+    def raise_if_exited(self) -> None:
+        """Raise a LaunchError with the cure if the launcher has exited. Call it only before training."""
+        if (status := self._client.poll()) is None:
+            return
+        self._relay.join(1.0)
+        target, cures = self.target, self.cures
+        if status == SSH_FAILED:
+            raise target.make_login_error(self._last_line)
+        if status == NO_PACKAGE:
+            error = LaunchError(
+                f"hf-decentral is not installed on {target}",
+                "expected it in a Python at the same path as here, on ssh's PATH, or in the folder's .venv",
+                "install it with these commands, on this machine",
+            )
+            raise append_commands(error, cures.install_from_scratch())
+        error = LaunchError(
+            f"there is no folder {target.folder} on {target}"
+            if status == NO_FOLDER
+            else f"the launcher on {target} exited with status {status}; its message is above",
+            "expected the script and its files in the same folder as here; --ssh HOST:FOLDER names another",
+            "if they are missing, copy them from this machine",
+        )
+        raise append_commands(error, cures.copy_program())
+
+    def watch(self, session: LauncherSession, *, redial: bool) -> None:
+        """Start to watch the connection during training, and to dial again after each loss if ``redial``."""
+        threading.Thread(target=self._watch, args=(session, redial), daemon=True).start()
+
+    def _find_machine(self, session: LauncherSession) -> MachineInfo | None:
+        own = (m for m in list(session.state.machines.values()) if m.ssh_index == self.target.role.index)
+        return next((machine for machine in own if machine.id not in self._former), None)
+
+    def _is_cut_off(self, session: LauncherSession) -> bool:
+        machine, has_exited = self._find_machine(session), self._client.poll() is not None
+        if machine and machine.id in session.state.lost:
+            return True
+        if self._tunnel:
+            return has_exited or not self._tunnel.is_connected(self.target.role.index)
+        # Over direct connections, a machine trains on without its ssh.
+        return has_exited and (machine is None or machine.id in session.state.gone)
+
+    def _watch(self, session: LauncherSession, redial: bool) -> None:
+        while not self._closing.wait(_POLL_SECONDS):
+            if not self._is_cut_off(session):
+                continue
+            if machine := self._find_machine(session):
+                self._former.add(machine.id)
+                session.log.post(MachineLostNotice(session.me, machine.id, "its ssh connection has ended"))
+            end_client(self._client)
+            if self._tunnel:
+                self._tunnel.disconnect(self.target.role.index)
+            status = self._client.returncode
+            # Any other status means that it has finished, was told to stop, or has used up its restarts.
+            if not redial or not (status < 0 or status in (SSH_FAILED, DISCONNECTED, _REFUSED)):
+                return
+            if not self._redial(session, _REFUSED_SECONDS if status == _REFUSED else 1.0):
+                return
+
+    def _redial(self, session: LauncherSession, pause: float) -> bool:
+        """Try to start a new launcher there until the run ends; return whether that has succeeded."""
+        problems: set[str] = set()
+        while not (self._closing.wait(pause) or session.state.stops or session.state.done):
+            if not problems:
+                print_message(f"Dialling {self.target} again until it answers.")
+            try:
+                self._reconnect()
+                return True
+            except LaunchError as error:
+                if (problem := str(error).splitlines()[0]) not in problems:
+                    print_message(f"{problem} Still trying.")
+                problems.add(problem)
+            pause = _REDIAL_SECONDS
+        return False
+
+    def _reconnect(self) -> None:
+        cleaner = self.target.start([SSH_TASK_FLAG, "clean"])
+        output = cleaner.communicate()[0].decode(errors="replace")
+        if cleaner.returncode:
+            lacks = {NO_FOLDER: "its folder is missing", NO_PACKAGE: "hf-decentral is not installed"}
+            raise self.target.make_login_error(lacks.get(cleaner.returncode, output))
+        if self._tunnel:
+            self._tunnel.connect([self.target])
+        self._start()
+
+    def close(self) -> None:
+        """Wait briefly for the launcher's last output, then kill its ssh client."""
+        with suppress(subprocess.TimeoutExpired):
+            self._client.wait(_LAST_OUTPUT_SECONDS)
+        self._closing.set()
+        end_client(self._client)
+        self._relay.join(1.0)

@@ -1,0 +1,138 @@
+"""Training through ssh, between a machine that accepts no connection and others that accept only ssh."""
+
+from __future__ import annotations
+
+import re
+import signal
+
+import pytest
+
+from hf_decentral.bench import sshd
+from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
+from tests.launch.test_elastic import SLOT
+from tests.launch.test_machines import RECORDS, WAITS
+
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+
+EVERY_MODE = """
+import os, time
+import torch, torch.distributed as dist
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
+from hf_decentral.codecs.formats import FORMATS
+
+rows = [{"input_ids": torch.arange(8) + k % 8, "labels": torch.arange(8) + k % 8} for k in range(48)]
+modes = [{"topology": "allreduce", "averaging": name} for name in FORMATS]
+for mode in [*modes, {"topology": "ring"}, {"topology": "allreduce", "balance": "3,1,2"}]:
+    torch.manual_seed(0)
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=1))
+    before = model.lm_head.weight.sum().item()
+    args = TrainingArguments(
+        "out", max_steps=2, per_device_train_batch_size=2, save_strategy="no", disable_tqdm=True, **mode
+    )
+    Trainer(model, args, train_dataset=rows).train()
+    sums = [None] * 6
+    dist.all_gather_object(sums, model.lm_head.weight.sum().item())
+    assert len(set(sums)) == 1 and before not in sums, (mode, sums)
+far, total = dist.new_group([2, 5]), torch.tensor(dist.get_rank())  # the first machine relays
+if dist.get_rank() in (2, 5):
+    dist.all_reduce(total, group=far)
+    print("the sum is", total.item())
+while not os.path.exists("finish"):
+    time.sleep(0.05)
+"""
+
+
+def assert_private(machines):
+    for host in range(len(machines.folders)):
+        listeners = machines.listeners(host)
+        outward = [found for found in listeners if not found.startswith("127.0.0.1:")]
+        assert len(listeners) > 2 and outward == [f"{machines.address(host)}:{sshd.PORT}"] * bool(host)
+
+
+def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_loopback(tmp_path):
+    with Machines(tmp_path, 3, "50mbit") as machines:
+        machines.write("modes.py", EVERY_MODE)
+        servers = machines.rent()
+        first = machines.launch_by_ssh("--processes 2 modes.py")
+        first.expect("the sum is 7", times=2)
+        assert_private(machines)
+        machines.write("finish", "")
+        assert first.end() == 0, first.output
+        assert first.output.count("goes through ssh") == 1 and "6 workers on 3 hosts" in first.output
+        left = [[], *([server.process.pid] for server in servers)]
+        wait_until(lambda: [machines.processes(host) for host in range(3)] == left)
+
+
+def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports(tmp_path):
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.write("slot.py", SLOT.replace("os._exit(143)", "None"))  # a worker that does not end
+        (server,) = machines.rent()
+        first = machines.launch_by_ssh("--elastic --set comm_timeout=4 slot.py")
+        first.expect("slot 1 of 2 runs")
+        assert_private(machines)
+        earlier = set(machines.processes(1)) - {server.process.pid}
+        # As when a router forgets its connections: neither side ever learns that they have ended.
+        for host in (0, 1):
+            machines.firewall(host, "iif lo accept", "tcp flags & syn == syn ct mark set 1", "ct mark 0 drop")
+        first.expect("beta does not answer")
+        first.expect("slot 1 of 2 runs", times=2)
+        assert len(earlier & set(machines.processes(1))) <= 1  # the sshd of the launcher's own connection
+        machines.write("finish", "")
+        assert first.end() == 0 and first.output.count("slot 0 of 2 runs") == 1, first.output
+
+
+def test_an_outage_is_named_and_waited_for(tmp_path):
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.write("waits.py", WAITS)
+        machines.write("may-save", "")
+        machines.rent()
+        first = machines.launch_by_ssh("--tunnel waits.py")
+        first.expect("is ready", times=2)
+        machines.cut(1)
+        first.expect("beta does not answer.* 600 s")
+        machines.allow_only_ssh(1)
+        first.expect("beta answers again")
+        first.process.send_signal(signal.SIGUSR1)  # a scheduler's notice
+        assert first.end() == 143 and (machines.folders[1] / "saved1").read_text() == "[15]"
+
+
+def test_an_sshd_that_does_not_fit_and_a_taken_port_are_named(tmp_path):
+    with Machines(tmp_path) as machines:
+        machines.write("records.py", RECORDS)
+        for option, cure in (
+            ("AllowTcpForwarding local", "AllowTcpForwarding yes"),
+            ("AllowTcpForwarding remote", "AllowTcpForwarding yes"),
+            ("GatewayPorts yes", "GatewayPorts clientspecified"),
+        ):
+            machines.rent(option)
+            first = machines.launch_by_ssh("--tunnel records.py")
+            assert first.end() == 2 and cure in first.output, first.output
+            machines.kill(1)
+        machines.rent("ListenAddress 127.0.0.1:29400")
+        first = machines.launch_by_ssh("--tunnel --port 29400 records.py")
+        assert first.end() == 2 and f"29400 is taken on {machines.address(1)}" in first.output, first.output
+
+
+def test_the_printed_lines_copy_what_is_missing_or_differs(tmp_path):
+    def paste(status):
+        first = machines.launch_by_ssh("--tunnel 'my code/train.py' --data=a:b.jsonl")
+        assert first.end() == status, first.output
+        lines = re.findall(r"^    (rsync .*)$", first.output, re.M)
+        shell = machines.start(0, ["sh", "-ec", "\n".join(lines)])
+        assert lines and shell.end() == 0, first.output + shell.output
+        return first.output
+
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.rent()
+        home, far = machines.folders[0], tmp_path / "it's" / "new $HOME"
+        machines.folders[1] = far
+        (home / "my code").mkdir()
+        for name in ("my code/train.py", "a:b.jsonl", "prompt.txt"):
+            (home / name).write_text("1")
+        paste(2)
+        assert (far / "a:b.jsonl").exists()
+        (home / "my code/train.py").write_text(f"open('prompt.txt')\n{RECORDS}")
+        assert "MismatchError" in paste(2)
+        (home / "a:b.jsonl").write_text("2")
+        assert "--allow-different data" in paste(1)
+        assert [(far / name).read_text() for name in ("a:b.jsonl", "prompt.txt")] == ["2", "1"]
