@@ -20,7 +20,13 @@ logger = logging.getLogger(__name__)
 
 
 def elect_one_writer_per_disk(folder: Path, rank: int, gather: Gather, entry_name: str = "") -> list[int]:
-    """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective.
+    """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective."""
+    writers = find_writer_of_each_rank(folder, rank, gather, entry_name)
+    return [other for other, writer in enumerate(writers) if writer == other]
+
+
+def find_writer_of_each_rank(folder: Path, rank: int, gather: Gather, entry_name: str = "") -> list[int]:
+    """Create ``folder``, and return for each rank the lowest one that sees the same folder. Collective.
 
     To learn who shares a disk, each process leaves a marker file in the folder and looks for the others'.
     Paths and host names do not show it.
@@ -34,22 +40,27 @@ def elect_one_writer_per_disk(folder: Path, rank: int, gather: Gather, entry_nam
             folder.mkdir(parents=True, exist_ok=True)
             marker.touch()
         gather(None)  # all markers exist
-        first = not any(os.path.exists(folder / f"{prefix}{other}") for other in range(rank))
-        return [other for other, writes in enumerate(gather(first)) if writes]
+        return gather(next((k for k in range(rank) if os.path.exists(folder / f"{prefix}{k}")), rank))
     finally:
         with suppress(OSError):
             marker.unlink()
 
 
 @cache
-def warn_if_disks_not_shared(folder: str, num_disks: int, on_each_host: bool = False) -> None:
+def warn_if_disks_not_shared(
+    folder: str, num_disks: int, on_each_host: bool = False, one_suffices: bool = False
+) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
     if num_disks > 1:
         where = "on every host" if on_each_host else f"by worker 0, on {socket.gethostname()}"
+        what = (
+            "every checkpoint; any one of them is enough to resume"
+            if one_suffices
+            else "its own part of every checkpoint; an exact resume needs them all"
+        )
         logger.warning(
-            "The hosts do not share %r, so each of the %d disks gets its own part of every checkpoint; "
-            "resuming needs them all. The final model is saved %s.",
-            *(folder, num_disks, where),
+            "The hosts do not share %r, so each of the %d disks gets %s. The final model is saved %s.",
+            *(folder, num_disks, what, where),
         )
 
 

@@ -35,8 +35,12 @@ MANIFEST = "decentral.json"
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
 WORKER = "decentral_worker_{}.pt"
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
+RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
+RECEIVED = "received"  # in the manifest: the files that came from another machine
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
+_RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
+_TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
@@ -200,19 +204,7 @@ class CheckpointWriter:
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
         """Write the manifest, flush all files to the disk, and give the folder its final name."""
         (self.path / self._token).unlink(missing_ok=True)
-        files = {p.relative_to(self.path).as_posix(): p for p in sorted(self.path.rglob("*")) if p.is_file()}
-        known = metadata.get(REPLICAS, {})
-        content = {
-            **metadata,
-            "token": self._token,
-            "files": {name: path.stat().st_size for name, path in files.items()},
-            "crc32": {name: known.get(name) or compute_checksum(path) for name, path in files.items()},
-        }
-        manifest = self.path / f".{MANIFEST}"
-        manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-        for path in (*files.values(), manifest):
-            _sync_to_disk(path)
-        manifest.rename(self.path / MANIFEST)
+        write_manifest(self.path, metadata | {"token": self._token})
         if not self._in_place:
             if self.target.exists():
                 self._back_up_previous_checkpoint()
@@ -241,6 +233,61 @@ class CheckpointWriter:
         while self._previous.exists():
             with suppress(FileNotFoundError):
                 shutil.rmtree(self._previous)
+
+
+def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
+    """Flush a checkpoint's files to the disk, and write the manifest that marks it as complete."""
+    files = {p.relative_to(folder).as_posix(): p for p in sorted(folder.rglob("*")) if p.is_file()}
+    known = metadata.get(REPLICAS, {})
+    content = {
+        **metadata,
+        "files": {name: path.stat().st_size for name, path in files.items()},
+        "crc32": {name: known.get(name) or compute_checksum(path) for name, path in files.items()},
+    }
+    manifest = folder / f".{MANIFEST}"
+    manifest.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+    for path in (*files.values(), manifest):
+        _sync_to_disk(path)
+    manifest.rename(folder / MANIFEST)
+
+
+def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) -> None:
+    """Move the checkpoint ``staged`` to ``target``, which does not count as complete meanwhile.
+
+    An earlier or unfinished save there is replaced, and the user's own files are kept.
+
+    Args:
+        is_addition: ``staged`` holds further files of the save that is in ``target``.
+    """
+    files = sorted((p for p in staged.rglob("*") if p.is_file()), key=lambda p: p.name == MANIFEST)
+    for path in files:
+        _sync_to_disk(path)
+    try:
+        staged.rename(target)
+    except OSError:  # it exists
+        token, earlier = read_manifest(staged).get("token"), read_manifest(target)
+        if not is_addition and token and token == earlier.get("token"):
+            files = []  # another machine on this disk was first
+        elif not is_addition:
+            (target / JIT_MARKER).touch()
+            (target / MANIFEST).unlink(missing_ok=True)
+            for path in list(target.iterdir()):
+                is_listed = path.name in earlier.get("files", ()) or path.match(_TOKEN_GLOB)
+                if is_listed or parse_file_rank(path.name) is not None or _WEIGHTS.fullmatch(path.name):
+                    path.unlink(missing_ok=True)
+        for path in files:
+            there = target / path.relative_to(staged)
+            there.parent.mkdir(parents=True, exist_ok=True)
+            path.replace(there)
+        (target / JIT_MARKER).unlink(missing_ok=True)
+        shutil.rmtree(staged)
+    _sync_to_disk(target.parent)
+
+
+def parse_file_rank(name: str) -> int | None:
+    """Return the rank whose own state a checkpoint's file holds, or None for a file that all share."""
+    match = _RANK_FILE.fullmatch(name)
+    return int(match[1]) if match else None
 
 
 def _sync_to_disk(path: Path) -> None:
@@ -322,7 +369,7 @@ def remove_stale_manifest(folder: Path) -> None:
 
 def was_save_interrupted(folder: Path) -> bool:
     """Return whether a save to this folder began but never finished, leaving its marker file behind."""
-    return any(folder.glob("[0-9a-f]" * 32))
+    return any(folder.glob(_TOKEN_GLOB))
 
 
 def was_written_by_hf_decentral(folder: Path) -> bool:

@@ -16,6 +16,8 @@ from typing import Any
 import psutil
 from torch.utils.data._utils import worker as loader_worker
 
+from hf_decentral.launched import FOLDER_VARIABLE
+
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)  # the last is SLURM's usual notice
 _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
 _worker_loop = loader_worker._worker_loop
@@ -87,7 +89,8 @@ class DeferredSignalHandler:
                 self.received = self.received or number
                 text = f"{signal.Signals(number).name}: saving after this step; Ctrl-C now exits at once.\n"
                 with suppress(OSError):  # Ctrl-C also ends a `tee` that reads this
-                    os.write(2, text.encode())
+                    if FOLDER_VARIABLE not in os.environ:  # our launcher says what a signal does
+                        os.write(2, text.encode())
             # torchrun passes a second Ctrl-C on as SIGTERM. Two SIGTERMs are a scheduler's and a launcher's.
             elif signal.SIGINT in (first, number) and time.monotonic() - since > _DUPLICATE_SECONDS:
                 os._exit(128 + signal.SIGINT)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import os
+import pickle
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -30,8 +31,10 @@ from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
+    RECEIVED,
     WORKER,
     CheckpointWriter,
+    UnusableCheckpointError,
     describe_unreadable_checkpoint,
     is_checkpoint_complete,
     lacks_averaged_weights,
@@ -39,6 +42,7 @@ from hf_decentral.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
+from hf_decentral.checkpoint.rescue import report_loop_checkpoint
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.checkpoint.workers import (
     CUSTOM_OBJECTS,
@@ -89,13 +93,16 @@ def save_state(
     saving = CheckpointWriter(target, accelerator.process_index, plugin.handler.gather)
     saving.begin_save()
     if accelerator.is_main_process:
-        warn_if_disks_not_shared(str(target.parent), saving.disks)
+        warn_if_disks_not_shared(
+            str(target.parent), saving.disks, False, has_identical_replicas(plugin.handler)
+        )
     metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
     metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
     if project.automatic_checkpoint_naming and saving.is_writer:
         _get_checkpoint_dir(plugin).rotate_checkpoints(project.total_limit)
     project.iteration += 1
+    report_loop_checkpoint(target)
     return target
 
 
@@ -190,30 +197,14 @@ def load_state(
     all workers load its single replica.
 
     Args:
-        input_dir: the folder. None loads the latest numbered one that every worker has.
+        input_dir: the folder. None loads the latest numbered one. Machines that lack it get a copy.
         load_model_kwargs: passed to Accelerate for a stock checkpoint; otherwise unused.
 
     Raises:
         CheckpointError: on every worker, if one has no complete checkpoint of this run. Nothing is changed.
     """
     accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
-    if input_dir is None and project.automatic_checkpoint_naming:
-        directory = _get_checkpoint_dir(plugin)
-        directory.restore_backups(accelerator.process_index, plugin.handler.gather)
-        latest = directory.find_latest_on_all_ranks(
-            plugin.handler.gather, lambda f: is_checkpoint_complete(f) or _is_accelerate_checkpoint(f)
-        )
-        # Without one, loading the newest folder reports what it lacks.
-        folder = latest or directory.get_checkpoint_path(max(directory.list_all_checkpoints(), default=0))
-    else:
-        folder = _require_checkpoint_path(input_dir)
-    saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
-    first = accelerator.is_local_main_process and folder.parent.is_dir()
-    run_on_all_ranks(
-        plugin.handler.gather,
-        lambda: saving.recover_interrupted_save() if first else None,
-        describe_unreadable_checkpoint(folder),
-    )
+    folder = _find_and_share_checkpoint(plugin, input_dir)
     if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
         return _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
     mean = None
@@ -230,6 +221,34 @@ def load_state(
     )
     if number is not None:
         project.iteration = number + 1
+
+
+def _find_and_share_checkpoint(
+    plugin: CheckpointablePlugin, input_dir: str | os.PathLike[str] | None
+) -> Path:
+    """Return the folder to load, after sending it to the machines that lack it. Collective."""
+    from hf_decentral.checkpoint import copies  # only a resume loads it
+
+    accelerator, project = plugin.accelerator, plugin.accelerator.project_configuration
+    if input_dir is None and project.automatic_checkpoint_naming:
+        directory = _get_checkpoint_dir(plugin)
+        directory.restore_backups(accelerator.process_index, plugin.handler.gather)
+        latest = copies.find_latest_checkpoint(
+            plugin, directory, lambda f: is_checkpoint_complete(f) or _is_accelerate_checkpoint(f)
+        )
+        # Without one, loading the newest folder reports what it lacks.
+        folder = latest or directory.get_checkpoint_path(max(directory.list_all_checkpoints(), default=0))
+    else:
+        folder = _require_checkpoint_path(input_dir)
+    saving = CheckpointWriter(folder, accelerator.process_index, plugin.handler.gather)
+    first = accelerator.is_local_main_process and folder.parent.is_dir()
+    run_on_all_ranks(
+        plugin.handler.gather,
+        lambda: saving.recover_interrupted_save() if first else None,
+        describe_unreadable_checkpoint(folder),
+    )
+    copies.share_checkpoint(plugin, folder)
+    return folder
 
 
 def _is_accelerate_checkpoint(folder: Path) -> bool:
@@ -261,9 +280,8 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
             raise make_run_mismatch_error(what, saved.get(what, "not there"), expected.get(what, "not there"))
     state = read_worker_file(plugin, folder)
     if "models" not in state:
-        first = load_plain(
-            folder / WORKER.format(min(list_saved_ranks(folder), default=0)), map_location="cpu"
-        )
+        others = (load_plain(folder / WORKER.format(k), map_location="cpu") for k in list_saved_ranks(folder))
+        first = next(other for other in others if "models" in other)
         state |= {name: first[name] for name in ("models", "optimizers")}
     if mean_weights is not None:
         state["weights"] = mean_weights
@@ -276,10 +294,22 @@ def _read_worker_state(plugin: CheckpointablePlugin, folder: Path, mean_weights:
             for k, path in enumerate(paths)
         ]
     if accelerator._custom_objects:
-        # As in Accelerate: a registered object may keep anything in its state.
         path = folder / CUSTOM_OBJECTS.format(choose_rank_to_load_from(plugin, folder))
-        state["custom"] = torch.load(path, map_location="cpu", weights_only=False)
+        state["custom"] = _read_registered_objects(path, path.name in manifest.get(RECEIVED, ()))
     return state
+
+
+def _read_registered_objects(path: Path, was_received: bool) -> Any:
+    """Return the registered objects' states. As in Accelerate they may hold anything, unless received."""
+    try:
+        return torch.load(path, map_location="cpu", weights_only=was_received)
+    except pickle.UnpicklingError as error:
+        if not was_received:
+            raise
+        raise UnusableCheckpointError(
+            f"{path.name} came from another machine and holds more than tensors and plain values; allow its "
+            "classes with torch.serialization.add_safe_globals, or copy the whole folder by hand"
+        ) from error
 
 
 def _load_worker_state(

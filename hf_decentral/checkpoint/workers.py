@@ -30,6 +30,7 @@ from hf_decentral.errors import CheckpointError
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
 logger = logging.getLogger(__name__)
+_partial_saves: set[str | None] = set()  # tokens of the saves that have lost a worker's file with its machine
 
 
 class CheckpointablePlugin(Protocol):
@@ -89,9 +90,17 @@ def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
     return min(list_saved_ranks(folder), default=0)
 
 
+def record_lost_worker_files(manifest: dict[str, Any], are_lost: bool) -> None:
+    """Record whether a checkpoint lacks a worker's file on all disks, as after a machine was replaced."""
+    (_partial_saves.add if are_lost else _partial_saves.discard)(manifest.get("token"))
+
+
 def has_same_world_size(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
-    """Return whether a checkpoint was saved with this run's numbers of workers and processes."""
-    return _get_saved_world_size(manifest) == (
+    """Return whether a checkpoint was saved with this run's numbers of workers and processes.
+
+    One that has lost a worker's file counts as saved with other numbers.
+    """
+    return manifest.get("token") not in _partial_saves and get_saved_world_size(manifest) == (
         plugin.handler.config.workers,
         plugin.accelerator.num_processes,
     )
@@ -104,7 +113,7 @@ def can_resume_exactly(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -
     )
 
 
-def _get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
+def get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
     """Return the numbers of workers and of processes that saved a checkpoint."""
     workers = manifest.get("workers", 0)
     return workers, manifest.get("processes", workers)
@@ -112,7 +121,7 @@ def _get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
 
 def can_resume_from_any_rank_file(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
     """Return whether any worker can resume from any other's file, as under unsharded All-Reduce."""
-    workers, processes = _get_saved_world_size(manifest)
+    workers, processes = get_saved_world_size(manifest)
     return has_identical_replicas(plugin.handler) and workers == processes and REPLICAS not in manifest
 
 
@@ -125,7 +134,7 @@ def list_saved_ranks(folder: Path) -> list[int]:
     """Return the ranks that have a state file in this checkpoint; none if it has only averaged weights."""
     manifest = read_manifest(folder)
     return [
-        k for k in range(_get_saved_world_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})
+        k for k in range(get_saved_world_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})
     ]
 
 
@@ -150,23 +159,31 @@ def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -
 
 def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
     """Return a checkpoint's run metadata; warn of non-finite or unexpectedly unequal weights. Collective."""
-    models = snapshot.get_models(plugin.accelerator)
-    # Each process checks its own shards; a DTensor would take a collective for every parameter.
-    own = all_finite([to_local(p) for model in models for p in model.parameters() if p.requires_grad])
-    broken = [worker for worker, finite in enumerate(gather(own)) if not finite]
+    broken = [worker for worker, finite in enumerate(gather(has_finite_weights(plugin))) if not finite]
     if broken and plugin.accelerator.is_main_process:
         logger.warning(
             "%s holds weights that are not finite, of workers %s; the last finite checkpoint is kept "
             "regardless of the limit", folder, broken,
         )  # fmt: skip
     warn_if_replicas_differ(plugin, str(folder))
+    return describe_run(plugin) | {"finite": not broken}
+
+
+def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
+    """Return whether this process's trained weights are all finite."""
+    models = snapshot.get_models(plugin.accelerator)
+    # Each process checks its own shards; a DTensor would take a collective for every parameter.
+    return all_finite([to_local(p) for model in models for p in model.parameters() if p.requires_grad])
+
+
+def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
+    """Return the entries of a manifest that are the same in all checkpoints of a run."""
     return {
         "version": 1,
         "workers": plugin.handler.config.workers,
         "processes": plugin.accelerator.num_processes,
         "topology": plugin.topology,
         "averaging": plugin.averaging,
-        "finite": not broken,
     }
 
 
@@ -198,9 +215,10 @@ def restore_worker_states(
     run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partly_loaded_checkpoint(folder))
     if not exact and plugin.accelerator.is_main_process:
         logger.warning(
-            "%s was written by %s and is loaded by %s: every worker starts from %s; %s are reset",
+            "%s was written by %s%s and is loaded by %s: every worker starts from %s; %s are reset",
             folder,
-            describe_workers(*_get_saved_world_size(manifest)),
+            describe_workers(*get_saved_world_size(manifest)),
+            ", not all of whose files are on these machines," * (manifest.get("token") in _partial_saves),
             describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
             "the saved moments"
             if can_resume_from_any_rank_file(plugin, manifest)
@@ -234,6 +252,3 @@ def check_ranks_see_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, 
             "nothing was loaded, on any worker",
             "name a checkpoint that every host has",
         )
-
-
-# ---- save_state ----

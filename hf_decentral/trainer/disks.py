@@ -13,9 +13,10 @@ from hf_decentral.checkpoint.disks import (
     warn_if_disks_not_shared,
     write_files_atomically,
 )
+from hf_decentral.checkpoint.workers import has_identical_replicas
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.saving import allow_save_pretrained_on_any_rank
+from hf_decentral.trainer.saving import WORLD_SIZE_FILE, allow_save_pretrained_on_any_rank
 from hf_decentral.trainer.upstream import TrainerMixin
 
 logger = logging.getLogger(__name__)
@@ -39,7 +40,9 @@ class PerDiskSaveMixin(TrainerMixin):
         )
         self._writers = writers if supported else None
         if self.args.process_index == 0 and supported:
-            warn_if_disks_not_shared(folder, len(writers), self.args.save_on_each_node)
+            warn_if_disks_not_shared(
+                folder, len(writers), self.args.save_on_each_node, has_identical_replicas(plugin.handler)
+            )
         elif self.args.process_index == 0 and len(writers) > 1:
             logger.warning(
                 "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "
@@ -50,6 +53,19 @@ class PerDiskSaveMixin(TrainerMixin):
     @property
     def _has_several_disks(self) -> bool:
         return len(self._writers or ()) > 1
+
+    @property
+    def _is_checkpoint_writer(self) -> bool:
+        return self.args.process_index in (self._writers or [0])
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        """Save the random state, and the number of processes if this disk's files do not show it."""
+        super()._save_rng_state(output_dir)
+        path = Path(output_dir, WORLD_SIZE_FILE)
+        if self.args.should_save and self._has_several_disks and self.plugin.handler.uses_stock_all_reduce:
+            path.write_text(f"{self.args.world_size}\n", encoding="utf-8")
+        elif self.args.should_save:
+            path.unlink(missing_ok=True)
 
     @contextmanager
     def _enable_saving_on_writer_ranks(self) -> Iterator[None]:

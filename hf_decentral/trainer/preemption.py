@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -18,15 +19,18 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.folder import JIT_MARKER, read_manifest, remove_stale_manifest
+from hf_decentral.checkpoint.folder import JIT_MARKER, RESCUED, read_manifest, remove_stale_manifest
 from hf_decentral.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
+from hf_decentral.checkpoint.rescue import RescueFolder
 from hf_decentral.checkpoint.workers import can_resume_exactly
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer import resuming
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.upstream import TrainerMixin
 
 logger = logging.getLogger(__name__)
+_train_calls = count(1)
 _NEED_MEAN = ("should_evaluate", "should_save")
 
 
@@ -59,7 +63,7 @@ class SaveOnSignalMixin(TrainerMixin):
     """
 
     plugin: DecentralizedPlugin
-    _stopping = False
+    _stopping = _was_resume_requested = False
     _postponed: frozenset[str] = frozenset()  # flags of TrainerControl
     _preemption: StopSignalCoordinator | None = None
     _seen_step = _saved_step = -1
@@ -78,18 +82,43 @@ class SaveOnSignalMixin(TrainerMixin):
         resume = partial(self._load_rng_and_run_postponed_actions, self._load_rng_state, end_step)
         self._load_rng_state = resume  # type: ignore[method-assign]
 
+    def _resolve_checkpoint(self, resume_from: Any, is_plain_ddp: bool) -> str | None:
+        """Return the checkpoint that the environment or else the script selects, if any. Collective."""
+        self._call, output = next(_train_calls), str(self.args.output_dir)
+        requested = resuming.read_resume_request(self.plugin, output, self._call)
+        self._was_resume_requested = requested is not None
+        return resuming.resolve_checkpoint(self.plugin, output, requested or resume_from, is_plain_ddp)
+
+    def _watch_for_lost_workers(self, checkpoint: str | None, trial: Any) -> AbstractContextManager[None]:
+        """Return a context in which ``hf-decentral launch`` can have the last complete step saved."""
+        if trial is not None or (folder := RescueFolder.find()) is None:
+            return nullcontext()
+        from hf_decentral.trainer.rescue import LastStepRescuer
+
+        return LastStepRescuer(self, folder, checkpoint, self._call).watch()
+
+    def _run_epoch(self, *args: Any, **loop: Any) -> None:
+        """Train an epoch, unless the run had failed after its last step: the Trainer would take one more."""
+        checkpoint = self.state.global_step >= self.state.max_steps and loop.get("resume_from_checkpoint")
+        if checkpoint and (self._was_resume_requested or RESCUED in read_manifest(Path(checkpoint))):
+            self._load_rng_state(checkpoint)
+            self.control.should_training_stop = True
+        else:
+            super()._run_epoch(*args, **loop)
+
     @contextmanager
-    def _watch_stop_signals(
-        self, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
+    def _save_on_interruption(
+        self, checkpoint: str | None, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
     ) -> Iterator[None]:
-        """Watch for stop signals during one ``train()``."""
+        """Watch for stop signals and lost workers during one ``train()``."""
         self._seen_step = self._saved_step = -1
         self._stopping, self._postponed = False, frozenset()
         self._train_arguments = trial, ignore_keys_for_eval
         preemption = StopSignalCoordinator([signal.SIGTERM] if self.args.enable_jit_checkpoint else [])
         self._preemption = preemption
         try:
-            yield
+            with self._watch_for_lost_workers(checkpoint, trial):
+                yield
         finally:
             self._preemption = None
             preemption.close()

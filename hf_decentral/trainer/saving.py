@@ -18,8 +18,8 @@ optimizer.pt, but:
 
 from __future__ import annotations
 
-import json
 import logging
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,7 +27,7 @@ from typing import Any
 
 import torch
 from safetensors.torch import load_file
-from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME, TRAINER_STATE_NAME
+from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME
 from transformers.trainer_utils import sort_checkpoints
 
 from hf_decentral.checkpoint import replicas, snapshot
@@ -37,26 +37,23 @@ from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
 from hf_decentral.checkpoint.folder import (
-    JIT_MARKER,
     WORKER,
     CheckpointWriter,
-    UnusableCheckpointError,
-    describe_unreadable_checkpoint,
-    has_manifest,
     lacks_averaged_weights,
     make_run_mismatch_error,
     read_manifest,
     run_on_all_ranks,
-    was_written_by_hf_decentral,
 )
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
-from hf_decentral.log import print_status
+from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 logger = logging.getLogger(__name__)
 # Values of resume_from_checkpoint that ask for the latest checkpoint; scripts pass the flag's text.
 RESUME_LATEST = (True, "True", "true", "auto")
+# In a stock checkpoint on several disks, none of which shows how many processes saved it.
+WORLD_SIZE_FILE = "decentral_processes.txt"
+_saving_model = threading.RLock()  # a rescue saves from another thread
 _FROZEN = "frozen_weights.pt"
 
 
@@ -66,12 +63,13 @@ def allow_save_pretrained_on_any_rank(model: Any) -> Iterator[None]:
 
     Transformers writes on rank 0 only, so with ``save_on_each_node`` other hosts would get no weights.
     """
-    if hasattr(model, "should_save_on_this_rank"):
-        model.should_save_on_this_rank = bool
-    try:
-        yield
-    finally:
-        vars(model).pop("should_save_on_this_rank", None)
+    with _saving_model:
+        if hasattr(model, "should_save_on_this_rank"):
+            model.should_save_on_this_rank = bool
+        try:
+            yield
+        finally:
+            vars(model).pop("should_save_on_this_rank", None)
 
 
 def collect_worker_state(
@@ -179,7 +177,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
 
     def apply_state() -> None:
-        plugin.handler.load_state_dict(torch.load(path, map_location="cpu") if fits else ())
+        plugin.handler.load_state_dict(torch.load(path, "cpu", weights_only=True) if fits else ())
 
     run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
 
@@ -223,119 +221,6 @@ def rotate_checkpoints(output: str, limit: int | None, best: str | None) -> None
         CheckpointDir(output, TRAINER_PREFIX).rotate_checkpoints(
             limit, None if best is None else Path(best), folders
         )
-
-
-def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Check that every worker can read a checkpoint, ours or the stock Trainer's. Collective.
-
-    Raises:
-        CheckpointError: on every worker, if one cannot read its files.
-    """
-
-    def check_folder() -> None:
-        if not folder.is_dir():
-            raise UnusableCheckpointError(f"there is no folder {folder}")
-        if has_manifest(folder) and not (folder / TRAINER_STATE_NAME).is_file():
-            raise UnusableCheckpointError(
-                f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host"
-            )
-        if was_written_by_hf_decentral(folder):
-            checkpoint.verify_worker_files(plugin, folder)  # stock checkpoints have no manifest
-        elif (folder / JIT_MARKER).exists():
-            raise UnusableCheckpointError(
-                f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
-            )
-
-    run_on_all_ranks(plugin.handler.gather, check_folder, describe_unreadable_checkpoint(folder))
-
-
-def resolve_checkpoint(
-    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool
-) -> str | None:
-    """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
-    auto, rank = resume_from == "auto", plugin.accelerator.process_index
-    latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
-    named = Path(resume_from).expanduser() if resume_from and not latest else None
-    # A resumed run may have been killed while it rewrote its checkpoint.
-    directory = CheckpointDir(named.parent if named else output_dir, TRAINER_PREFIX)
-    directory.restore_backups(rank, plugin.handler.gather, folder_name=named.name if named else None)
-    if latest:
-        resume_from = _has_checkpoint_to_resume(plugin, Path(output_dir)) or not auto
-    _check_workers_agree_on_resuming(plugin.handler.gather(bool(resume_from)))
-    if not resume_from:
-        return None
-    folder = named or _require_latest_checkpoint(plugin, Path(output_dir))
-    if any(plugin.handler.gather(lacks_averaged_weights(folder))):
-        _check_checkpoint_readable(plugin, folder)
-        checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
-    elif not is_plain_ddp or any(plugin.handler.gather((folder / JIT_MARKER).exists())):
-        _check_checkpoint_readable(plugin, folder)
-    else:
-        _check_same_checkpoint_step(plugin, folder)
-    if plugin.accelerator.is_local_main_process:
-        print_status(f"Loading the checkpoint {folder}.")
-    return str(folder)
-
-
-def _check_workers_agree_on_resuming(resumes_by_worker: Sequence[bool]) -> None:
-    """Raise if only some workers resume from a checkpoint."""
-    if any(resumes_by_worker) and not all(resumes_by_worker):
-        workers = ", ".join(str(worker) for worker, own in enumerate(resumes_by_worker) if own)
-        raise CheckpointError(
-            f"workers {workers} resume from a checkpoint, and the others would start a new run",
-            "all workers resume from the same step; without a shared disk each host needs its own copy",
-            "copy the checkpoint to the other hosts, or start a new run in another output_dir",
-        )
-
-
-def _check_same_checkpoint_step(plugin: DecentralizedPlugin, folder: Path) -> None:
-    """Raise if the workers found stock Trainer checkpoints of different steps. Collective."""
-    try:
-        own = f"step {json.loads((folder / TRAINER_STATE_NAME).read_bytes())['global_step']}"
-    except (OSError, ValueError, KeyError, TypeError):
-        own = f"no {TRAINER_STATE_NAME}"
-    if len(set(steps := plugin.handler.gather(own))) > 1:
-        raise CheckpointError(
-            f"the workers found different checkpoints ({join_worker_messages(dict(enumerate(steps)))})",
-            "all workers resume from the same step; without a shared disk each host needs its own copy",
-            "name a checkpoint that every host has; resume_from_checkpoint=True finds the last such one",
-        )
-
-
-def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
-    """Return whether any worker has a checkpoint; raise if the newest is from an elastic run. Collective."""
-    directory = CheckpointDir(output, TRAINER_PREFIX)
-    latest = directory.find_latest(*directory.list_host_directories())
-    own = (
-        (directory.parse_checkpoint_number(latest), latest.parent == output, str(latest))
-        if latest
-        else (0, True, "")
-    )
-    _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
-    if not ordinary:
-        raise CheckpointError(
-            f"the newest checkpoint, {newest!r}, is of a run with a lighthouse",
-            f"without one, a run resumes from the checkpoints directly in {str(output)!r}",
-            "continue with --lighthouse, or give the path of a checkpoint as resume_from_checkpoint",
-        )
-    return bool(newest)
-
-
-def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Path:
-    """Return the latest checkpoint that is complete on all workers; raise if there is none. Collective."""
-    directory = CheckpointDir(output, TRAINER_PREFIX)
-    folders = list(directory.list_all_checkpoints().values())
-    chosen = directory.find_latest_on_all_ranks(plugin.handler.gather)
-    if chosen is None:
-        raise SettingsError(
-            f"No valid checkpoint found in output directory ({output}) for resume_from_checkpoint=True",
-            "a folder checkpoint-N that is complete on all workers: it has decentral.json, or under plain "
-            "All-Reduce trainer_state.json",
-            "name a checkpoint by its path, or start a new run; 'auto' does so when there is none",
-        )
-    if folders[-1] != chosen and plugin.accelerator.is_main_process:
-        logger.warning("%s is not complete on every worker; resuming from %s", folders[-1], chosen)
-    return chosen
 
 
 def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:

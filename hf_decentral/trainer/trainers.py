@@ -319,7 +319,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train the model, saving a checkpoint and exiting if a stop signal arrives.
 
-        ``resume_from_checkpoint=True`` resumes from the latest checkpoint that is complete on every worker.
+        ``resume_from_checkpoint=True`` resumes from the latest checkpoint that is complete on any machine.
         ``"auto"`` does the same, but starts a new run if there is none yet.
 
         Raises:
@@ -338,9 +338,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
-        checkpoint = saving.resolve_checkpoint(
-            self.plugin, self.args.output_dir, resume_from_checkpoint, self._is_plain_ddp
-        )
+        checkpoint = self._resolve_checkpoint(resume_from_checkpoint, self._is_plain_ddp)
         revertible = (
             checkpoint and self.optimizer is None and arguments.was_default_optimizer_replaced(self.args)
         )
@@ -356,7 +354,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if not self._is_plain_ddp or getattr(self.model_wrapped, "_orig_mod", None) is self.model:
             self.model_wrapped = self.model
         try:
-            with self.plugin.translate_errors(), self._watch_stop_signals(*args, **kwargs):
+            with self.plugin.translate_errors(), self._save_on_interruption(checkpoint, *args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:

@@ -58,6 +58,12 @@ PARAMETERS: dict[Callable[..., Any], list[str]] = {
     Trainer._load_from_checkpoint: ["self", "resume_from_checkpoint", "model"],
     Trainer._load_optimizer_and_scheduler: ["self", "checkpoint"],
     Trainer._load_scaler: ["self", "checkpoint"],
+    Trainer._save_scaler: ["self", "output_dir"],
+    Trainer._run_epoch: [
+        *("self", "model", "epoch", "train_dataloader", "steps_in_epoch", "num_update_steps_per_epoch"),
+        *("trial", "ignore_keys_for_eval", "start_time", "resume_from_checkpoint", "epochs_trained"),
+        "steps_trained_in_current_epoch",
+    ],
     TrainingArguments.set_optimizer: [
         *("self", "name", "learning_rate", "weight_decay", "beta1", "beta2", "epsilon", "args"),
     ],

@@ -1,0 +1,170 @@
+"""Choose the checkpoint to resume among those on all disks, and give it to the machines that lack it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from accelerate import DistributedType
+
+from hf_decentral.checkpoint import workers
+from hf_decentral.checkpoint.directory import CheckpointDir
+from hf_decentral.checkpoint.disks import find_writer_of_each_rank
+from hf_decentral.checkpoint.folder import (
+    MANIFEST,
+    RESCUED,
+    WORKER,
+    is_checkpoint_complete,
+    parse_file_rank,
+    read_manifest,
+)
+from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
+from hf_decentral.checkpoint.workers import CheckpointablePlugin
+from hf_decentral.engine.machines import get_machine, name_ranks
+from hf_decentral.errors import CheckpointError
+
+logger = logging.getLogger(__name__)
+_SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
+
+
+@dataclass(frozen=True)
+class _LocalCopy:
+    """What one rank sees of a checkpoint. ``sizes`` is by file name, and empty unless it is complete."""
+
+    name: str
+    manifest: dict[str, Any]
+    sizes: dict[str, int]
+
+    @classmethod
+    def read(cls, folder: Path) -> _LocalCopy:
+        try:
+            paths = sorted(folder.rglob("*")) if is_checkpoint_complete(folder) else []
+            sizes = {p.relative_to(folder).as_posix(): p.stat().st_size for p in paths if p.is_file()}
+        except OSError:  # loading reports it, on every rank
+            sizes = {}
+        return cls(folder.name, read_manifest(folder), sizes)
+
+    def includes(self, name: str) -> bool:
+        """Return whether a file was saved on this disk. If it is gone, the copy is damaged, not partial."""
+        return name in self.sizes or name in self.manifest.get("files", ())
+
+
+def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
+    """Return by rank the copies of the save to resume; none if the ranks see different checkpoints.
+
+    A survivor's save replaces another one of its step, such as that of the other half of a cut link.
+    """
+    held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes}
+    rescued = [copy for copy in held.values() if RESCUED in copy.manifest]
+    tokens = {copy.manifest.get("token") for copy in rescued[:1] or held.values()}
+    if len(tokens) != 1 or len({copy.name for copy in copies}) != 1:
+        return {}
+    return {rank: copy for rank, copy in held.items() if copy.manifest.get("token") in tokens}
+
+
+def _is_sharded(plugin: CheckpointablePlugin) -> bool:
+    """Return whether checkpoints are in a sharding library's format, which is loaded by unpickling."""
+    return plugin.accelerator.distributed_type in _SHARDING
+
+
+def _lacks_worker_files(held: dict[int, _LocalCopy]) -> bool:
+    """Return whether some workers' files, but not all, are on none of the disks."""
+    saved = range(workers.get_saved_world_size(held[min(held)].manifest)[1])
+    return len({any(copy.includes(WORKER.format(k)) for copy in held.values()) for k in saved}) > 1
+
+
+def find_latest_checkpoint(
+    plugin: CheckpointablePlugin,
+    directory: CheckpointDir,
+    is_usable: Callable[[Path], bool] = is_checkpoint_complete,
+) -> Path | None:
+    """Return this rank's path for the latest checkpoint that is complete on any disk. Collective.
+
+    One that all have is preferred to a later one that lacks a worker's state, as after an interrupted save.
+    """
+    gather = plugin.handler.gather
+    common = directory.find_latest_on_all_ranks(gather, is_usable)
+    own = [(number, path.name) for number, path in directory.list_complete_checkpoints().items()]
+    oldest = directory.parse_checkpoint_number(common) if common else None
+    for number, name in sorted(set().union(*gather(own)), reverse=True):
+        folder = directory.folder / Path(name).name
+        if oldest is not None and (number <= oldest or _is_sharded(plugin)):
+            break
+        held = _select_one_save(gather(_LocalCopy.read(folder)))
+        if held and not (common and _lacks_worker_files(held)):
+            return folder
+    return common
+
+
+def share_checkpoint(plugin: CheckpointablePlugin, folder: Path) -> None:
+    """Send each disk the files of ``folder`` that its ranks need and another disk has. Collective.
+
+    If no rank has the checkpoint, or they have different ones, it is left to loading to say so.
+
+    Raises:
+        CheckpointError: on every rank, if a copy is needed and cannot be made.
+    """
+    gather, ranks = plugin.handler.gather, range(plugin.accelerator.num_processes)
+    held = _select_one_save(gather(_LocalCopy.read(folder))) if len(ranks) > 1 else {}
+    if not held:
+        return
+    manifest, lacking = held[min(held)].manifest, [rank for rank in ranks if rank not in held]
+    if _is_sharded(plugin):
+        if lacking:
+            raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
+        return
+    workers.record_lost_worker_files(manifest, _lacks_worker_files(held))
+    is_exact = not manifest or workers.has_same_world_size(plugin, manifest)
+    needed = [_list_needed_files(rank, held, is_exact) for rank in ranks]
+    if not any(needed):
+        return
+    if plugin.accelerator.is_main_process:
+        names = {name for files in needed for name in files} - {MANIFEST, "training_args.bin"}
+        if unsent := sorted(name for name in names if not is_sendable(name)):
+            logger.warning("Pickles and hidden files of %s are not sent: %s.", folder, ", ".join(unsent))
+    writers = find_writer_of_each_rank(folder.parent, plugin.accelerator.process_index, gather)
+    for writer in sorted(set(writers)):
+        files = {n: s for k in ranks if writers[k] == writer for n, s in needed[k].items() if is_sendable(n)}
+        if files:
+            known = held[writer].manifest if writer in held else _forget_files(manifest)
+            send_checkpoint_files(plugin.handler, folder, files, writer, known, writer in held)
+
+
+def _forget_files(manifest: dict[str, Any]) -> dict[str, Any]:
+    """Return a manifest that lists only the files that all ranks share and that can be sent."""
+    files = manifest.get("files", {})
+    shared = {name: files[name] for name in files if parse_file_rank(name) is None and is_sendable(name)}
+    return manifest and manifest | {"files": shared}
+
+
+def _list_needed_files(rank: int, held: dict[int, _LocalCopy], is_exact: bool) -> dict[str, FileSource]:
+    """Return the files that ``rank`` reads in a resume and does not have, each with a rank that has it."""
+    holders: dict[str, int] = {}
+    if rank not in held:
+        sizes = held[min(held)].sizes
+        # Where replicas are equal, only one worker's file on each disk holds the weights.
+        states = [name for name in sizes if name == WORKER.format(parse_file_rank(name))]
+        donor = parse_file_rank(max(states, key=sizes.__getitem__, default=""))
+        holders = {name: min(held) for name in sizes if parse_file_rank(name) in (None, donor)}
+    for holder, copy in held.items() if is_exact else ():
+        for name in copy.sizes:
+            if parse_file_rank(name) == rank and not (rank in held and held[rank].includes(name)):
+                holders.setdefault(name, holder)
+    return {
+        name: FileSource(k, held[k].sizes[name], held[k].manifest.get("crc32", {}).get(name))
+        for name, k in holders.items()
+    }
+
+
+def _make_copy_by_hand_error(
+    folder: Path, lacking: list[int], holders: list[int], machines: list[Any]
+) -> CheckpointError:
+    return CheckpointError(
+        f"the checkpoint {folder} is on {name_ranks(holders, machines)}, but not complete on "
+        f"{name_ranks(lacking, machines)}",
+        "every machine needs it, and that of a sharded model is not sent",
+        "copy that folder there, for example with rsync -a",
+    )

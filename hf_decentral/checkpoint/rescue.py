@@ -1,0 +1,83 @@
+"""The files through which a launcher has its workers save their last complete step after a failure.
+
+A worker writes that checkpoint under a hidden name. The launcher gives it its real name once the workers are
+gone, because one of them may still be inside a regular save of the same step, which it would roll back.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from hf_decentral.launched import FOLDER_VARIABLE
+
+RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
+"""On any one machine, replaces ``resume_from_checkpoint`` of the script's first ``train()``."""
+CALL_VARIABLE = "HF_DECENTRAL_RESUME_CALL"
+"""Selects a later ``train()`` for that, counted from 1."""
+
+
+@dataclass(frozen=True)
+class WorkerSaveStatus:
+    """What a worker has saved, and whether it still can.
+
+    Attributes:
+        path: its latest checkpoint, which is of ``step`` in the script's ``call``-th ``train()``. ``call`` is
+            0 in a script's own loop.
+        is_ready: whether it is going to answer a request to save.
+        is_rescued: whether ``path`` holds the last complete step.
+        problem: why that step is not saved.
+        staged: the hidden folder that it writes to, beside ``path``.
+    """
+
+    path: str = ""
+    step: int = 0
+    call: int = 0
+    is_ready: bool = False
+    is_rescued: bool = False
+    problem: str = "no Trainer was training"
+    staged: str = ""
+
+
+class RescueFolder:
+    """A part of the launcher's temporary folder. It exists only in a run that needs all its machines."""
+
+    def __init__(self, launcher_folder: str) -> None:
+        self.path = Path(launcher_folder, "rescue")
+        self.request = self.path / "request"
+
+    @classmethod
+    def find(cls) -> RescueFolder | None:
+        """Return this worker's folder, or None if its launcher does not use one."""
+        name = os.environ.get(FOLDER_VARIABLE)
+        return folder if name and (folder := cls(name)).path.is_dir() else None
+
+    def write_status(self, status: WorkerSaveStatus) -> None:
+        """Replace this worker's status."""
+        part = self.path / f"{os.getpid()}.part"
+        with suppress(OSError):  # a full temporary folder must not end the training
+            part.write_text(json.dumps(asdict(status)), encoding="utf-8")
+            part.replace(part.with_suffix(".json"))
+
+    def read_statuses(self) -> dict[int, WorkerSaveStatus]:
+        """Return the statuses of this machine's workers by process id."""
+        return {int(p.stem): WorkerSaveStatus(**json.loads(p.read_bytes())) for p in self.path.glob("*.json")}
+
+    @contextmanager
+    def exclude_other_workers(self) -> Iterator[None]:
+        """Wait until no other worker of this machine is inside this context."""
+        with (self.path / "lock").open("w") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+
+def report_loop_checkpoint(path: Path) -> None:
+    """Tell the launcher of a checkpoint that a script's own loop has saved."""
+    folder = RescueFolder.find()
+    if folder and not folder.read_statuses().get(os.getpid(), WorkerSaveStatus()).is_ready:
+        folder.write_status(WorkerSaveStatus(str(path), problem="the script has its own training loop"))

@@ -1,0 +1,224 @@
+"""Choose the checkpoint that a Trainer resumes from, and make sure that every worker can read it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from transformers.trainer import TRAINER_STATE_NAME
+
+from hf_decentral.checkpoint import workers as checkpoint
+from hf_decentral.checkpoint.directory import (
+    TRAINER_PREFIX,
+    CheckpointDir,
+)
+from hf_decentral.checkpoint.folder import (
+    JIT_MARKER,
+    RESCUED,
+    UnusableCheckpointError,
+    describe_unreadable_checkpoint,
+    has_manifest,
+    lacks_averaged_weights,
+    parse_file_rank,
+    read_manifest,
+    run_on_all_ranks,
+    was_written_by_hf_decentral,
+)
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.engine.handler import describe_workers
+from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
+from hf_decentral.log import print_status
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
+
+logger = logging.getLogger(__name__)
+
+
+def read_resume_request(plugin: DecentralizedPlugin, output_dir: str, call: int) -> str | None:
+    """Return what any worker's environment asks the ``call``-th ``train()`` to resume from. Collective."""
+    own = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE) or "1", output_dir
+    gathered: list[tuple[str, str, str]] = plugin.handler.gather(own)
+    path, number, _ = next((request for request in gathered if request[0]), ("", "1", ""))
+    if not number.isdecimal() or not int(number):
+        raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
+    if not path or int(number) != call:
+        return None
+    is_in_output = path not in RESUME_LATEST and any(Path(path).parent == Path(out) for *_, out in gathered)
+    return str(Path(output_dir, Path(path).name)) if is_in_output else path
+
+
+def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Check that every worker can read a checkpoint, ours or the stock Trainer's. Collective.
+
+    Raises:
+        CheckpointError: on every worker, if one cannot read its files.
+    """
+
+    def check_folder() -> None:
+        if not folder.is_dir():
+            raise UnusableCheckpointError(f"there is no folder {folder}")
+        if has_manifest(folder) and not (folder / TRAINER_STATE_NAME).is_file():
+            raise UnusableCheckpointError(
+                f"{TRAINER_STATE_NAME} is missing; merge the folders of all hosts, on each host"
+            )
+        if was_written_by_hf_decentral(folder):
+            checkpoint.verify_worker_files(plugin, folder)  # stock checkpoints have no manifest
+        elif (folder / JIT_MARKER).exists():
+            raise UnusableCheckpointError(
+                f"it holds {JIT_MARKER}; resume_from_checkpoint=True takes the last complete one"
+            )
+
+    run_on_all_ranks(plugin.handler.gather, check_folder, describe_unreadable_checkpoint(folder))
+
+
+def resolve_checkpoint(
+    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool
+) -> str | None:
+    """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
+    auto, rank = resume_from == "auto", plugin.accelerator.process_index
+    latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
+    named = Path(resume_from).expanduser() if resume_from and not latest else None
+    # A resumed run may have been killed while it rewrote its checkpoint.
+    directory = CheckpointDir(named.parent if named else output_dir, TRAINER_PREFIX)
+    directory.restore_backups(rank, plugin.handler.gather, folder_name=named.name if named else None)
+    if latest:
+        resume_from = _has_checkpoint_to_resume(plugin, Path(output_dir)) or not auto
+    _check_workers_agree_on_resuming(plugin.handler.gather(bool(resume_from)))
+    if not resume_from:
+        return None
+    folder = named or _require_latest_checkpoint(plugin, Path(output_dir))
+    _share_checkpoint_and_best(plugin, folder)
+    if any(plugin.handler.gather(lacks_averaged_weights(folder))):
+        _check_checkpoint_readable(plugin, folder)
+        checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
+    elif not is_plain_ddp or any(plugin.handler.gather(_needs_full_check(folder))):
+        _check_checkpoint_readable(plugin, folder)
+    else:
+        _check_same_checkpoint_step(plugin, folder)
+    if plugin.accelerator.is_local_main_process:
+        print_status(f"Loading the checkpoint {folder}.")
+    _warn_if_world_size_changed(plugin, folder, is_plain_ddp)
+    return str(folder)
+
+
+def _needs_full_check(folder: Path) -> bool:
+    return (folder / JIT_MARKER).exists() or RESCUED in read_manifest(folder)
+
+
+def _read_state_entry(folder: Path, key: str) -> object:
+    """Return an entry of a checkpoint's Trainer state, or None if it cannot be read."""
+    try:
+        return json.loads((folder / TRAINER_STATE_NAME).read_bytes())[key]
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _share_checkpoint_and_best(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Send a checkpoint to the machines that lack it, and the best one, which the end loads. Collective."""
+    from hf_decentral.checkpoint import copies  # only a resume loads it
+
+    copies.share_checkpoint(plugin, folder)
+    best = plugin.handler.gather(_read_state_entry(folder, "best_model_checkpoint"))[0]
+    if isinstance(best, str) and Path(best).name.startswith(TRAINER_PREFIX):
+        copies.share_checkpoint(plugin, folder.parent / Path(best).name)
+
+
+def _count_saved_processes(folder: Path) -> int:
+    """Return how many processes saved a checkpoint, as far as this disk shows; 0 if it does not."""
+    if manifest := read_manifest(folder):
+        return checkpoint.get_saved_world_size(manifest)[1]
+    try:
+        return int((folder / WORLD_SIZE_FILE).read_bytes())
+    except (OSError, ValueError):
+        return max(((parse_file_rank(p.name) or 0) + 1 for p in folder.glob("rng_state*.pth")), default=0)
+
+
+def _warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path, is_plain_ddp: bool) -> None:
+    """Warn of another number of processes, unless loading the workers' own files will. Collective."""
+    saved, now = max(plugin.handler.gather(_count_saved_processes(folder))), plugin.accelerator.num_processes
+    warns_later = lacks_averaged_weights(folder) or (
+        not is_plain_ddp and has_per_worker_states(plugin, folder)
+    )
+    if saved not in (0, now) and plugin.accelerator.is_main_process and not warns_later:
+        logger.warning(
+            "%s was written by %s and is loaded by %d. The global batch and the position in the data change "
+            "with that, unless the batch size or gradient_accumulation_steps makes up for it. The "
+            "optimizer's state is kept, but no quantization residuals.",
+            *(folder, describe_workers(saved, saved), now),
+        )
+
+
+def _check_workers_agree_on_resuming(resumes_by_worker: Sequence[bool]) -> None:
+    """Raise if only some workers resume from a checkpoint."""
+    if any(resumes_by_worker) and not all(resumes_by_worker):
+        workers = ", ".join(str(worker) for worker, own in enumerate(resumes_by_worker) if own)
+        raise CheckpointError(
+            f"workers {workers} resume from a checkpoint, and the others would start a new run",
+            "all workers resume from the same step",
+            f"put {RESUME_VARIABLE}=auto before the command, which sends the latest checkpoint to the "
+            "machines that lack it; or start a new run in another output_dir",
+        )
+
+
+def _check_same_checkpoint_step(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Raise if the workers found stock Trainer checkpoints of different steps. Collective."""
+    step = _read_state_entry(folder, "global_step")
+    own = f"no {TRAINER_STATE_NAME}" if step is None else f"step {step}"
+    if len(set(steps := plugin.handler.gather(own))) > 1:
+        raise CheckpointError(
+            f"the workers found different checkpoints ({join_worker_messages(dict(enumerate(steps)))})",
+            "all workers resume from the same step",
+            f"name the same checkpoint everywhere, or put {RESUME_VARIABLE}=auto before the command",
+        )
+
+
+def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool:
+    """Return whether any worker has a checkpoint; raise if the newest is from an elastic run. Collective."""
+    directory = CheckpointDir(output, TRAINER_PREFIX)
+    latest = directory.find_latest(*directory.list_host_directories())
+    own = (
+        (directory.parse_checkpoint_number(latest), latest.parent == output, str(latest))
+        if latest
+        else (0, True, "")
+    )
+    _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
+    if not ordinary:
+        raise CheckpointError(
+            f"the newest checkpoint, {newest!r}, is of a run with a lighthouse",
+            f"without one, a run resumes from the checkpoints directly in {str(output)!r}",
+            "continue with --lighthouse, or give the path of a checkpoint as resume_from_checkpoint",
+        )
+    return bool(newest)
+
+
+def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Path:
+    """Return the latest checkpoint that is complete on any disk; raise if there is none. Collective."""
+    from hf_decentral.checkpoint import copies
+
+    directory = CheckpointDir(output, TRAINER_PREFIX)
+    newest = max(plugin.handler.gather(max(directory.list_all_checkpoints(), default=0)))
+    chosen = copies.find_latest_checkpoint(plugin, directory)
+    if chosen is None and any(plugin.handler.gather(bool(directory.list_complete_checkpoints()))):
+        raise SettingsError(
+            f"the machines have different saves under the same names in {output}",
+            "all workers resume from one save",
+            "move that folder away on the machines whose checkpoints are not wanted; they then get a copy",
+        )
+    if chosen is None:
+        raise SettingsError(
+            f"No valid checkpoint found in output directory ({output}) for resume_from_checkpoint=True",
+            "a folder checkpoint-N that is complete on some machine: it has decentral.json, or under plain "
+            "All-Reduce trainer_state.json",
+            "name a checkpoint by its path, or start a new run; 'auto' does so when there is none",
+        )
+    if newest != directory.parse_checkpoint_number(chosen) and plugin.accelerator.is_main_process:
+        logger.warning(
+            "%s is not complete on every worker; resuming from %s",
+            directory.get_checkpoint_path(newest),
+            chosen,
+        )
+    return chosen
