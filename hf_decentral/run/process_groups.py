@@ -58,7 +58,7 @@ def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, 
     """Create a process group as torch does, but a staged one where NCCL would span machines."""
     from torch.distributed import distributed_c10d as c10d
 
-    from hf_decentral.transport.staged import STAGED_BACKEND
+    from hf_decentral.transport.layout import STAGED_BACKEND
 
     given = inspect.signature(original).bind(*args, **kwargs).arguments
     asked, machines = given["backend"], _list_machines(given["global_ranks_in_group"], given["group_size"])

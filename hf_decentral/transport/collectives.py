@@ -24,9 +24,13 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.transport.background import BackgroundThread, run_on_side_stream
 from hf_decentral.transport.exchange import DeadlineWaiter
-from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
+from hf_decentral.transport.layout import (
+    ShardLayout,
+    create_groups_and_get_own,
+    destroy_group,
+    get_staged_backend,
+)
 from hf_decentral.transport.lost import WorkerStatusStore
-from hf_decentral.transport.staged import StagedGroup, get_staged_backend
 
 _serial = count()
 
@@ -100,7 +104,7 @@ class CollectivePipeline:
         self, groups: Mapping[CollectiveKind, Any], waiter: DeadlineWaiter, peers: tuple[int, ...]
     ) -> None:
         self._groups, self._waiter, self._peers = dict(groups), waiter, peers
-        self._staged = isinstance(groups[CollectiveKind.SCATTER], StagedGroup)
+        self._staged = dist.is_initialized() and bool(get_staged_backend())
         self.partners = peers
         axes = [
             groups[hop] for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE) if hop in groups
@@ -196,15 +200,6 @@ class CollectivePipeline:
         return self._wait_for_collective(
             self._start_collective(CollectiveRequest(CollectiveKind.GATHER_SHARDS, tensor))
         )
-
-    def broadcast_(self, tensor: Tensor) -> None:
-        """Overwrite a tensor with the first worker's. Collective."""
-        with self._waiter.translate_errors(self._peers, -1):
-            for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE):
-                if hop in self._groups:
-                    dist.broadcast(tensor, group=self._groups[hop], group_src=0)
-        if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
-            torch.cuda.current_stream().synchronize()
 
     def close(self) -> None:
         """Stop the pipeline's background threads and destroy its process groups. Collective."""

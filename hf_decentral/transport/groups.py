@@ -17,10 +17,14 @@ from weakref import WeakKeyDictionary, ref
 import torch.distributed as dist
 
 from hf_decentral import network
-from hf_decentral.transport.layout import ShardLayout, create_groups_and_get_own, destroy_group
+from hf_decentral.transport.layout import (
+    ShardLayout,
+    create_groups_and_get_own,
+    destroy_group,
+    get_staged_backend,
+)
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.transport.messages import gather
-from hf_decentral.transport.staged import get_staged_backend
 from hf_decentral.transport.tunnel import is_tunnelled
 
 if TYPE_CHECKING:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 
 logger = logging.getLogger(__name__)
+STAGED_BACKEND = "staged_gloo"
 
 
 @dataclass(frozen=True)
@@ -102,6 +103,11 @@ def create_groups_and_get_own(
     """Create a process group for each list of ranks; return this rank's, or None. Collective."""
     groups = [dist.new_group(list(ranks), timeout=timeout, backend=backend) for ranks in members]
     return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
+
+
+def get_staged_backend() -> str | None:
+    """Return the backend of staged groups (see staged.py) if the default group is one, else None."""
+    return STAGED_BACKEND if STAGED_BACKEND in dist.get_backend_config() else None
 
 
 def destroy_group(group: Any) -> None:

@@ -25,7 +25,8 @@ from hf_decentral.errors import PeerLost, shorten_duplicate_error
 _PATIENCE_SECONDS = 3.0  # longer than a live worker takes to renew its note
 _FAILED, _WAITING, _ENDED = "witness", "waits", "ended"
 # Cut from gloo's messages: its source location, and its guess at the reason, which the notes replace.
-_GLOO_SOURCE, _GLOO_GUESS = re.compile(r"^\[[^\]]*\] "), re.compile(r"\. This is typically caused by .*$")
+_GLOO_SOURCE = re.compile(r"^(?:Got the following error when running the callback: \w+: )*\[[^\]]*\] ")
+_GLOO_GUESS = re.compile(r"\. This is typically caused by .*$")
 # Most of gloo's errors name their source file; the words serve for those that do not, or that we quoted.
 _CONNECTION_ERROR = re.compile(
     r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed|nccl (?:error|communicator)"

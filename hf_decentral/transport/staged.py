@@ -28,15 +28,9 @@ if TYPE_CHECKING:
 else:
     ProcessGroup = dist.ProcessGroup
 
-STAGED_BACKEND = "staged_gloo"
 Tensors = list[Tensor]
 _Start = Callable[[Tensors, Tensors], Finish]
 """Starts an operation, given the CPU copies of its inputs and outputs."""
-
-
-def get_staged_backend() -> str | None:
-    """Return the backend of staged groups if the default group is one, else None."""
-    return STAGED_BACKEND if isinstance(dist.group.WORLD, StagedGroup) else None
 
 
 class StagedGroup(ProcessGroup):  # type: ignore[misc]
