@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Iterator
 
 import torch
 from torch import Tensor
+
+from hf_decentral.engine.checksums import split_into_views
 
 CHUNK_BYTES = 1 << 20  # comm_timeout applies to each, so a slow link is not taken for a dead host
 _ALIGNMENT = 16  # the largest item size
@@ -22,20 +23,6 @@ def allocate_transfer_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
     return torch.zeros(count, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
 
 
-def _split_into_chunk_views(tensor: Tensor) -> Iterator[Tensor]:
-    """Split a tensor into views of at most ``CHUNK_BYTES`` each.
-
-    The split depends only on the shape, since strides may differ between hosts.
-    """
-    if tensor.nbytes <= CHUNK_BYTES:
-        yield tensor
-    elif rows := CHUNK_BYTES // tensor[0].nbytes:
-        yield from torch.split(tensor, rows)
-    else:
-        for row in tensor:
-            yield from _split_into_chunk_views(row)
-
-
 def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
     """Split tensors into chunks for sending, and assign the chunks to the fixed-size ``buffers`` in rotation.
     No data is copied.
@@ -46,7 +33,10 @@ def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iter
     chunk: Chunk = []
     number = end = 0
     for part in (
-        part for tensor in tensors if tensor.numel() for part in _split_into_chunk_views(tensor.detach())
+        part
+        for tensor in tensors
+        if tensor.numel()
+        for part in split_into_views(tensor.detach(), CHUNK_BYTES)
     ):
         start = end + -end % _ALIGNMENT
         if start + part.nbytes > CHUNK_BYTES:
@@ -56,16 +46,3 @@ def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iter
         chunk.append((part, buffers[number, start:end].view(part.dtype).view(part.shape)))
     if chunk:
         yield buffers[number, :end], chunk
-
-
-def hash_tensors(tensors: list[Tensor]) -> Iterator[int]:
-    """Yield a 56-bit hash of each tensor."""
-    buffers = allocate_transfer_buffers(1, tensors)
-    for tensor in tensors:
-        hashed = hashlib.sha256()
-        for data, chunk in assign_chunks_to_buffers([tensor], buffers):
-            data.zero_()  # the gaps between parts
-            for part, place in chunk:
-                place.copy_(part)
-            hashed.update(data.numpy().data)
-        yield int(hashed.hexdigest()[:14], 16)

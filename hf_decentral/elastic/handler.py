@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, suppress
 from functools import cached_property
-from typing import Any, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
@@ -25,6 +25,7 @@ from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
 from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership, RunFinished
 from hf_decentral.elastic.names import describe_host, get_elastic_flag
+from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
 from hf_decentral.engine.parameters import get_params
@@ -35,6 +36,19 @@ from hf_decentral.transport.processes import compute_ring_traffic_factor
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
 _PROTOCOL = "9"  # raise it when messages between hosts change, the quantized ones included
+
+
+class HostDataCheck(Protocol):
+    """Compares the data of the hosts whenever some join."""
+
+    def set_equal_shares(self, began_with_other_data: bool) -> None:
+        """Rule out balancing, or allow it, as the whole run does."""
+
+    def encode_fingerprints(self) -> str:
+        """Return the fingerprints of this host's data, for its status."""
+
+    def compare_joiners(self, plan: NextGroupPlan) -> bool:
+        """Return whether a joiner has other data than the donor, and warn if so."""
 
 
 class ElasticHandler(SyncHandler):
@@ -51,6 +65,7 @@ class ElasticHandler(SyncHandler):
     """
 
     reduces_gradients = True
+    data: HostDataCheck  # set by the run's report
     _membership: HostMembership  # on the first process, between join() and leave()
 
     def __init__(self, config: SyncConfig, elastic: ElasticConfig, topology: str) -> None:
@@ -122,6 +137,9 @@ class ElasticHandler(SyncHandler):
             )
             if self._local_group.run_on_first_process(lambda: state.received):
                 self._local_group.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
+        self.data.set_equal_shares(
+            self._run_on_first_process(lambda: self._membership.status.began_with_other_data)
+        )
         for held in stateful.values():
             if isinstance(held, GradScaler) and held.is_enabled():
                 held._per_optimizer_states.clear()  # of the step in which this host was left behind
@@ -151,8 +169,12 @@ class ElasticHandler(SyncHandler):
                 **shared_settings,
             }
             texts = {subject: str(value) for subject, value in settings.items()}
+            fingerprints = self.data.encode_fingerprints()  # first, so that others do not wait for it
             size = sum(p.nbytes for p in self._params.values())
-            self._membership = HostMembership(self.elastic, texts, state, self.tally, size)
+            self._membership = HostMembership(
+                self.elastic, texts, state, self.tally, size, self.data.compare_joiners
+            )
+            self._membership.status.data = fingerprints
         self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()
         atexit.register(self.leave)

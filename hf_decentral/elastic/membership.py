@@ -75,6 +75,7 @@ class HostMembership:
         run: the settings that must be equal on all hosts, by their name in error messages.
         tally: the statistics in which the bandwidth, host failures and other hosts' speeds are recorded.
         model_bytes: the size of the trained parameters in bytes.
+        compare_data: returns whether the joiners of a group have other data than the donor.
 
     Attributes:
         group: the current process group of live hosts.
@@ -91,8 +92,9 @@ class HostMembership:
         state: TrainingState,
         tally: StepStatistics | None = None,
         model_bytes: int = 0,
+        compare_data: Callable[[NextGroupPlan], bool] = lambda plan: False,
     ) -> None:
-        self.config, self._state = config, state
+        self.config, self._state, self._compare_data = config, state, compare_data
         self._tally, self._model_bytes = tally or StepStatistics(), model_bytes
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
         self.status = HostStatus(name, config.slot, config.slots, run)
@@ -113,8 +115,8 @@ class HostMembership:
 
     @property
     def sent_bytes(self) -> int:
-        """Bytes sent to other hosts, in all groups."""
-        return self._sent_before + sum(self.group.sent_bytes)
+        """Bytes sent to other hosts, in all groups, without the state transfers, which are counted apart."""
+        return self._sent_before + sum(self.group.sent_bytes) - self.group.sent_bytes[MessageTag.STATE]
 
     def join(self, step: int, saved_step: int) -> tuple[int, bool]:
         """Join the run with this host's state at ``step``; return the step to continue from, and whether the
@@ -360,7 +362,8 @@ class HostMembership:
         self._measure_or_reuse_link_speed(plan)
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
-        status.loaded = 0
+        status.loaded, differs = 0, self._compare_data(plan)
+        status.began_with_other_data = plan.donor.began_with_other_data if plan.committed else differs
         self._confirm_collective_on_all_hosts(self._make_next_collective_id(plan.step, plan.committed))
         if plan.committed:
             self._monitor.joins.record_join_step((host.slot for host in plan.joiners), plan.step)
@@ -418,8 +421,10 @@ class HostMembership:
         )
         slots = describe_hosts(host.slot for host in plan.joiners)
         logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
+        track = partial(notices.track_transfer, plan, self.config.slot)
+        warn = partial(notices.warn_of_other_base_weights, plan, self._state.get_weights())
         try:
-            transfer.send_state(channel, ranks, self._state)
+            transfer.send_state(channel, ranks, self._state, track, warn)
         except (GroupBrokenError, HostFinishedBeforeMajority):
             raise
         except Exception as error:  # such as a state_dict() that fails; training does not depend on it
@@ -435,8 +440,9 @@ class HostMembership:
         if status.step > donor.step:
             logger.warning("This host goes back from step %d to the live run's.", status.step)
         status.prepared = []  # of an earlier attempt, whose state is overwritten now
+        track = partial(notices.track_transfer, plan, status.slot)
         try:
-            transfer.receive_state(channel, plan.members.index(donor), self._state)
+            transfer.receive_state(channel, plan.members.index(donor), self._state, track)
         finally:
             status.mixed = self._state.mixed
         status.step = donor.step

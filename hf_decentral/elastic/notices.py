@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor
 
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.names import describe_host, describe_hosts, describe_lighthouse
 from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, has_majority
+from hf_decentral.engine.initial_weights import list_base_weights
+from hf_decentral.engine.progress import TransferProgress
 from hf_decentral.engine.tally import StepStatistics
 from hf_decentral.errors import PeerLost
 from hf_decentral.launched import read_launch_info
@@ -49,6 +53,30 @@ def report_new_group(
         unread = f" The data of {describe_hosts(missing)} goes unread, so the batch shrinks."
         line += " The batch stays whole." if tally.is_balanced else unread
     announce(line, event="group")
+
+
+def track_transfer(plan: NextGroupPlan, slot: int, total_bytes: int) -> TransferProgress:
+    """Return the progress display of a state transfer, as the donor or the joiner ``slot`` shows it."""
+    joiners, is_shown = [host.slot for host in plan.joiners], not read_launch_info().attached
+    if slot in joiners:
+        action = f"receiving the training state from {describe_host(plan.donor.slot)}"
+        return TransferProgress(action, total_bytes, is_shown)
+    action = f"sending the training state to {describe_hosts(joiners)}"
+    return TransferProgress(action, total_bytes, is_shown or 0 not in joiners)
+
+
+def warn_of_other_base_weights(
+    plan: NextGroupPlan, weights: Mapping[str, Tensor], rank: int, differing: Sequence[str]
+) -> None:
+    """Warn if frozen weights are among those in which the joiner ``rank`` differs from the donor."""
+    base = set(list_base_weights(weights))
+    if other := [name for name in differing if name in base]:
+        logger.warning(
+            "The frozen weights on %s differ from those on %s, and are replaced by them (%d of %d tensors, "
+            "such as %r). Load the same revision of the model on all machines.",
+            *(describe_host(plan.members[rank].slot), describe_host(plan.donor.slot)),
+            *(len(other), len(base), other[0].partition(".")[2]),
+        )
 
 
 def describe_wait(config: ElasticConfig, hosts: Sequence[HostStatus]) -> str:

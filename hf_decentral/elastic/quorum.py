@@ -45,6 +45,8 @@ class HostStatus:
     link: list[Any] = field(default_factory=list)  # as measured when the run began
     reached: dict[str, str] = field(default_factory=dict)  # by tested store: "", or why connecting failed
     failed_joins: dict[str, int] = field(default_factory=dict)  # by slot, as this host counted them
+    data: str = "{}"  # the fingerprints of its data sets, in JSON
+    began_with_other_data: bool = False  # on some host, so the run keeps equal shares
     mixed: bool = False  # a transfer has replaced a part of its state, so it must not be a donor
 
 

@@ -10,13 +10,14 @@ from itertools import compress
 from typing import Any
 
 import torch
+import xxhash
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.elastic.chunks import hash_tensors
 from hf_decentral.elastic.configs import compute_json_hash, describe_model_configs
+from hf_decentral.engine.checksums import compute_tensor_checksum
 from hf_decentral.engine.parameters import get_params
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
@@ -57,6 +58,7 @@ class TrainingState:
         named = {f"optimizer {k}": optimizer for k, optimizer in enumerate(optimizers)} | dict(objects)
         # Optimizers last: other objects are held twice while they load, in the space of the moments.
         self._objects = dict(sorted(named.items(), key=lambda item: isinstance(item[1], Optimizer)))
+        self._optimizers = {name: held for name, held in named.items() if isinstance(held, Optimizer)}
         self.max_bytes = (
             _BYTES_PER_WEIGHT * sum(t.numel() for t in self.get_weights().values()) + _OTHER_BYTES
         )
@@ -91,24 +93,36 @@ class TrainingState:
         return {"the model": model, **describe_model_configs(self._model), **kinds}
 
     def iter_weight_hashes(self) -> Iterator[int]:
-        """Yield a 56-bit hash of each weight."""
-        return hash_tensors(list(self.get_weights().values()))
+        """Yield a checksum of each weight, and then of each parameter's state in each optimizer."""
+        yield from map(compute_tensor_checksum, self.get_weights().values())
+        for optimizer in self._optimizers.values():
+            moments = optimizer.state_dict()["state"]
+            for index in range(len(get_params(optimizer))):
+                tensors: list[Tensor] = []
+                outline = _replace_tensors_with_placeholders(moments.get(index), tensors)
+                checksums = list(map(compute_tensor_checksum, tensors))
+                yield xxhash.xxh3_64_intdigest(messages.encode([outline, checksums])) >> 1
 
     def compute_weight_hashes(self) -> Tensor:
         """Return the hashes of all weights."""
         return torch.tensor(list(self.iter_weight_hashes()))
 
-    def split_structure_and_tensors(self, weight_mask: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
+    def split_structure_and_tensors(self, differs: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
         """Prepare the state for sending: return its serialized structure without tensor data, and the
         tensors.
 
         The tensors are grouped in lists: one for each optimizer or other object, and a last one with the
-        model weights that ``weight_mask`` selects.
+        model weights. ``differs`` follows :meth:`iter_weight_hashes`, and selects weights and moments.
         """
         if self.mixed:
             _raise_partial_state_error()
-        states = [held.state_dict() for held in self._objects.values()]
-        parts = [*states, dict(compress(self.get_weights().items(), weight_mask))]
+        own, by_name = self.get_weights(), {name: held.state_dict() for name, held in self._objects.items()}
+        remaining = iter(differs[len(own) :])
+        for name, optimizer in self._optimizers.items():
+            equal = {k for k in range(len(get_params(optimizer))) if not next(remaining, True)}
+            moments = {k: None if k in equal else held for k, held in by_name[name]["state"].items()}
+            by_name[name] = by_name[name] | {"state": moments}
+        parts = [*by_name.values(), dict(compress(own.items(), differs))]
         sections: list[list[Tensor]] = [[] for _ in parts]
         *states, weights = map(_replace_tensors_with_placeholders, parts, sections)
         return messages.encode([weights, dict(zip(self._objects, states, strict=True))]), sections
@@ -124,6 +138,7 @@ class TrainingState:
         with _reraise_as_mismatch_error():
             weights, states = messages.decode(structure, "another host")
             total = self._check_received_shapes(weights, states, own)
+            kept = {name: _find_kept_moments(held, states[name]) for name, held in self._optimizers.items()}
         self.mixed, self.received = True, False
         for held in filter(_uses_stock_load_state_dict, self._objects.values()):
             held.state.clear()
@@ -134,7 +149,7 @@ class TrainingState:
             receive_into(tensors, total)
             with _reraise_as_mismatch_error():
                 if isinstance(held, Optimizer):
-                    _load_optimizer_state(held, state)
+                    _load_optimizer_state(held, state | {"state": state["state"] | kept[name]})
                 else:
                     held.load_state_dict(state)
         receive_into([own[name] for name in weights], total)
@@ -176,8 +191,7 @@ class TrainingState:
         except BaseException:
             self.mixed |= self.received  # complete, but the caller has not learnt its step
             if self.mixed:
-                optimizers = (held for held in self._objects.values() if isinstance(held, Optimizer))
-                guarded: list[Any] = [*self._model.modules(), *optimizers]
+                guarded: list[Any] = [*self._model.modules(), *self._optimizers.values()]
                 self._guards = [
                     held.register_state_dict_pre_hook(_raise_partial_state_error) for held in guarded
                 ]
@@ -249,6 +263,12 @@ def _allocate_tensors_for_placeholders(state: Any, tensors: list[Tensor], statef
     }
 
 
+def _find_kept_moments(optimizer: Optimizer, received: dict[str, Any]) -> dict[int, Any]:
+    """Return this host's optimizer state of the parameters for which the donor has the same."""
+    own = optimizer.state_dict()["state"]
+    return {index: own[index] for index, moments in received["state"].items() if moments is None}
+
+
 def _check_optimizer_state_shapes(optimizer: Optimizer, state: dict[str, Any]) -> None:
     """Check that the received Adam and momentum buffers have their parameters' shapes, which torch does not
     check.
@@ -258,7 +278,7 @@ def _check_optimizer_state_shapes(optimizer: Optimizer, state: dict[str, Any]) -
     params = get_params(optimizer)
     for index, moments in state["state"].items():
         for name in ("exp_avg", "exp_avg_sq", "momentum_buffer"):
-            if moments.get(name) is not None and moments[name].shape != params[index].shape:
+            if moments and moments.get(name) is not None and moments[name].shape != params[index].shape:
                 raise make_state_mismatch_error(f"{name} of parameter {index} is {list(moments[name].shape)}")
 
 

@@ -1,6 +1,6 @@
 """Carries the training state from a donor to joining hosts, and on to their other processes.
 
-Receivers send a hash of each weight. The donor answers with an outline of the state, and then with its
+Receivers send hashes of weights and moments. The donor answers with an outline, and then with the differing
 tensors in chunks, each of which is acknowledged. No wait covers more than a chunk or a few hashes, so a
 deadline on each wait counts progress. Only the calling thread touches the state: the network reads and writes
 buffers, so a transfer that was abandoned cannot change the state later.
@@ -8,11 +8,11 @@ buffers, so a transfer that was abandoned cannot change the state later.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from functools import cache, partial
 from typing import Any, Protocol
 
 import torch
@@ -21,10 +21,12 @@ from torch import Tensor
 from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, assign_chunks_to_buffers
 from hf_decentral.elastic.group import HostGroup, Job, Messages, MessageTag
 from hf_decentral.elastic.state import TrainingState, make_state_mismatch_error
+from hf_decentral.engine.progress import TransferProgress
 
-logger = logging.getLogger(__name__)
 _WINDOW = 16  # messages in flight; 16 MB fill 1 Gbit/s at a round trip of 130 ms
-_REPORT_SECONDS = 5.0
+_HASH_WINDOW = 1024  # a large model has thousands, and each window costs a round trip
+Track = Callable[[int], AbstractContextManager[TransferProgress | None]]
+"""Takes a transfer's bytes, and returns the context that shows and counts it."""
 
 
 class TensorChannel(Protocol):
@@ -98,56 +100,90 @@ def _make_int_tensor(value: int) -> Tensor:
 class _InFlightMessageLimiter:
     """Keeps a limited number of messages in flight."""
 
-    def __init__(self, channel: TensorChannel) -> None:
-        self._channel = channel
-        self._posted: deque[list[Any]] = deque()
+    def __init__(
+        self, channel: TensorChannel, limit: int = _WINDOW, progress: TransferProgress | None = None
+    ) -> None:
+        self._channel, self._limit, self._progress = channel, limit, progress
+        self._posted: deque[tuple[list[Any], int]] = deque()
 
-    def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> None:
-        """Start receives and sends; if too many are in flight, wait for the oldest so that its buffer can be
-        reused.
+    def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = (), nbytes: int = 0) -> None:
+        """Start receives and sends, which count as ``nbytes`` of progress; if too many are in flight, wait
+        for the oldest so that its buffer can be reused.
         """
-        self._posted.append(self._channel.post_sends_and_receives(inbox, outbox))
-        if len(self._posted) == _WINDOW:
-            self._channel.wait_for_works(self._posted.popleft())
+        self._posted.append((self._channel.post_sends_and_receives(inbox, outbox), nbytes))
+        if len(self._posted) == self._limit:
+            self._wait_for_oldest()
 
     def wait_for_all_messages(self) -> None:
         while self._posted:
-            self._channel.wait_for_works(self._posted.popleft())
+            self._wait_for_oldest()
+
+    def _wait_for_oldest(self) -> None:
+        works, nbytes = self._posted.popleft()
+        self._channel.wait_for_works(works)
+        if self._progress:
+            self._progress.advance(nbytes)
 
 
 @torch.no_grad()
-def send_state(channel: TensorChannel, ranks: Sequence[int], state: TrainingState) -> None:
-    """Send the training state to ``ranks``, skipping weights that they all have already, such as a frozen
-    base model.
+def send_state(
+    channel: TensorChannel,
+    ranks: Sequence[int],
+    state: TrainingState,
+    track: Track = lambda total: nullcontext(),
+    on_compared: Callable[[int, list[str]], None] = lambda rank, names: None,
+) -> None:
+    """Send the training state to ``ranks``, skipping what they all have already, such as a frozen base model.
+
+    Args:
+        on_compared: is called before sending, with each rank and the names of its differing weights.
     """
-    window, hashes = _InFlightMessageLimiter(channel), []
+    window, hashes = _InFlightMessageLimiter(channel, _HASH_WINDOW), []
     for own in state.iter_weight_hashes():
         theirs = [_make_int_tensor(0) for _ in ranks]
         hashes.append((own, theirs))
         window.post_sends_and_receives(zip(ranks, theirs, strict=True))
     window.wait_for_all_messages()
-    outline, sections = state.split_structure_and_tensors(
-        [any(int(other) != own for other in theirs) for own, theirs in hashes]
+    differs, weights = (
+        [[int(other) != own for other in theirs] for own, theirs in hashes],
+        state.get_weights(),
     )
+    for k, rank in enumerate(ranks):
+        on_compared(rank, [name for name, flags in zip(weights, differs, strict=False) if flags[k]])
+    outline, sections = state.split_structure_and_tensors(list(map(any, differs)))
     window.post_sends_and_receives(outbox=[(rank, _make_int_tensor(len(outline))) for rank in ranks])
     window.wait_for_all_messages()
-    buffers = allocate_transfer_buffers(_WINDOW, state.get_weights().values())
-    for tensors in ([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], *sections):
-        for data, chunk in assign_chunks_to_buffers(tensors, buffers):
-            for part, place in chunk:
-                place.copy_(part)
-            window.post_sends_and_receives(
-                [(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks]
-            )
-        window.wait_for_all_messages()
+    send = partial(_send_tensors, channel, ranks, allocate_transfer_buffers(_WINDOW, weights.values()))
+    send([torch.frombuffer(bytearray(outline), dtype=torch.uint8)], None)
+    with track(sum(tensor.nbytes for tensors in sections for tensor in tensors)) as progress:
+        for tensors in sections:
+            send(tensors, progress)
+
+
+def _send_tensors(
+    channel: TensorChannel,
+    ranks: Sequence[int],
+    buffers: Tensor,
+    tensors: Sequence[Tensor],
+    progress: TransferProgress | None,
+) -> None:
+    window = _InFlightMessageLimiter(channel, len(buffers), progress)
+    for data, chunk in assign_chunks_to_buffers(tensors, buffers):
+        for part, place in chunk:
+            place.copy_(part)
+        inbox, outbox = [(rank, _make_int_tensor(0)) for rank in ranks], [(rank, data) for rank in ranks]
+        window.post_sends_and_receives(inbox, outbox, sum(part.nbytes for part, _ in chunk))
+    window.wait_for_all_messages()
 
 
 @torch.no_grad()
-def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> None:
+def receive_state(
+    channel: TensorChannel, donor: int, state: TrainingState, track: Track = lambda total: nullcontext()
+) -> None:
     """Receive the training state from rank ``donor``, and load it in place. If the transfer fails half way,
     ``state.mixed`` stays True to mark the state as inconsistent.
     """
-    window, header = _InFlightMessageLimiter(channel), _make_int_tensor(0)
+    window, header = _InFlightMessageLimiter(channel, _HASH_WINDOW), _make_int_tensor(0)
     for own in state.iter_weight_hashes():
         window.post_sends_and_receives(outbox=[(donor, _make_int_tensor(own))])
     window.post_sends_and_receives([(donor, header)])
@@ -160,32 +196,30 @@ def receive_state(channel: TensorChannel, donor: int, state: TrainingState) -> N
         channel, donor, allocate_transfer_buffers(_WINDOW, state.get_weights().values())
     )
     outline = torch.empty(size, dtype=torch.uint8, device="cpu")
-    receiver.receive_into([outline], size)
-    state.load_from_donor(outline.numpy().tobytes(), receiver.receive_into)
+    receiver.receive_into([outline], None)
+    with ExitStack() as stack:
+        get_progress = cache(lambda total: stack.enter_context(track(total)))
+        state.load_from_donor(
+            outline.numpy().tobytes(),
+            lambda tensors, total: receiver.receive_into(tensors, get_progress(total)),
+        )
 
 
 class _ChunkReceiver:
-    """Receives another host's training state in chunks, writes them into tensors, and logs the progress."""
+    """Receives another host's training state in chunks, and writes them into tensors."""
 
     def __init__(self, channel: TensorChannel, donor: int, buffers: Tensor) -> None:
         self._channel, self._donor, self._buffers = channel, donor, buffers
-        self._bytes, self._reported_at = 0, time.monotonic()
 
-    def receive_into(self, tensors: Sequence[Tensor], total: int) -> None:
-        """Receive the next chunks of the training state into ``tensors``; ``total`` is its size in bytes, for
-        the progress log.
-        """
+    def receive_into(self, tensors: Sequence[Tensor], progress: TransferProgress | None) -> None:
+        """Receive the next chunks of the training state into ``tensors``."""
         acknowledgements = _InFlightMessageLimiter(self._channel)
         for chunk in self._receive_chunks(assign_chunks_to_buffers(tensors, self._buffers)):
             for part, place in chunk:
                 part.copy_(place)
-                self._bytes += part.nbytes
+                if progress:
+                    progress.advance(part.nbytes)
             acknowledgements.post_sends_and_receives(outbox=[(self._donor, _make_int_tensor(0))])
-            if time.monotonic() - self._reported_at > _REPORT_SECONDS:
-                logger.warning(
-                    "Receiving the training state: %.0f of %.0f MB.", self._bytes / 1e6, total / 1e6
-                )
-                self._reported_at = time.monotonic()
         acknowledgements.wait_for_all_messages()
 
     def _receive_chunks(self, chunks: Iterable[tuple[Tensor, Chunk]]) -> Iterator[Chunk]:

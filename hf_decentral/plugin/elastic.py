@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import socket
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral import topology
+from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.settings import Settings
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.config import ElasticConfig
@@ -15,11 +19,15 @@ from hf_decentral.elastic.gossip import ElasticGossip
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.lighthouse import require_torchft
 from hf_decentral.elastic.names import describe_host, get_elastic_flag
+from hf_decentral.elastic.notices import announce
+from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.engine.handler import SyncConfig, describe_workers
 from hf_decentral.errors import SettingsError, TopologyError
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import JOIN_TIMEOUT
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.data_check import DataCheck, Fingerprints, compute_fingerprints, describe_differences
+from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.figures import RunSummary
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.start_line import describe_strategy, format_start_line
@@ -80,8 +88,76 @@ def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> Non
             )
 
 
+class ElasticDataCheck(DataCheck):
+    """Compares the hosts' data when they join, since each host is a launch of its own.
+
+    Attributes:
+        found: all differences so far. They are ``differences``, which rule out balancing, only if the run
+            began with one: all hosts must decide alike, and a run cannot change its reader half way.
+    """
+
+    def __init__(self, slots: int) -> None:
+        super().__init__()
+        self.found: list[str] = []
+        self._is_alone = slots == 1
+        self._fingerprints: Fingerprints = {}
+        self._loaders: Sequence[Any] = ()
+
+    def compare_loaders(self, loaders: Sequence[Any], gather: Gather) -> None:
+        """Keep the Accelerator's list of loaders, which may grow until this host joins."""
+        self._loaders = loaders if self.follows_loaders else ()
+
+    def compare(self, datasets: Mapping[str, object], tokenizers: Iterable[object], gather: Gather) -> None:
+        """Compute the fingerprints with which this host will join."""
+        if not self._is_alone and not (dist.is_initialized() and dist.get_rank()):
+            self._fingerprints = compute_fingerprints(datasets, tokenizers)
+
+    def encode_fingerprints(self) -> str:
+        """Return the fingerprints of this host's data, for its status."""
+        # Any other loader may hold a host's own share, from plugin.shard(dataset).
+        dealt = [own for own in self._loaders if _is_dealt_to_all_hosts(own)]
+        if dealt:
+            datasets = {f"the data of loader {k}": own.dataset for k, own in enumerate(dealt, 1)}
+            self._fingerprints = compute_fingerprints(datasets, [own.collate_fn for own in dealt])
+        return json.dumps(self._fingerprints)
+
+    def compare_joiners(self, plan: NextGroupPlan) -> bool:
+        """Return whether a joiner has other data than the donor, and warn if so."""
+        data, name, info = json.loads(plan.donor.data), describe_host(plan.donor.slot), read_launch_info()
+        texts = [
+            text
+            for host in plan.joiners
+            for text in describe_differences(data, json.loads(host.data), name, describe_host(host.slot))
+        ]
+        new = [text for text in texts if text not in self.found]
+        self.found += new
+        if new and "data" not in info.allowed:
+            announce(
+                f"The machines have different data: {'; '.join(new)}. Each reads its share from its own "
+                "copy. Copy the same files to all machines, and seed every shuffle and split. If it is "
+                "intended, `hf-decentral launch --allow-different data` silences this warning."
+            )
+        return bool(texts)
+
+    def set_equal_shares(self, began_with_other_data: bool) -> None:
+        """Rule out balancing, or allow it, as the whole run does."""
+        known = self.found or ["the hosts' data differed when the run began"]
+        self.differences = list(known) if began_with_other_data else []
+
+
+def _is_dealt_to_all_hosts(loader: Any) -> bool:
+    shard = getattr(loader, "batch_sampler", None)
+    return isinstance(getattr(shard, "batch_sampler", None), SeededBatchSampler)
+
+
 class ElasticRunReport(RunReport):
     """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
+
+    data: ElasticDataCheck
+
+    def __init__(self, handler: ElasticHandler, *args: Any, **kwargs: Any) -> None:
+        super().__init__(handler, *args, **kwargs)
+        self.data = handler.data = ElasticDataCheck(handler.elastic.slots)
 
     def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
         if read_launch_info().attached:
@@ -112,4 +188,7 @@ class ElasticRunReport(RunReport):
         seconds = tally.others | {slot: own.compute_seconds}
         names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
-        return RunSummary("host", [[own]], seconds, names, tally.link, tally.faults, note)
+        later = [text for text in self.data.found if text not in self.data.differences]
+        return RunSummary(
+            "host", [[own]], seconds, names, tally.link, tally.faults, note, data_differences=later
+        )

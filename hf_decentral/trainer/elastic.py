@@ -21,7 +21,7 @@ from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.names import describe_host
 from hf_decentral.elastic.notices import announce
-from hf_decentral.errors import LeftBehind
+from hf_decentral.errors import CheckpointError, LeftBehind
 from hf_decentral.launched import read_launch_info
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_unsupported_error
@@ -107,10 +107,14 @@ class ElasticTrainerPatches:
             # A restarted host may have none, and the run may have begun without a lighthouse.
             latest = self._slot_checkpoints.find_latest(self._checkpoints)
             resume_from_checkpoint = str(latest) if latest else None
+        elif resume_from_checkpoint and self._lacks_checkpoint(Path(resume_from_checkpoint).expanduser()):
+            resume_from_checkpoint = None  # a host that has it sends its state
         check_dataset_is_indexable(trainer.train_dataset)
         trainer.args.output_dir = self._slot_folder
         try:
-            self._rows = hash_sampled_rows(trainer.train_dataset)
+            self._rows = (
+                {} if "data" in read_launch_info().allowed else hash_sampled_rows(trainer.train_dataset)
+            )
             Path(self._slot_folder).mkdir(parents=True, exist_ok=True)
             result = train(resume_from_checkpoint, None, *args, **kwargs)
         except BaseException:
@@ -121,6 +125,14 @@ class ElasticTrainerPatches:
         if handler.writes_final_outputs:
             trainer.args.output_dir = self._output
         return result
+
+    def _lacks_checkpoint(self, folder: Path) -> bool:
+        """Return whether this host is one of several, and has no such folder. Collective."""
+        handler, rank = self._handler, self._trainer.args.process_index
+        CheckpointDir(folder.parent, TRAINER_PREFIX).restore_backups(
+            rank, handler.gather, folder_name=folder.name
+        )
+        return handler.elastic.slots > 1 and not folder.exists()
 
     def _get_train_dataloader(self, original: Method) -> Any:
         """Return a training loader with this host's share of the batches that DDP would read."""
@@ -189,6 +201,12 @@ class ElasticTrainerPatches:
         counted = trainer._globalstep_last_logged
         step = self._handler.join_run(state.global_step, objects, run | self._rows, self._saved)
         if self._handler.started_run and step == 0 and self._resume:
+            if self._resume not in RESUME_LATEST and not Path(self._resume).expanduser().exists():
+                raise CheckpointError(
+                    f"no host has the checkpoint {str(self._resume)!r}",
+                    "expected that folder on at least one of them",
+                    "correct the path, or give resume_from_checkpoint='auto'",
+                )
             announce("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
         self._handler.save_on_signal = partial(trainer._save_before_exit, trainer.model, None)

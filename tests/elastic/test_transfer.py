@@ -93,6 +93,16 @@ def test_a_received_state_trains_on_like_the_donors():
     assert_same(donor, stale)
 
 
+def test_only_the_moments_that_differ_are_sent():
+    donor, joiner = host_of(7000, steps=2), host_of(7000)
+    whole = carry(donor.state, joiner.state)
+    assert carry(donor.state, joiner.state) < whole / 50
+    joiner.optimizer.state[bias := joiner.model[1].bias]["exp_avg"] += 1
+    assert 2 * bias.nbytes < carry(donor.state, joiner.state) < 2 * bias.nbytes + whole / 50
+    assert donor.train(2) == joiner.train(2)
+    assert_same(donor, joiner)
+
+
 def test_any_layout_and_dtype_arrives_and_equal_weights_are_not_sent():
     def model(seed):
         held = nn.Module()
@@ -223,5 +233,5 @@ def test_tensors_of_a_gpu_pass_through_a_few_pinned_buffers(monkeypatch):
         patch.setattr(torch, "zeros", zeros_here)
         patch.setattr(torch.Tensor, "is_cuda", True)
         carry(donor.state, joiner.state)
-    assert sorted(pinned) == [(1, 1024)] * 2 + [(16, 1024)] * 2
+    assert sorted(pinned) == [(16, 1024)] * 2
     assert_same(donor, joiner)

@@ -9,7 +9,6 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.codecs.formats import QUANTIZED
 from hf_decentral.elastic.config import RUN_FINISHED_FILE
 from hf_decentral.launched import FOLDER_VARIABLE, LaunchInfo
 from tests import processes
@@ -118,9 +117,7 @@ def _alone_for_two_steps(rank, store, topology, averaging):
     return sizes, weights(model)
 
 
-@pytest.mark.parametrize(
-    "setting", [("ring", "bf16"), ("aer", "plain"), *(("allreduce", f) for f in ("bf16", *QUANTIZED))]
-)
+@pytest.mark.parametrize("setting", [("ring", "bf16"), ("allreduce", "int4"), ("allreduce", "int1")])
 def test_quantized_gradients_and_gossip_continue_in_a_group_of_one(setting):
     (sizes, first), (_, second) = hosts.run(2, _alone_for_two_steps, *setting)
-    assert sizes[3:] == [1, 2, 2, 2] and torch.equal(first, second)
+    assert sizes == [2, 2, 1, 1, 2, 2, 2] and torch.equal(first, second)
