@@ -27,6 +27,7 @@ from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
 from hf_decentral.trainer.atomic_save import AtomicSaveMixin
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
+from hf_decentral.trainer.console import hide_from_console
 from hf_decentral.trainer.disks import PerDiskSaveMixin
 from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.residuals import QuantizationResidualCache
@@ -187,6 +188,10 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         """Prepare the model and optimizer, restore quantization residuals, and reset traffic counters."""
         if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
             silence_unused_parameters_warning()
+        if arguments.is_our_optimizer(self.args.optim) and not (
+            self.optimizer or self.optimizer_cls_and_kwargs
+        ):
+            self.plugin.report.optimizer = arguments.parse_optimizer_name(self.args.optim)
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
@@ -306,13 +311,17 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
 
     def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
         """Log as usual, adding the workers' loss range, consensus distance, bytes sent and waiting time."""
+        hidden: dict[str, float] = {}
         if self._worker_metrics.losses and "loss" in logs:
-            logs |= self._worker_metrics.collect_metrics(
+            ours = self._worker_metrics.collect_metrics(
                 self.plugin, getattr(self.args, "log_consensus", True)
             )
+            (logs if self.gossips else hidden).update(ours)
         if "train_runtime" in logs:
-            logs |= self.plugin.report.compute_metrics()
-        super().log(logs, start_time)
+            hidden |= self.plugin.report.compute_metrics()  # the report follows
+        logs |= hidden
+        with hide_from_console(self.callback_handler.callbacks, hidden):
+            super().log(logs, start_time)
 
     # ---- resuming ----
 
