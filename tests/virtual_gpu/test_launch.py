@@ -1,0 +1,93 @@
+"""``hf-decentral launch`` on machines with virtual GPUs, directly and through ssh."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests import warm
+from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
+from tests.virtual_gpu.build import build_extension
+from tests.virtual_gpu.events import MARK
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.skipif(
+        not torch.__version__.startswith("2.13.") or torch.backends.cuda.is_built(),
+        reason="virtual GPUs need the CPU build of torch 2.13",
+    ),
+]
+HERE = Path(__file__).parent
+TRAIN = "worker.py train --max_steps 6 --learning_rate 1e-2 --per_device_train_batch_size 4 --logging_steps 3"
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory):
+    build_extension()
+    return warm.write_program(
+        warm.FOLDER / f"{tmp_path_factory.mktemp('gpu').name}-{os.getpid()}", "tests.virtual_gpu.server"
+    )
+
+
+@pytest.fixture
+def machines(tmp_path, python):
+    with Machines(tmp_path, python=python) as machines:
+        machines.write("worker.py", (HERE / "worker.py").read_text())
+        machines.start_sshd(1, CUDA_VISIBLE_DEVICES="0,1")
+        yield machines
+
+
+def launch(machines, line, gpus="0"):
+    first = machines.launch_by_ssh(line, CUDA_VISIBLE_DEVICES=gpus)
+    assert first.end() == 0 and MARK not in first.output, first.output
+    return first.output
+
+
+def read_equal_weights(machines):
+    weights = [torch.load(machines.folders[rank > 0] / f"weights{rank}.pt") for rank in range(3)]
+    assert all(torch.equal(own, weights[0]) for own in weights)
+    return weights[0]
+
+
+def test_planted_faults_are_caught(python):
+    torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    ended = subprocess.run(
+        [*torchrun, "--nproc-per-node=2", HERE / "faults.py"],
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0,1", "GLOO_SOCKET_IFNAME": "lo"},
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    assert ended.stdout.count("caught 14 faults") == 2 and MARK in ended.stderr, ended.stderr
+
+
+@needs_namespaces
+@needs_sshd
+def test_one_and_two_gpus_train_alike_directly_and_through_ssh(machines):
+    assert "goes through ssh" not in launch(machines, "worker.py select_no_gpu")
+    quantized = f"--balance 1,1 {TRAIN} --output_dir out"
+    bar = launch(machines, quantized)
+    direct = read_equal_weights(machines)
+    for host in (0, 1):
+        machines.allow_only_ssh(host)
+    printed = launch(machines, f"{quantized} --disable_tqdm true")
+    assert "goes through ssh" in printed and torch.equal(read_equal_weights(machines), direct)
+
+    state = json.loads((machines.folders[0] / "out/checkpoint-6/trainer_state.json").read_text())
+    assert state["log_history"][-1]["waited_seconds"] > 0  # on autograd's thread
+    for output in (bar, printed):
+        assert "'train_loss'" in output and "'sync_" not in output and "'waited_seconds'" not in output
+
+    gossip = launch(machines, f"--topology ring {TRAIN} --optim accumadam --output_dir gossip")
+    assert "Optimizer: accumadam" in gossip and "'consensus_distance'" in gossip
+    assert not torch.equal(read_equal_weights(machines), direct)
+
+
+@needs_namespaces
+@needs_sshd
+def test_all_collectives_and_methods_work_through_ssh_until_a_machine_is_lost(machines):
+    output = launch(machines, "--tunnel --averaging plain worker.py communicate", gpus="0,1")
+    assert output.count("outlived the other machine") == 2
