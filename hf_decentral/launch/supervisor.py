@@ -18,6 +18,7 @@ from hf_decentral.launch.messages import (
 )
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.rescue import LocalRescue, describe_checkpoints
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.workers import LocalWorkerProcesses, ProcessExitInfo
@@ -26,7 +27,11 @@ FAILED = 1
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _CAUSE_SECONDS = 3.0  # a worker that raises closes its connections some time before it exits
 _TERMINATE_SECONDS = 2.0
+_QUIET_SECONDS = 5.0  # a longer wait for a save is announced
+_STOPPING_SILENCE_SECONDS = 15.0  # a run that is ending does not wait for comm_timeout
 _EARLY_SECONDS = 30.0  # a worker that has exited this long before the others may be keeping them waiting
+# The start of a traceback, or of the end of one, up to the exception's own lines.
+_FRAMES = re.compile(r"\A(.*Traceback \(most recent call last\):\n)?( .*\n)*  File .*\n( .*\n)*")
 # What a worker prints when another one has failed: gloo, NCCL, the store, and this package.
 _CONSEQUENCE = re.compile(
     r"gloo/transport.*(Connection|Read error|Broken pipe)|Connection closed by peer|ncclRemoteError|"
@@ -43,9 +48,11 @@ def find_root_failure(failures: list[WorkerFailureNotice]) -> WorkerFailureNotic
 
 
 def describe_failure(session: LauncherSession, failure: WorkerFailureNotice) -> str:
-    """Return which worker failed where, and its last output."""
-    where = session.state.machines[failure.sender]
-    output = indent(f":\n{failure.output}", "    ").lstrip() if failure.output else "."
+    """Return which worker failed where, and its last output, without the frames if this terminal has them."""
+    where, text = session.state.machines[failure.sender], failure.output
+    if failure.sender == session.me or (where.ssh_index and session.state.machines[session.me].rank == 0):
+        text = _FRAMES.sub("", text)
+    output = indent(f":\n{text}", "    ").lstrip() if text else "."
     return escape_control_characters(f"On {where}, {failure.ending}{output}")
 
 
@@ -91,10 +98,11 @@ class WorkerSupervisor:
     def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
         """Start the workers, watch them until the run ends, and return the launcher's exit status."""
         workers = start()
+        self._rescue = LocalRescue(workers, self._session.me)
         try:
             status, verdict = self._watch_workers(workers)
         finally:
-            workers.kill()
+            self._rescue.kill_workers_and_commit()
         if verdict and not (self._options.attached and not self._session.log.broken):
             print_message(verdict)
         return status
@@ -176,14 +184,22 @@ class WorkerSupervisor:
                 "If they wait for it, press Ctrl-C."
             )
 
+    def _find_lost_machines(self, patience: float) -> dict[str, str]:
+        """Return the reason for each machine that is gone, or has been silent for ``patience`` seconds."""
+        state, session, log = self._state, self._session, self._session.log
+        if reason := session.get_disconnect_reason(min(patience, self._offer.silence_seconds)):
+            return {self._offer.sender: reason}
+        silent = [key for key in log.watched if log.seconds_since_heartbeat(key) > patience]
+        lost = dict.fromkeys(silent, f"it has not answered for {patience:g} s") | state.gone
+        running = state.machines.keys() - {session.me, *state.done}
+        return {key: why for key, why in lost.items() if key in running}
+
     def _describe_lost_machine(self) -> str:
-        state, session = self._state, self._session
-        lost = {key: why for key, why in state.gone.items() if key in state.machines and key != session.me}
-        if reason := session.get_disconnect_reason(self._offer.silence_seconds):
-            lost = {self._offer.sender: reason}
-        else:
-            lost = {key: why for key, why in lost.items() if key not in state.done}
-        return next((f"Machine {state.machines[key]} was lost: {why}." for key, why in lost.items()), "")
+        can_stop_alone = self._stop and self._rescue.is_pending()
+        lost = self._find_lost_machines(_STOPPING_SILENCE_SECONDS if can_stop_alone else math.inf)
+        return next(
+            (f"Machine {self._state.machines[key]} was lost: {why}." for key, why in lost.items()), ""
+        )
 
     def _abort_run(self, workers: LocalWorkerProcesses) -> str:
         """Stop this machine's workers after a failure, and return a message with its most likely cause."""
@@ -197,6 +213,7 @@ class WorkerSupervisor:
                 or self._signals.kill_requested
             )
 
+        self._rescue.request()
         poll_until(session, cause_is_known, _CAUSE_SECONDS)
         failures = state.failures or self._own
         cause, loss = find_root_failure(failures), self._describe_lost_machine()
@@ -204,6 +221,36 @@ class WorkerSupervisor:
         verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
         if state.successes and not cause and not loss:
             verdict += f"\n{self._describe_first_clean_exit()} while the others still needed it."
+        elif not cause and not self._stop:
+            verdict += "\nTo wait longer for a silent machine, give --set comm_timeout=SECONDS."
+        return f"\nThe run has failed. {verdict}\n{self._save_and_end_workers(workers)}"
+
+    def _save_and_end_workers(self, workers: LocalWorkerProcesses) -> str:
+        """Wait for the last complete step to be saved, end the workers, and return how to resume."""
+        state, session, rescue = self._state, self._session, self._rescue
+        deadline = time.monotonic() + self._options.save_timeout
+
+        def wait_while(is_saving: Callable[[], bool], where: str) -> None:
+            def is_over() -> bool:
+                return not is_saving() or self._signals.kill_requested or time.monotonic() > deadline
+
+            poll_until(session, is_over, _QUIET_SECONDS)
+            if not is_over() and not self._options.attached:
+                print_message(
+                    f"\nThe run cannot continue. Waiting for {where} to save; Ctrl-C twice gives up."
+                )
+            poll_until(session, is_over, math.inf)
+
+        def are_others_saving() -> bool:
+            awaited = state.machines.keys() - {session.me, *state.gone, *state.checkpoints}
+            return bool(awaited - self._find_lost_machines(_STOPPING_SILENCE_SECONDS).keys()) and not (
+                session.get_disconnect_reason(min(self._offer.silence_seconds, _STOPPING_SILENCE_SECONDS))
+            )
+
+        wait_while(rescue.is_pending, "the workers")
         workers.send_signal(signal.SIGTERM)
         poll_until(session, workers.have_ended, _TERMINATE_SECONDS)
-        return f"\nThe run has failed. {verdict}"
+        session.log.post(own := rescue.kill_workers_and_commit())
+        wait_while(are_others_saving, "the other machines")
+        notices = {session.me: own} | state.checkpoints
+        return describe_checkpoints(notices, state.machines, self._offer, self._options)

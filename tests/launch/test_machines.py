@@ -69,6 +69,7 @@ def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
     assert (first.end(), other.end()) == (130, 130), first.output
     assert "2 workers on 2 hosts" in first.output and "int4" in first.output
     assert "no new checkpoint" not in first.output + other.output
+    assert first.output.count("Ctrl-C") == 1
     assert "balance=speed" in first.output and "equal shares" not in first.output
     (name,) = {path.name for folder in two.folders for path in folder.glob("runs/first/checkpoint-*")}
     saved = int(name.removeprefix("checkpoint-"))
@@ -156,7 +157,8 @@ def test_a_failure_ends_all_and_is_shown_everywhere_as_text(two):
         assert launcher.end() == 1
         verdict = launcher.output.partition("The run has failed.")[2]
         assert f"({two.address(0)}), worker 1 exited with status 1" in verdict
-        assert verdict.endswith("ValueError: [bold]row 7\\x07 is broken\n")
+        assert "ValueError: [bold]row 7\\x07 is broken\n" in verdict
+        assert launcher.output.count("Traceback") == launcher.output.count("raise ValueError") == 1
 
 
 LEAVES_EARLY = """

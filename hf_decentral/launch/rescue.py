@@ -1,0 +1,125 @@
+"""Collect the checkpoint that a failed run's workers save, and tell the user how to resume from it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+
+from hf_decentral.checkpoint.folder import CheckpointWriter, install_checkpoint
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE, RescueFolder, WorkerSaveStatus
+from hf_decentral.launch.commands import format_shell_command
+from hf_decentral.launch.messages import CheckpointNotice, MachineInfo, RunAnnouncement
+from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.output import escape_control_characters
+from hf_decentral.launch.workers import LocalWorkerProcesses
+
+_REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+
+
+class LocalRescue:
+    """The launcher's side of :mod:`hf_decentral.checkpoint.rescue`, for workers that have just started."""
+
+    def __init__(self, workers: LocalWorkerProcesses, machine_id: str) -> None:
+        self._workers, self._machine_id = workers, machine_id
+        self._folder = RescueFolder(workers.folder)
+        self._folder.path.mkdir()
+        self._notice: CheckpointNotice | None = None
+
+    def request(self) -> None:
+        """Ask the workers to save their last complete step."""
+        self._folder.request.touch()
+
+    def is_pending(self) -> bool:
+        """Return whether the step is not saved yet, and a worker may still save it."""
+        statuses = self._folder.read_statuses()
+        return not any(status.is_rescued for status in statuses.values()) and any(
+            status.is_ready and _is_running(pid) for pid, status in statuses.items()
+        )
+
+    def kill_workers_and_commit(self) -> CheckpointNotice:
+        """End the workers, name the checkpoint that they saved, and return it. Later calls only return it."""
+        if self._notice is not None:
+            return self._notice
+        try:
+            was_pending, statuses = self.is_pending(), list(self._folder.read_statuses().values())
+        finally:
+            self._workers.kill()
+        best = max(statuses, key=lambda s: (s.step, s.is_rescued, not s.is_ready), default=WorkerSaveStatus())
+        for status in statuses:
+            if status.staged and not (status is best and best.is_rescued):
+                shutil.rmtree(status.staged, ignore_errors=True)
+        if best.is_rescued and best.staged:
+            best = _commit(best)
+        problem = "the save was cut short by Ctrl-C or --save-timeout" if was_pending else best.problem
+        self._notice = CheckpointNotice(
+            self._machine_id, best.path, best.step, best.call, best.is_rescued, problem
+        )
+        return self._notice
+
+
+def _is_running(pid: int) -> bool:
+    with suppress(psutil.Error):
+        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_STOPPED)
+    return False
+
+
+def _commit(status: WorkerSaveStatus) -> WorkerSaveStatus:
+    target = Path(status.staged).with_name(Path(status.path).name)
+    try:
+        CheckpointWriter(target, 0, lambda value: [value], in_place=True).recover_interrupted_save()
+        install_checkpoint(Path(status.staged), target)
+    except OSError as error:
+        return replace(
+            status, path="", step=0, is_rescued=False, problem=f"{status.staged} was not renamed ({error})"
+        )
+    return status
+
+
+def describe_checkpoints(
+    notices: Mapping[str, CheckpointNotice],
+    machines: Mapping[str, MachineInfo],
+    offer: RunAnnouncement,
+    options: LaunchOptions,
+) -> str:
+    """Return what the machines have saved, and the command that resumes from the latest of it."""
+    best = max(notices.values(), key=lambda notice: (notice.call, notice.step, notice.rescued))
+    holders = (
+        machines[key] for key, own in notices.items() if own.path == best.path and own.rescued >= best.rescued
+    )
+    where = f"{best.path} on {', '.join(m.host for m in sorted(holders, key=lambda m: m.rank))}"
+    if best.rescued:
+        text = f"Step {best.step}, the last complete one, is saved in {where}."
+    else:
+        text = f"The launcher could not save the last step: {best.problem}."
+        text += f" The last checkpoint is {where}." if best.path else ""
+    if best.path and best.call and not options.attached:
+        how = ", with this machine as the first" if options.join else ""
+        text += f" To resume{how}:\n\n    {_format_resume_command(best, offer, options)}\n"
+        if best.rescued and offer.machines > 1:
+            text += (
+                "\nMachines may be replaced, added or left out: those that lack the checkpoint get a copy."
+            )
+    return escape_control_characters(text)
+
+
+def _format_resume_command(notice: CheckpointNotice, offer: RunAnnouncement, options: LaunchOptions) -> str:
+    """Return this launcher's own command line, made that of a first machine, with the checkpoint."""
+    words = sys.argv[1:]
+    if options.join:
+        flags = ["--machines", str(offer.machines)]
+        flags += ["--allow-different", ",".join(offer.allowed)] if offer.allowed else []
+        flags += [word for name, value in offer.settings.items() for word in ("--set", f"{name}={value}")]
+        start = next((k for k, word in enumerate(words) if word.partition("=")[0] == "--join"), 0)
+        words[start : start + 1 + (words[start : start + 1] == ["--join"])] = flags
+    variables = {RESUME_VARIABLE: notice.path} | (
+        {CALL_VARIABLE: str(notice.call)} if notice.call > 1 else {}
+    )
+    variables |= {name: value for name, value in os.environ.items() if name.startswith(_REPEATED_VARIABLES)}
+    return format_shell_command(["hf-decentral", *words], variables)

@@ -1,0 +1,130 @@
+"""A run that loses a machine saves its last complete step, and the printed line resumes from it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.launch.rig import Machines, needs_namespaces
+
+pytestmark = [needs_namespaces, pytest.mark.processes]
+
+# A worker that finds the file PLACE-STEP-RANK stops there, and the test then does the damage.
+SCRIPT = f"""
+import os, sys, time
+import torch
+from transformers import Trainer, TrainingArguments
+sys.path.append({str(Path(__file__).parents[2])!r})
+from tests.trainer import runs
+
+def pause(place):
+    name = f"{{place}}-{{trainer.state.global_step}}-{{os.environ['RANK']}}"
+    if os.path.exists(name):
+        os.remove(name)
+        print("paused", os.getpid(), ".", flush=True)
+        time.sleep(1000)
+
+class Pausing(Trainer):
+    def _save_rng_state(self, folder):
+        pause("save")
+        super()._save_rng_state(folder)
+
+for output in sys.argv[1:]:
+    model = runs.shallow_model(0.1)
+    model.register_forward_hook(lambda model, *_: pause("forward" if model.training else "eval"))
+    model.transformer.wpe.weight.register_hook(lambda _: pause("backward"))
+    settings = runs.settings(
+        output, max_steps=8, lr_scheduler_type="constant", eval_strategy="steps", eval_steps=4,
+        save_strategy="steps", save_steps=5,
+    )
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    data = dict(train_dataset=runs.Rows(), eval_dataset=runs.Rows(4))
+    trainer = Pausing(model, TrainingArguments(**settings), optimizers=(optimizer, None), **data)
+    if output == "out":
+        for name in os.listdir("plan"):
+            os.rename(f"plan/{{name}}", name)
+    trainer.train()
+    evaluated = [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
+    torch.save((runs.weights(model), evaluated), f"{{output}}.pt")
+"""
+
+
+@pytest.fixture
+def two(tmp_path):
+    with Machines(tmp_path) as machines:
+        machines.write("train.py", SCRIPT)
+        for folder in machines.folders:
+            (folder / "plan").mkdir()
+        yield machines
+        machines.wait_until_empty()
+
+
+def paste_resume_line(machines, host, failed, alone=False):
+    line = failed.expect(r"\n    (HF_DECENTRAL_RESUME=.*)\n")
+    line = line.replace("hf-decentral", f"{machines.python} -m hf_decentral.cli")
+    first = machines.start(
+        host, ["sh", "-c", f"exec env {line.replace('--machines 2', f'--machines {2 - alone}')}"]
+    )
+    return first if alone else (first, machines.launch(1 - host, first.join_line()))
+
+
+def assert_saved(launcher, step):
+    assert launcher.end() == 1
+    assert f"is saved in out/checkpoint-{step} on" in launcher.output, launcher.output
+    for noise in ("frame #", "saving after this step", "Traceback"):
+        assert noise not in launcher.output, launcher.output
+
+
+def test_plain_ddp_loses_its_link_and_then_its_first_machine_and_ends_as_if_undisturbed(two):
+    alpha, beta = two.folders
+    (beta / "plan/backward-3-1").touch()
+    first, other = two.launch_all("--averaging plain --balance equal --set comm_timeout=8 train.py whole out")
+    other.expect("paused")
+    two.firewall(1, "drop", hook="output")
+    for launcher in (first, other):  # DDP itself would wait for half an hour
+        assert_saved(launcher, 3)
+        assert "--set comm_timeout=SECONDS" in launcher.output
+    two.firewall(1)
+
+    (alpha / "plan/eval-8-0").touch()
+    first, other = paste_resume_line(two, 0, first)
+    first.expect("paused")
+    first.process.kill()
+    assert_saved(other, 8)
+    assert "Loading the checkpoint out/checkpoint-3" in first.output and "Sending" not in first.output
+
+    shutil.rmtree(alpha / "out")
+    first, other = paste_resume_line(two, 1, other)
+    assert (first.end(), other.end()) == (0, 0), first.output
+    assert "checkpoint-8 from beta to alpha" in first.output
+    for folder in two.folders:
+        (weights, evaluated), (expected, _) = torch.load(folder / "out.pt"), torch.load(folder / "whole.pt")
+        assert torch.equal(weights, expected) and evaluated == [4, 8]
+
+
+def test_a_balanced_quantized_run_loses_its_writer_in_a_save_and_resumes_on_one_machine(two):
+    alpha, beta = two.folders
+    (alpha / "plan/save-5-0").touch()
+    first, other = two.launch_all("--averaging int1 --processes 2 train.py out")
+    os.kill(int(first.expect(r"paused (\d+) \.")), 9)
+    for launcher, folder in ((first, alpha), (other, beta)):
+        assert_saved(launcher, 5)
+        assert "on alpha, beta" in launcher.output
+        assert os.listdir(folder / "out") == ["checkpoint-5"] and not list(folder.glob("out/*/*owed*"))
+    alone = paste_resume_line(two, 1, other, alone=True)
+    assert alone.end() == 0, alone.output
+    assert "by 3 workers and is loaded by 1" in alone.output and alone.output.count("{'loss'") == 2
+
+
+def test_gossip_saves_nothing_and_names_its_last_checkpoint(two):
+    (two.folders[1] / "plan/forward-6-1").touch()
+    first, other = two.launch_all("--topology ring train.py out")
+    other.expect("paused")
+    other.process.kill()
+    assert first.end() == 1
+    assert "could not save" in first.output and "HF_DECENTRAL_RESUME=out/checkpoint-5 " in first.output
+    assert os.listdir(two.folders[0] / "out") == ["checkpoint-5"]
