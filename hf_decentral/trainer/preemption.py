@@ -87,7 +87,11 @@ class SaveOnSignalMixin(TrainerMixin):
         self._call, output = next(_train_calls), str(self.args.output_dir)
         requested = resuming.read_resume_request(self.plugin, output, self._call)
         self._was_resume_requested = requested is not None
-        return resuming.resolve_checkpoint(self.plugin, output, requested or resume_from, is_plain_ddp)
+        return self._locate_checkpoint(requested or resume_from, is_plain_ddp)
+
+    def _locate_checkpoint(self, resume_from: Any, is_plain_ddp: bool) -> str | None:
+        """Return the folder for a value of ``resume_from_checkpoint``, if any. Collective."""
+        return resuming.resolve_checkpoint(self.plugin, str(self.args.output_dir), resume_from, is_plain_ddp)
 
     def _watch_for_lost_workers(self, checkpoint: str | None, trial: Any) -> AbstractContextManager[None]:
         """Return a context in which ``hf-decentral launch`` can have the last complete step saved."""
