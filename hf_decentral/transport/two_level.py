@@ -46,7 +46,7 @@ class TwoLevelGloo:
         if len(self._local) > 1:  # one for each thread, since gloo matches calls by their order
             self._up, self._down = (connect(f"{way}{machines[rank]}", self._local) for way in ("up", "down"))
 
-    def start_all_reduce(self, tensor: Tensor, op: ReduceOp) -> Finish:
+    def start_all_reduce(self, tensor: Tensor, op: ReduceOp | ReduceOp.RedOpType) -> Finish:
         """Start reducing a CPU tensor in place."""
         if self._up is not None:
             self._up.reduce(tensor, 0, op).wait()
