@@ -29,6 +29,14 @@ MAX_BYTES, MAX_DEPTH, MAX_VALUES = 16 << 20, 32, 500_000
 _TOO_DEEP = f"it is nested deeper than the limit of {MAX_DEPTH} levels"
 
 
+class _DecimalYamlLoader(yaml.SafeLoader):
+    """A safe YAML loader that keeps ``3:1`` as text, which YAML 1.1 reads in base 60, as 181."""
+
+    def resolve(self, kind: Any, value: Any, implicit: Any) -> Any:
+        tag = super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
+        return self.DEFAULT_SCALAR_TAG if tag.endswith((":int", ":float")) and ":" in value else tag
+
+
 class ConfigYamlLoader(yaml.SafeLoader):
     """A safe YAML loader that also reads ``1e-5`` as a number, as JSON and YAML 1.2 do."""
 
@@ -67,7 +75,7 @@ def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logg
         try:
             # Not ConfigYamlLoader: run folders record a recipe's 6e-4 as that text, and are compared by it.
             content = yaml.SafeLoader("").construct_document(
-                _parse_yaml_to_nodes(text, yaml.SafeLoader, path, on_duplicate_key)
+                _parse_yaml_to_nodes(text, _DecimalYamlLoader, path, on_duplicate_key)
             )
         except (yaml.YAMLError, LookupError, AttributeError) as error:  # the last two: `!!bool maybe`
             raise ValueError(f"no valid YAML: {' '.join(str(error).split())}") from error

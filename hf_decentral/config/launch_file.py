@@ -69,6 +69,7 @@ def read_settings_from_file(
 
 
 def _has_usable_value(path: Path, key: str, value: Any) -> bool:
+    name = key.removeprefix(PREFIX)
     if value is None or value == "":
         warn_once(f"{key} in {path} has no value and is ignored.")
         return False
@@ -76,9 +77,11 @@ def _has_usable_value(path: Path, key: str, value: Any) -> bool:
         raise SettingsError(
             f"{key} in {path} is {value} (YAML reads yes, no, on and off as booleans)",
             "expected a name or a number",
-            "remove the line to use the default; the topology `allreduce` turns gossip off",
+            "write `speed` to balance, or `equal` not to"
+            if name == "balance"
+            else "remove the line to use the default; the topology `allreduce` turns gossip off",
         )
-    if isinstance(value, dict) or (isinstance(value, list) and key.removeprefix(PREFIX) != "hosts"):
+    if isinstance(value, dict) or (isinstance(value, list) and name not in ("hosts", "balance")):
         raise SettingsError(
             f"{key} in {path} is {value!r}", "expected a single value", "check the indentation, or quote it"
         )

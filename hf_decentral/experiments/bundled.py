@@ -16,6 +16,7 @@ _ESSENTIAL = (
     "scripts/finetune_translation.py",
     "scripts/benchmark.py",
     "scripts/examples/train.py",
+    "scripts/examples/lora.py",
     "scripts/recipes/",
     "scripts/slurm/",
 )

@@ -23,7 +23,9 @@ needs_namespaces = pytest.mark.skipif(
     os.geteuid() != 0 or not all(map(shutil.which, ("ip", "tc", "nft", "unshare"))),
     reason="needs root and iproute2, and nftables",
 )
-needs_sshd = pytest.mark.skipif(not os.path.exists(sshd.SSHD), reason="needs root and iproute2, and sshd")
+needs_sshd = pytest.mark.skipif(
+    not all(map(shutil.which, (sshd.SSHD, "rsync"))), reason="needs root and iproute2, and sshd and rsync"
+)
 NAMES = ("alpha", "beta", "gamma", "delta")
 VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
 PATIENCE = 120  # for a test that fails; nothing is timed
@@ -88,6 +90,7 @@ class Machines:
             stack.enter_context(self.network)
             stack.callback(self._kill_all)
             (self._root / "nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files\n")
+            (self._root / "resolv.conf").touch()
             for host, folder in enumerate(self.folders):
                 folder.mkdir()
                 hosts = f"127.0.0.1 localhost\n127.0.1.1 {NAMES[host]} {socket.gethostname()}\n"
@@ -124,6 +127,7 @@ class Machines:
         """Start a command on a machine, in its folder."""
         setup = (
             f"hostname {NAMES[host]} && mount --bind {self._root}/hosts{host} /etc/hosts && "
+            f"mount --bind {self._root}/resolv.conf /etc/resolv.conf && "
             f'mount --bind {self._root}/nsswitch.conf /etc/nsswitch.conf && exec "$@"'
         )
         command = self.network.wrap_command(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import signal
@@ -13,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.launch import signals
+from hf_decentral.launch.environment import make_rank_variables
 from tests.launch.rig import Machines, needs_namespaces, wait_until
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
@@ -266,3 +268,26 @@ def test_the_commands_of_a_dry_run_start_the_same_run(two):
     assert [run.end() for run in runs] == [0, 0]
     seen = json.loads((two.folders[1] / "worker1.json").read_text())
     assert (seen["arguments"], seen["GLOO_SOCKET_IFNAME"]) == (arguments, "eth0")
+    (ours,) = make_rank_variables([1, 1], 1, (two.address(0), 29400))
+    assert ours == {name: seen[name] for name in ours}
+    assert not {name for name in seen if name.endswith(("RANK", "WORLD_SIZE"))} - ours.keys()
+
+
+def test_a_machine_that_has_slept_does_not_count_that_as_silence_of_the_others(two):
+    launchers = start_waiting(two, "--set comm_timeout=5")
+    for number, seconds in ((signal.SIGSTOP, 6), (signal.SIGCONT, 1)):
+        for pid in two.processes(0) + two.processes(1):
+            os.kill(pid, number)
+        time.sleep(seconds)
+    two.write("may-save", "")
+    launchers[0].process.terminate()
+    assert [launcher.end() for launcher in launchers] == [143, 143]
+    assert not any("lost" in launcher.output for launcher in launchers)
+
+
+def test_a_run_starts_although_no_name_server_answers(two, tmp_path):
+    (tmp_path / "nsswitch.conf").write_text("passwd: files\nhosts: files dns\n")
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.53\noptions timeout:11 attempts:1\n")
+    two.firewall(0, "udp dport 53 drop")
+    launchers = two.launch_all("records.py")
+    assert [launcher.end() for launcher in launchers] == [0, 0], launchers[1].output

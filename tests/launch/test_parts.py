@@ -86,6 +86,10 @@ def typed(monkeypatch, capsys, tmp_path):
         ("--machines 2 --set slot=0 train.py", "give --elastic"),
         ("--machines 2 --allow-different scripts train.py", "Did you mean 'script'?"),
         ("--machines 2 --ssh a,b train.py", "at least 3"),
+        ("--machines 2 --optim accumadm --dry-run train.py", "Did you mean 'accumadam'?"),
+        ("--machines 2 --tunnel train.py", "--tunnel was given without"),
+        ("--ssh a --tunnel --no-tunnel train.py", "with --no-tunnel"),
+        ("--machines 2 --config_file absent.yaml train.py", "absent.yaml"),
         ("--ssh=-v train.py", "Expected [USER@]HOST[:FOLDER]"),
         ("--ssh a --ssh-command absent-ssh train.py", "'absent-ssh' was not found"),
     ],
@@ -99,6 +103,7 @@ def test_help_says_where_to_start_and_version_names_what_is_compared(typed):
     code, output = typed("--help")
     assert code == 0 and output.index("Start here") < output.index("│ launch") < output.index("│ plan")
     assert "<bool>" not in output + typed("launch --help")[1]
+    assert "--attached" not in typed("launch --machine 2 train.py")[1]
     code, output = typed("--version")
     assert code == 0 and f"torch {torch.__version__.partition('+')[0]}" in output
 
@@ -181,6 +186,11 @@ def test_another_version_is_named_unless_it_is_allowed():
 def test_a_path_is_not_taken_from_another_machine():
     assert not problems(OTHER, replace(OFFER, settings={"topology": "auto"}))
     assert "has no write_cluster" in problems(OTHER, replace(OFFER, settings={"write_cluster": "a.json"}))
+    announced = {"write_cluster": "a.json", "cluster": "b.json", "accum": "2"}
+    assert settings.combine_settings(announced, {"cluster": "own.json"}) == {
+        "cluster": "own.json",
+        "accum": "2",
+    }
 
 
 def test_configuration_files_are_compared_but_not_their_line_endings(monkeypatch, tmp_path):

@@ -1,0 +1,234 @@
+"""Measure examples/lora.py from the command to the saved adapter, between two emulated machines.
+
+    python scripts/benchmark_remote.py [--parts start step outage] [--json FILE]
+
+One machine accepts no connection and the other only ssh. Needs root, iproute2, nftables, sshd and peft.
+
+    start    seconds and bytes up to the end of step 1, and later steps, beside one machine alone
+    step     a step that the link bounds (unquantized, rank 128), tunnelled and direct
+    outage   the adapter after a cut link under --elastic, beside stock DDP's (SGD, no dropout)
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+
+import torch
+from huggingface_hub import constants
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+import hf_decentral
+from hf_decentral.bench import sshd
+from hf_decentral.bench.launch import exit_on_signals
+from hf_decentral.bench.namespaces import NamespaceHosts
+from hf_decentral.engine.checksums import compute_tensor_checksum
+from hf_decentral.errors import LaunchError, exit_without_traceback
+from hf_decentral.files import write_json
+
+SCRIPT = Path(__file__).resolve().parent / "examples" / "lora.py"
+TEXT = Path(hf_decentral.__file__).parent / "text" / "tiny" / "text.txt"
+VARIABLES = {
+    "OMP_NUM_THREADS": "1",
+    "ACCELERATE_USE_CPU": "true",
+    "PYTHONUNBUFFERED": "1",
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_CACHE": constants.HF_HUB_CACHE,
+}
+WARMUP, CUT_AT = 3, 10  # steps
+
+
+@dataclass
+class Run:
+    step_ends: list[float]  # seconds since the command
+    seconds: float
+    output: str
+    adapter: torch.Tensor
+
+    @property
+    def step_seconds(self) -> float:
+        return median(end - start for start, end in pairwise(self.step_ends[WARMUP - 1 :]))
+
+
+@dataclass
+class Pair:
+    hosts: NamespaceHosts
+    folder: Path
+    options: argparse.Namespace
+
+    def set_firewall(self, host: int, *rules: str) -> None:
+        chain = f"chain rules {{ type filter hook input priority 0; {'; '.join(rules)}; }}"
+        command = ["nft", f"flush ruleset; table inet benchmark {{ {chain}; }}"]
+        subprocess.run(self.hosts.wrap_command(host, command), check=True)
+
+    def allow(self, *rules: str) -> None:
+        """Drop all new connections but ssh's to the second machine, unless ``rules`` decide first."""
+        self.set_firewall(0, "iif lo accept", *rules, *sshd.FIREWALL, "drop")
+        self.set_firewall(1, "iif lo accept", *rules, *sshd.FIREWALL, f"tcp dport {sshd.PORT} accept", "drop")
+
+    def make_launch(self, *flags: str) -> list[str]:
+        target = f"{self.hosts.get_ip_address(1)}:{self.folder / 'rented'}"
+        ssh = ["--ssh", target, "--ssh-command", sshd.make_client_command(self.folder)]
+        return ["-m", "hf_decentral.cli", "launch", *ssh, *flags]
+
+    def train(self, launch: Sequence[str], flags: str, on_step: Callable[[int], None] | None = None) -> Run:
+        """Run the script from the first machine, with Python's arguments ``launch`` before it."""
+        for name in ("home", "rented"):
+            shutil.rmtree(self.folder / name, ignore_errors=True)
+            (self.folder / name).mkdir()
+        words = [str(SCRIPT), f"--train_file={TEXT}", f"--model={self.options.model}", *flags.split()]
+        words += ["--output_dir=out", "--logging_steps=1", "--disable_tqdm=true"]
+        began, ends, output = time.monotonic(), [], ""
+        with subprocess.Popen(
+            self.hosts.wrap_command(0, [sys.executable, *launch, *words]),
+            cwd=self.folder / "home",
+            env=os.environ | VARIABLES,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+        ) as process:
+            for line in process.stdout or ():
+                output += line
+                if line.startswith("{'loss'"):
+                    ends.append(time.monotonic() - began)
+                    if on_step:
+                        on_step(len(ends))
+                elif self.options.verbose:
+                    print(f"{time.monotonic() - began:6.1f} {line}", end="", file=sys.stderr)
+        if process.returncode:
+            raise LaunchError(f"a run has failed:\n{output[-3000:]}", "expected status 0", "fix its error")
+        tensors = load_file(self.folder / "home/out/adapter_model.safetensors")
+        adapter = torch.cat([tensors[name].flatten() for name in sorted(tensors)])
+        return Run(ends, time.monotonic() - began, output, adapter)
+
+
+@contextmanager
+def open_pair(options: argparse.Namespace, link: str, round_trip: float) -> Iterator[Pair]:
+    with tempfile.TemporaryDirectory() as name, NamespaceHosts([link] * 2, round_trip / 2) as hosts:
+        pair = Pair(hosts, Path(name), options)
+        pair.allow()
+        sshd.make_client_command(pair.folder)
+        command = sshd.make_server_command(
+            pair.folder, hosts.get_ip_address(1), VARIABLES, ["LogLevel FATAL"]
+        )
+        with subprocess.Popen(hosts.wrap_command(1, command)) as server:
+            try:
+                yield pair
+            finally:
+                server.terminate()
+
+
+def measure_start(options: argparse.Namespace) -> dict[str, float]:
+    tensors = list(AutoModelForCausalLM.from_pretrained(options.model).parameters())
+    size, began = sum(tensor.nbytes for tensor in tensors), time.perf_counter()
+    for tensor in tensors:
+        compute_tensor_checksum(tensor)
+    figures = {"model, MB": size / 1e6, "checksums, GB/s": size / (time.perf_counter() - began) / 1e9}
+    with open_pair(options, options.link, options.round_trip) as pair:
+
+        def count_bytes(step: int) -> None:
+            if step == 1:
+                figures["sent by the end of step 1, with link tests, MB"] = (
+                    pair.hosts.read_sent_bytes(0) / 1e6
+                )
+
+        flags = f"--max_steps={options.steps} --per_device_train_batch_size={options.batch_size}"
+        runs = {
+            "alone": pair.train([], flags),
+            "tunnelled": pair.train(pair.make_launch(), flags, count_bytes),
+        }
+    for name, run in runs.items():
+        figures[f"{name}: command to step 1, s"] = run.step_ends[0]
+        figures[f"{name}: step, s"] = run.step_seconds
+        figures[f"{name}: command to saved adapter, s"] = run.seconds
+    return figures
+
+
+def measure_step(options: argparse.Namespace) -> dict[str, float]:
+    figures = {}
+    flags = "--max_steps=9 --lora_rank=128 --block_size=8 --per_device_train_batch_size=1"
+    for link in options.step_links:
+        with open_pair(options, link, options.round_trip) as pair:
+            pair.allow("accept")
+            for name, route in (("direct", "--no-tunnel"), ("tunnelled", "--tunnel")):
+                launch = pair.make_launch(route, "--averaging=plain", "--balance=equal")
+                figures[f"{name} at {link}: step, s"] = pair.train(launch, flags).step_seconds
+    return figures
+
+
+def measure_outage(options: argparse.Namespace) -> dict[str, float]:
+    flags = f"--max_steps={options.outage_steps} --optim=sgd --learning_rate=0.02 --disable_dropout"
+    flags += " --per_device_train_batch_size=2"
+    with open_pair(options, options.link, options.round_trip) as pair:
+        repair = threading.Timer(options.outage_seconds, pair.allow)
+
+        def cut(step: int) -> None:
+            if step == CUT_AT:
+                pair.allow("drop")
+                repair.start()
+
+        try:
+            ours = pair.train(pair.make_launch("--elastic", "--averaging=plain"), flags, cut)
+        finally:
+            repair.cancel()
+        stock = pair.train(["-m", "torch.distributed.run", "--nproc-per-node=2", "--"], f"{flags} --use_cpu")
+    if not (rejoined := re.search(r"Step (\d+): machine \S+ joined", ours.output)):
+        raise LaunchError("the second machine did not return", "expected it to", "raise --outage_steps")
+    return {
+        "longest pause, s": max(end - start for start, end in pairwise(ours.step_ends)),
+        "steps alone": int(rejoined[1]) - CUT_AT,
+        "largest difference from DDP's weights": (ours.adapter - stock.adapter).abs().max().item(),
+    }
+
+
+PARTS = {"start": measure_start, "step": measure_step, "outage": measure_outage}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--model", default="distilbert/distilgpt2")
+    parser.add_argument("--link", default="50mbit", help="for start and outage")
+    parser.add_argument("--step_links", nargs="+", default=["100mbit", "1gbit"])
+    parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
+    parser.add_argument("--steps", type=int, default=20, help=f"for start; more than {WARMUP}")
+    parser.add_argument("--batch_size", type=int, default=4, help="for start")
+    parser.add_argument("--outage_seconds", type=float, default=120)
+    parser.add_argument("--outage_steps", type=int, default=200)
+    parser.add_argument("--verbose", action="store_true", help="show the runs' output, with times")
+    parser.add_argument("--json", type=Path)
+    options = parser.parse_args()
+    if missing := [tool for tool in ("nft", "ssh", sshd.SSHD) if not shutil.which(tool)]:
+        parser.error(f"{missing[0]} was not found: install nftables and OpenSSH")
+    if options.steps <= WARMUP:
+        parser.error(f"--steps must be more than {WARMUP}")
+    for kind in (AutoTokenizer, AutoModelForCausalLM):
+        kind.from_pretrained(options.model)  # the emulated machines cannot download
+    results = {}
+    for part in options.parts:
+        results[part] = PARTS[part](options)
+        print(
+            part, *(f"  {name:<50}{value:.3g}" for name, value in results[part].items()), sep="\n", flush=True
+        )
+        write_json(options.json, results)
+
+
+if __name__ == "__main__":
+    with exit_without_traceback(), exit_on_signals():
+        main()
