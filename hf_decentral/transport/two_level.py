@@ -17,7 +17,7 @@ _ERROR_BYTES = 512
 
 
 class TwoLevelGloo:
-    """Collectives in which only each machine's first rank talks to other machines.
+    """Collectives in which only each machine's first rank communicates with other machines.
 
     One thread starts them, and one other thread finishes them in the same order.
 
