@@ -26,7 +26,7 @@ _ECHO = b"e"
 _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
-_RATE_SECONDS, _ALL_RATES_SECONDS = 0.5, 4.0
+_RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
 
 
 class ProbeTarget(NamedTuple):
@@ -100,12 +100,12 @@ def probe_links(targets: Sequence[ProbeTarget], *, rates: bool) -> dict[str, Con
         links = dict(zip((target.id for target in targets), pool.map(_probe_link, targets), strict=True))
     if rates and not any(link.problem for link in links.values()):
         for target in targets:
-            seconds = min(_RATE_SECONDS, _ALL_RATES_SECONDS / 2 / len(targets))
+            link = links[target.id]
+            # TCP needs several round trips to reach its rate.
+            seconds = min(_RATE_SECONDS + 8 * link.round_trip_seconds, _ALL_RATES_SECONDS / len(targets))
             with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
-                links[target.id] = replace(
-                    links[target.id],
-                    bits_per_second=_probe_bandwidth(target, seconds, links[target.id].round_trip_seconds),
-                )
+                rate = _probe_bandwidth(target, seconds, link.round_trip_seconds)
+                links[target.id] = replace(link, bits_per_second=rate)
     return links
 
 

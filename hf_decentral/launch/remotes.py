@@ -35,7 +35,7 @@ class RemoteLauncher:
         self._words, self._tunnel = words, tunnel
         self._closing = threading.Event()
         self._former: set[str] = set()  # the ids of its earlier launchers
-        self._last_line = ""
+        self._name, self._last_line = str(target), ""
         self._start()
 
     def _start(self) -> None:
@@ -49,7 +49,7 @@ class RemoteLauncher:
         for line in client.stdout or ():
             if text := line.decode(errors="replace").rstrip().rpartition("\r")[2]:
                 self._last_line = text
-                print_message(escape_control_characters(f"[{self.target}] {text}"))
+                print_message(escape_control_characters(f"[{self._name}] {text}"))
 
     def raise_if_exited(self) -> None:
         """Raise a LaunchError with the cure if the launcher has exited. Call it only before training."""
@@ -77,6 +77,8 @@ class RemoteLauncher:
 
     def watch(self, session: LauncherSession, *, redial: bool) -> None:
         """Start to watch the connection during training, and to dial again after each loss if ``redial``."""
+        if machine := self._find_machine(session):
+            self._name = machine.host  # as all other messages call it
         threading.Thread(target=self._watch, args=(session, redial), daemon=True).start()
 
     def _find_machine(self, session: LauncherSession) -> MachineInfo | None:
@@ -114,7 +116,7 @@ class RemoteLauncher:
         problems: set[str] = set()
         while not (self._closing.wait(pause) or session.state.stops or session.state.done):
             if not problems:
-                print_message(f"Dialling {self.target} again until it answers.")
+                print_message(f"Dialling {self._name} again until it answers.")
             try:
                 self._reconnect()
                 return True

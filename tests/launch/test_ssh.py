@@ -39,13 +39,13 @@ def test_one_command_starts_stops_and_leaves_nothing(tmp_path):
 
         machines.write("may-save", "")
         first = launch(f"there:{remote}", "waits.py")
-        first.expect(r"\[there\] worker 1 is ready")
+        first.expect(r"\[beta\] worker 1 is ready")
         first.expect("worker 0 is ready")
         os.killpg(first.process.pid, signal.SIGINT)  # as a terminal does
         assert first.end() == 130 and (remote / "saved1").read_text() == "[2]"
 
         first = launch(f"there:{remote}", "waits.py")
-        first.expect(r"\[there\] worker 1 is ready")
+        first.expect(r"\[beta\] worker 1 is ready")
         first.process.kill()
         wait_until(only_sshd_is_left)
 
