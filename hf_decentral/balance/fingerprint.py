@@ -16,8 +16,8 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
+import pyarrow as pa  # type: ignore[import-untyped]
+import pyarrow.compute as pc  # type: ignore[import-untyped]
 import xxhash
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset
@@ -26,7 +26,7 @@ from hf_decentral.engine.checksums import compute_tensor_checksum
 
 # A data set is read whole within this budget, and beyond it in blocks that are spread evenly.
 _BUDGET_BYTES = 1 << 28
-_OBJECT_BYTES, _TABLE_ROW_BYTES = 64, 1024  # what a Python object and a row of a shuffled table cost in time
+_OBJECT_BYTES, _TABLE_ROW_BYTES = 256, 1024  # the time for a Python object and a shuffled row, as bytes
 _BLOCKS, _MAX_PARTS, _MAX_DEPTH = 64, 64, 5
 _FOLDER = r"^/[^\n*/][^\n]*/([^/\n]+)$"  # machines keep the same files in different folders
 
@@ -135,7 +135,7 @@ class _Checksum:
             self.add(f"{value},".encode())
         elif isinstance(value, Tensor):
             self.add(compute_tensor_checksum(value))
-            self.cost += value.numel() * value.itemsize + 16 * _OBJECT_BYTES
+            self.cost += value.numel() * value.itemsize + 8 * _OBJECT_BYTES
         elif isinstance(value, np.ndarray):
             self.add(value.tolist() if value.dtype.kind in "OUT" else value.tobytes())
         elif isinstance(value, pa.Table):
@@ -144,7 +144,7 @@ class _Checksum:
         elif isinstance(value, list | tuple | range):
             if set(map(type, value)) <= {int, float}:
                 self.add(repr(list(value)).encode())
-                self.cost += 8 * len(value)
+                self.cost += 16 * len(value)
             else:
                 for item in value:
                     self.add(item)

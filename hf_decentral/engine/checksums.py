@@ -32,7 +32,7 @@ def list_plain_tensors(tensor: Tensor) -> list[Tensor]:
     with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes would wrap every view again
         tensor = Tensor.detach(tensor)
     if tensor.layout != torch.strided:
-        sparse = tensor.to_sparse_coo().coalesce()
+        sparse = tensor.to_sparse().coalesce()
         return [sparse.indices(), sparse.values()]
     if tensor.is_quantized:
         return [tensor.dequantize()]

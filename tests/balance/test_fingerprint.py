@@ -83,7 +83,7 @@ def test_a_stream_is_not_read():
 
 
 def test_huge_data_is_sampled_evenly(monkeypatch):
-    monkeypatch.setattr(fingerprint, "_BUDGET_BYTES", 2**16)
+    monkeypatch.setattr(fingerprint, "_BUDGET_BYTES", 2**18)
     assert compute(Own(np.broadcast_to(1, 10**14), 10**11)).checksums
     changed = np.zeros(10**6)
     changed[700_000:720_000] = 1
