@@ -13,7 +13,7 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.addresses import is_port_of_this_launch, open_listener
@@ -167,7 +167,8 @@ class Tunnel:
         from torch._C._distributed_c10d import TCPStore
 
         with suppress(RuntimeError):  # the store ends with the run
-            store, answered = TCPStore(LOOPBACK, store_port, timeout=timedelta(seconds=COMM_TIMEOUT)), 0
+            store: Any = TCPStore(LOOPBACK, store_port, timeout=timedelta(seconds=COMM_TIMEOUT))
+            answered = 0
             store.append(FORWARD_REQUESTS, "")
             while not self._closed.wait(_POLL_SECONDS):
                 for request in store.get(FORWARD_REQUESTS).decode(errors="replace").splitlines()[answered:]:

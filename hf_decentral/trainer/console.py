@@ -8,6 +8,16 @@ from functools import partial
 
 from transformers.trainer_callback import PrinterCallback, ProgressCallback
 
+from hf_decentral.launched import read_launch_info
+
+
+def silence_if_relayed(callbacks: list[object]) -> None:
+    """Remove the printing callbacks on an ``--ssh`` machine, since the first one shows the same."""
+    if read_launch_info().attached:
+        callbacks[:] = [
+            found for found in callbacks if type(found) not in (PrinterCallback, ProgressCallback)
+        ]
+
 
 @contextmanager
 def hide_from_console(callbacks: Iterable[object], keys: Collection[str]) -> Iterator[None]:
@@ -33,8 +43,7 @@ def _print_without(
     logs: dict[str, object],
     **kwargs: object,
 ) -> None:
-    hidden = {
-        key: logs.pop(key) for key in keys if key in logs
-    }  # not a copy, since a printer edits the entry
+    # Not a copy, since a printer edits the entry.
+    hidden = {key: logs.pop(key) for key in keys if key in logs}
     on_log(*args, logs=logs, **kwargs)
     logs.update(hidden)

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from transformers.trainer import TRAINING_ARGS_NAME
-from transformers.trainer_callback import ExportableState, PrinterCallback, ProgressCallback, TrainerCallback
+from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
@@ -88,9 +88,6 @@ class ElasticTrainerPatches:
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
-        if read_launch_info().attached:  # the first machine shows the same
-            trainer.remove_callback(ProgressCallback)
-            trainer.remove_callback(PrinterCallback)
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 

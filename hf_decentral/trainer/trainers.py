@@ -27,7 +27,7 @@ from hf_decentral.optimizers import table
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
 from hf_decentral.trainer.atomic_save import AtomicSaveMixin
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
-from hf_decentral.trainer.console import hide_from_console
+from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.disks import PerDiskSaveMixin
 from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.residuals import QuantizationResidualCache
@@ -73,6 +73,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         super().__init__(*args, **kwargs)
         if not self._is_plain_ddp:
             upstream.check_accelerate_prepares_model(self)
+        silence_if_relayed(self.callback_handler.callbacks)
         arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
         # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
         # A subclass may replace the others with code that needs a model file.

@@ -39,7 +39,7 @@ def open_forwarded(listen: Callable[[], tuple[T, int]], info: LaunchInfo | None 
         info: by default, that of this worker.
     """
     info = info or read_launch_info()
-    store = TCPStore(LOOPBACK, info.tunnel_port, timeout=timedelta(seconds=COMM_TIMEOUT))
+    store: Any = TCPStore(LOOPBACK, info.tunnel_port, timeout=timedelta(seconds=COMM_TIMEOUT))
     tried = []  # kept open, so that each attempt gets another port
     for _ in range(FORWARD_ATTEMPTS):
         tried.append(listen())
