@@ -221,6 +221,8 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
                 own = bucket.flatten_params()
                 stack.callback(bucket.copy_to_params, own)
                 bucket.copy_to_params(owner.transport.average_(own.clone()))
+        # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
+        handles = owners or handles[-1:]
         for tensor in find_diverged_tensors(model, handles[0].transport) if handles else ():
             stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
             average_over_workers_(tensor, handles[0].transport)

@@ -1,5 +1,6 @@
 """Two machines send only the weights that differ, and name other base weights and other data."""
 
+import gc
 import logging
 import os
 from contextlib import contextmanager
@@ -84,6 +85,8 @@ def train_loop(model, settings):
 
 def _weights_in_loops(rank):
     become_machine(rank)
+    gc.freeze()
+    gc.disable()
     DDPPatches(DecentralFlagExtractor({}, [], []))
     initial_weights.MESSAGE_BYTES, results = 300_000, []
     for settings in [*MODES, None, "ddp"]:
@@ -94,6 +97,8 @@ def _weights_in_loops(rank):
             model.register_buffer("mask", torch.full((3, 2), bool(rank)).t())
             with observe() as seen:
                 train_loop(model, settings)
+            if rank:
+                gc.collect()  # workers need not forget an earlier run at the same time
             assert not model.mask.any()
             results.append(runs.weights(model).double().sum())
             if rank == 0:
