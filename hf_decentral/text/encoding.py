@@ -124,7 +124,7 @@ def tokenize_pairs(
 
 def get_token_counts(encoded: Any) -> npt.NDArray[np.int64]:
     """Return the source and target token counts ``[N, 2]`` of an encoded dataset, eos included."""
-    import pyarrow.compute as compute  # type: ignore[import-untyped]
+    import pyarrow.compute as compute
 
     counts = [
         np.stack([compute.list_value_length(batch[name]) for name in ("input_ids", "labels")], axis=1)

@@ -189,7 +189,7 @@ def _read_sentence_pairs(
 def _write_pairs_cache(
     file_groups: Sequence[Sequence[Path]], columns: ColumnSelection, limit: int | None, folder: Path
 ) -> None:
-    import pyarrow  # type: ignore[import-untyped]
+    import pyarrow
 
     warnings: list[str] = []
     paths = [path for files in file_groups for path in files]

@@ -52,7 +52,7 @@ def read_rows(
 
 
 def _read_parquet(path: Path, columns: ColumnSelection) -> Iterator[list[str]]:
-    import pyarrow.parquet  # type: ignore[import-untyped]  # slow to import
+    import pyarrow.parquet  # slow to import
 
     place = repr(str(path))
     try:
