@@ -101,7 +101,7 @@ def describe_checkpoints(
         text += f" The last checkpoint is {where}." if best.path else ""
     if best.path and best.call and not options.attached:
         how = ", with this machine as the first" if options.join else ""
-        text += f" To resume{how}:\n\n    {_format_resume_command(best, offer, options)}\n"
+        text += f" To resume{how}:\n\n    {format_resume_command(best, offer, options)}\n"
         if best.rescued and offer.machines > 1:
             text += (
                 "\nMachines may be replaced, added or left out: those that lack the checkpoint get a copy."
@@ -109,7 +109,7 @@ def describe_checkpoints(
     return escape_control_characters(text)
 
 
-def _format_resume_command(notice: CheckpointNotice, offer: RunAnnouncement, options: LaunchOptions) -> str:
+def format_resume_command(notice: CheckpointNotice, offer: RunAnnouncement, options: LaunchOptions) -> str:
     """Return this launcher's own command line, made that of a first machine, with the checkpoint."""
     words = sys.argv[1:]
     if options.join:

@@ -18,7 +18,7 @@ from hf_decentral.launch.messages import (
 )
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import escape_control_characters, print_message
-from hf_decentral.launch.rescue import LocalRescue, describe_checkpoints
+from hf_decentral.launch.rescue import LocalRescue, describe_checkpoints, format_resume_command
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.workers import LocalWorkerProcesses, ProcessExitInfo
@@ -115,7 +115,13 @@ class WorkerSupervisor:
             self._announce_worker_exits(workers)
             self._warn_of_early_exit()
             if self._stop and state.done >= state.machines.keys():
-                return 128 + self._stop.signal, _describe_stop_by_signal(self._stop, workers.poll())
+                verdict = _describe_stop_by_signal(self._stop, workers.poll())
+                saved = self._rescue.kill_workers_and_commit()
+                if saved.path and saved.call and not self._options.join:
+                    verdict += (
+                        f" To resume:\n\n    {format_resume_command(saved, self._offer, self._options)}\n"
+                    )
+                return 128 + self._stop.signal, verdict
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."
             if self._signals.kill_requested:

@@ -75,6 +75,7 @@ def test_a_stock_trainer_script_trains_stops_and_resumes_on_two_disks(two):
     assert "balance=speed" in first.output and "equal shares" not in first.output
     (name,) = {path.name for folder in two.folders for path in folder.glob("runs/first/checkpoint-*")}
     saved = int(name.removeprefix("checkpoint-"))
+    assert f"HF_DECENTRAL_RESUME=runs/first/{name} " in first.output
 
     first, other = two.launch_all(f"--balance 3,1 {line} {saved + 3}")
     assert (first.end(), other.end()) == (0, 0), first.output
