@@ -16,8 +16,8 @@ from pathlib import PurePath
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa  # type: ignore[import-untyped]
-import pyarrow.compute as pc  # type: ignore[import-untyped]
+import pyarrow as pa
+import pyarrow.compute as pc
 import xxhash
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset
