@@ -420,7 +420,9 @@ class HostMembership:
             self.group, self._wait_for_transfer_job, self.config.comm_timeout, idle_ranks
         )
         slots = describe_hosts(host.slot for host in plan.joiners)
-        logger.info("Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"})
+        logger.debug(
+            "Sending the state of step %d to %s.", plan.donor.step, slots, extra={"event": "sending"}
+        )
         track = partial(notices.track_transfer, plan, self.config.slot)
         warn = partial(notices.warn_of_other_base_weights, plan, self._state.get_weights())
         try:

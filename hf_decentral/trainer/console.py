@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from transformers.trainer_callback import PrinterCallback, ProgressCallback
+from transformers.utils.logging import disable_progress_bar
 
 from hf_decentral.launched import read_launch_info
 
@@ -14,6 +15,7 @@ from hf_decentral.launched import read_launch_info
 def silence_if_relayed(callbacks: list[object]) -> None:
     """Remove the printing callbacks on an ``--ssh`` machine, since the first one shows the same."""
     if read_launch_info().attached:
+        disable_progress_bar()  # such as that of saving
         callbacks[:] = [
             found for found in callbacks if type(found) not in (PrinterCallback, ProgressCallback)
         ]

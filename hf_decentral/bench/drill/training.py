@@ -77,7 +77,7 @@ def main(folder: str, slot: int, drill: dict[str, Any]) -> None:
     library: Any = sys.modules["transformers"]
     reporter = StepReporterCallback(folder, slot, drill["sleep"])
     logger = logging.getLogger("hf_decentral.elastic")
-    logger.setLevel(logging.INFO)  # the start of a run and of a transfer are events too
+    logger.setLevel(logging.DEBUG)  # the start of a run and of a transfer are events too
     logger.addHandler(reporter)
     library.set_seed(drill["seed"])
     config = library.GPT2Config(
