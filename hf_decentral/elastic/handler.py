@@ -25,6 +25,7 @@ from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
 from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership, RunFinished
 from hf_decentral.elastic.names import describe_host, get_elastic_flag
+from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
@@ -224,7 +225,7 @@ class ElasticHandler(SyncHandler):
             folder = save and save()
             if self._local_group.leads:
                 outcome = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
-                logger.warning("Stopped by a signal while waiting for other hosts. %s.", outcome)
+                announce(f"Stopped by a signal while waiting for other hosts. {outcome}.")
             raise Preempted(status)
         return cast(T, result)
 

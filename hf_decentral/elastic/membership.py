@@ -103,15 +103,11 @@ class HostMembership:
         self.slots: list[int] = []
         self.formed_at = 0
         self.patience, self.ending = config.join_timeout, False
-        self.waited_seconds = self._announced_wait = 0.0
+        self.waited_seconds = 0.0
         self._sent_before = self._attempts = 0
-        self._members: list[HostStatus] = []
+        self._names: list[str] = []
         self._adopted: list[Commit] = []
         self._waiting_since = time.monotonic()
-
-    @property
-    def _names(self) -> list[str]:
-        return [host.name for host in self._members]
 
     @property
     def sent_bytes(self) -> int:
@@ -196,15 +192,6 @@ class HostMembership:
             for peer in self.group.peers:
                 if live and self._names[peer] not in live:
                     self.group.check_connection(peer)
-                    self._announce_silence(peer)
-
-    def _announce_silence(self, peer: int) -> None:
-        is_long = time.monotonic() - self._waiting_since > _SILENT_SECONDS
-        if is_long and self._announced_wait != self._waiting_since:
-            self._announced_wait, name = self._waiting_since, describe_host(self._members[peer].slot)
-            notices.announce(
-                f"No answer from {name}. Waiting up to {self.config.comm_timeout:g} s (comm_timeout)."
-            )
 
     def _has_member_left(self) -> bool:
         return any(h.name in self._names and h.group != self.status.group for h in self._monitor.hosts)
@@ -281,7 +268,7 @@ class HostMembership:
             names = [host.name for host in plan.members]
             # Attempts with joiners are counted against those, and so cannot end the run.
             self._attempts = self._attempts + 1 if names == self._names and not plan.joiners else 0
-            self._members = plan.members
+            self._names = names
             outlasts = is_majority([self.config.slot], self.config.slots)  # and then trains on alone
             if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS + outlasts):
                 raise notices.make_failed_exchanges_error(plan, self.status, self._attempts, cause)

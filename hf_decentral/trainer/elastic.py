@@ -33,7 +33,7 @@ Method = Callable[..., Any]
 _WRAPPED = (
     *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
-    *("get_train_dataloader", "training_step"),
+    *("get_train_dataloader", "training_step", "_locate_checkpoint"),
 )
 _UNSUPPORTED = {
     "load_best_model_at_end": "the best checkpoint may be on a host that was lost",
@@ -99,13 +99,7 @@ class ElasticTrainerPatches:
         if trial is not None:
             raise make_unsupported_error("a hyperparameter search", "all hosts train one model")
         self._slot_checkpoints.restore_backups(trainer.args.process_index, handler.gather)
-        self._resume, self._saved = resume_from_checkpoint, self._find_last_saved_step()
-        if resume_from_checkpoint in RESUME_LATEST:
-            # A restarted host may have none, and the run may have begun without a lighthouse.
-            latest = self._slot_checkpoints.find_latest(self._checkpoints)
-            resume_from_checkpoint = str(latest) if latest else None
-        elif resume_from_checkpoint and self._lacks_checkpoint(Path(resume_from_checkpoint).expanduser()):
-            resume_from_checkpoint = None  # a host that has it sends its state
+        self._saved = self._find_last_saved_step()
         check_dataset_is_indexable(trainer.train_dataset)
         trainer.args.output_dir = self._slot_folder
         try:
@@ -122,6 +116,16 @@ class ElasticTrainerPatches:
         if handler.writes_final_outputs:
             trainer.args.output_dir = self._output
         return result
+
+    def _locate_checkpoint(self, locate: Method, resume_from: Any, *args: Any) -> Any:
+        """Return this host's copy of the checkpoint; without one it gets the state from another host."""
+        self._resume = resume_from
+        if resume_from in RESUME_LATEST:  # the run may have begun without a lighthouse
+            latest = self._slot_checkpoints.find_latest(self._checkpoints)
+            resume_from = str(latest) if latest else None
+        elif resume_from and self._lacks_checkpoint(Path(resume_from).expanduser()):
+            resume_from = None
+        return locate(resume_from, *args)
 
     def _lacks_checkpoint(self, folder: Path) -> bool:
         """Return whether this host is one of several, and has no such folder. Collective."""

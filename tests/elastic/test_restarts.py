@@ -63,6 +63,17 @@ def test_a_restarted_trainer_resumes_or_refuses(tmp_path):
     hosts.run(1, _again, str(tmp_path))
 
 
+def _by_variable(rank, store, folder):
+    Trainer(Scored(0), TrainingArguments(folder, max_steps=3, **COMMON), train_dataset=DATA).train()
+    os.environ["HF_DECENTRAL_RESUME"] = "auto"
+    (again := trainer(folder, max_steps=4, slots=1)).train()
+    return len(again.model.seen)
+
+
+def test_the_resume_variable_finds_the_checkpoint_of_a_run_without_a_lighthouse(tmp_path):
+    assert hosts.run(1, _by_variable, str(tmp_path)) == [1]
+
+
 def _without_files(rank, store, folder):
     with pytest.raises(CheckpointError, match="step 0.*slot 1"):
         trainer(f"{folder}/{rank}", max_steps=4, slots=2).train()
