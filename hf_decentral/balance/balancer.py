@@ -1,18 +1,7 @@
-"""Agree on who computes which rows of a step, and run this worker's part with the right loss weights.
-
-Under All-Reduce each step has one small all-gather, in which every worker reports its view of the shares, its
-time per row and the labels that it has loaded::
-
-    assign rows -> load -> gather -> views differ, or a host is new or lost?  adopt the reports, and repeat
-                                  -> other shares are faster?  adopt the measured speeds, and repeat
-                                  -> compute -> a host is missing from the mean?  repeat the step
-
-Under gossip a worker needs no other's counts, so the gather takes place only every few steps.
-"""
+"""Run this worker's passes of a step with the loss weights that give DDP's gradient."""
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
@@ -20,55 +9,15 @@ from typing import Any, NamedTuple
 from accelerate import Accelerator
 from torch import Tensor, nn
 
+from hf_decentral.balance.agreement import RowAgreement, WorkerSpeedAndLabelCounts
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import (
     LossReduction,
     MicroBatchSplitLimits,
     RowRange,
-    Speeds,
-    assign_rows_to_workers,
-    count_rows_per_worker,
-    take_strictest_split_limits,
 )
-from hf_decentral.balance.speed import ComputeSecondsPerExample, ComputeTimer, RebalancePolicy
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handler import SyncHandler
-
-_EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
-_TRIAL_GAP_FACTOR = 8
-
-
-class WorkerSpeedAndLabelCounts(NamedTuple):
-    """What a worker sends in a step's gather.
-
-    Attributes:
-        view: a checksum of the speeds and the rule from which it has assigned the rows.
-        speed: its own entry in those speeds.
-        labels: the labels in its ranges, for each micro-batch of the step.
-    """
-
-    worker: int
-    view: float
-    speed: float
-    time: ComputeSecondsPerExample
-    rule: Sequence[float]
-    labels: Sequence[float]
-
-    def to_float_list(self) -> list[float]:
-        """Return the fields as one flat list."""
-        return list(map(float, (self.worker, self.view, self.speed, *self.time, *self.rule, *self.labels)))
-
-    @classmethod
-    def from_float_list(cls, numbers: Sequence[float]) -> WorkerSpeedAndLabelCounts:
-        """Rebuild a report from :meth:`to_float_list`."""
-        return cls(
-            int(numbers[0]),
-            numbers[1],
-            numbers[2],
-            ComputeSecondsPerExample(*numbers[3:5]),
-            numbers[5:8],
-            numbers[8:],
-        )
 
 
 class WeightedMicroBatch(NamedTuple):
@@ -124,17 +73,14 @@ class BatchBalancer:
     ) -> None:
         self._accelerator, self._handler, self._gather, self._loss = accelerator, handler, gather, loss
         self._worker, self.workers = worker, len(fixed_speeds)
-        self._policy = None if any(fixed_speeds) else RebalancePolicy()
-        self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
-        self._rule, self._next_trial, self._trial_gap = MicroBatchSplitLimits(), 0, _TRIAL_GAP_FACTOR
-        self._timer = ComputeTimer(accelerator.device.type == "cuda")
-        self._steps = 0
         self._is_incomplete = False
+        self._agreement = RowAgreement(accelerator, handler, gather, self._count_labels, worker, fixed_speeds)
+        self._live_workers = 0
         self.labels_by_worker: list[float] = []
 
     def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
         """Return the ranges that this worker computes in a step of these sizes, if the shares stay."""
-        return assign_rows_to_workers(sizes, self._speeds, self._rule)[self._worker]
+        return self._agreement.get_own_row_ranges(sizes)
 
     def iterate_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, models: Sequence[nn.Module]
@@ -144,12 +90,13 @@ class BatchBalancer:
         Only the last synchronizes gradients. If a host was lost meanwhile, the gradients are zeroed, and the
         step begins again with that host's rows shared among the others.
         """
+        if not self._live_workers:
+            self._agreement.restrict(self._loss.find_split_rule(reader, step))
         while True:
-            reports = self._agree_on_row_assignment(reader, step)
-            rows = count_rows_per_worker(
-                assign_rows_to_workers(step.micro_batch_sizes, self._speeds, self._rule)
-            )
-            with self._timer.time_step(models, rows[self._worker]):
+            reports = self._agreement.agree(reader, step)
+            self.labels_by_worker = [sum(report.labels) for report in reports]
+            self._live_workers = len(self._agreement.get_assignment(step.micro_batch_sizes))
+            with self._agreement.measure_passes(step.micro_batch_sizes, models):
                 for batch in self._iterate_weighted_batches(reader, step, reports):
                     with self._patch_backward_and_grad_sync(batch, models):
                         yield batch
@@ -157,62 +104,7 @@ class BatchBalancer:
                 break
             for optimizer in self._handler.optimizers:
                 optimizer.zero_grad()
-        self._handler.tally.rows.append(rows)
-        self._steps += 1
-
-    def _agree_on_row_assignment(
-        self, reader: GlobalBatchReader, step: GlobalBatch
-    ) -> list[WorkerSpeedAndLabelCounts]:
-        """Load this worker's ranges, and return the live workers' reports once all have the same view."""
-        steps = self._steps
-        due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
-        gathers = not self._handler.replicas_differ or (due and self._policy is not None)
-        while True:
-            gathers |= self._recheck_loss_reduction_if_due(reader, step)
-            own = self._load_rows_and_build_report(reader, step)
-            if not gathers:
-                return [own]
-            every = self._handler.gather_between_hosts(self._gather(own.to_float_list()))
-            reports = list(map(WorkerSpeedAndLabelCounts.from_float_list, every))
-            speeds = {report.worker: report.speed for report in reports}
-            if speeds != self._speeds or any(report.view != own.view for report in reports):
-                self._speeds, self._rule = (
-                    speeds,
-                    take_strictest_split_limits(report.rule for report in reports),
-                )
-                self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
-            elif (chosen := self._choose_worker_speeds(step.micro_batch_sizes, reports)) != speeds:
-                self._speeds = chosen
-            else:
-                self.labels_by_worker = [sum(report.labels) for report in reports]
-                return reports
-            self._timer.reset()
-
-    def _recheck_loss_reduction_if_due(self, reader: GlobalBatchReader, step: GlobalBatch) -> bool:
-        """Try the loss when the shares first become unequal, and after ever longer gaps; return whether due.
-
-        A single batch may hide that a loss is no mean, for example if all its rows have one class.
-        """
-        is_unequal = len(self._speeds) < self.workers or len(set(self._speeds.values())) > 1
-        if not is_unequal or self._steps < self._next_trial:
-            return False
-        self._next_trial, self._trial_gap = self._steps + self._trial_gap, _TRIAL_GAP_FACTOR * self._trial_gap
-        if self._rule.reduction is not LossReduction.INDIVISIBLE:
-            self._rule = take_strictest_split_limits([self._rule, self._loss.find_split_rule(reader, step)])
-        return True
-
-    def _load_rows_and_build_report(
-        self, reader: GlobalBatchReader, step: GlobalBatch
-    ) -> WorkerSpeedAndLabelCounts:
-        ranges, labels = self.get_own_row_ranges(step.micro_batch_sizes), [0.0] * len(step.batches)
-        reader.load_missing_row_ranges(step, ranges)
-        for rows in ranges:
-            labels[rows.batch] += self._count_labels(step, rows)
-        view = zlib.crc32(repr((sorted(self._speeds.items()), *map(int, self._rule))).encode())
-        speed = self._speeds[self._worker]
-        return WorkerSpeedAndLabelCounts(
-            self._worker, view, speed, self._timer.estimate_seconds_per_example(), self._rule, labels
-        )
+        self._agreement.finish_step(step.micro_batch_sizes)
 
     def _count_labels(self, step: GlobalBatch, rows: RowRange) -> float:
         count = 0 if rows.is_padding else self._loss.count_labels(step.loaded[rows])
@@ -230,8 +122,8 @@ class BatchBalancer:
         labels = [sum(counts) for counts in zip(*counted, strict=True)]
         weights = [self._compute_loss_weight(step, rows, labels) for rows in ranges]
         # The mean is taken over the live workers only.
-        scale = len(self._speeds) / self.workers
-        if is_local and self._rule.reduction is not LossReduction.SUM:
+        scale = self._live_workers / self.workers
+        if is_local and self._agreement.limits.reduction is not LossReduction.SUM:
             scale = accumulation / (sum(weights) or 1)  # as large a gradient as with an equal share
         for index, (rows, weight) in enumerate(zip(ranges, weights, strict=True)):
             if not weight:  # a mean over no labels is NaN, also when multiplied by 0
@@ -244,7 +136,7 @@ class BatchBalancer:
 
     def _compute_loss_weight(self, step: GlobalBatch, rows: RowRange, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""
-        reduction, share = self._rule.reduction, rows.size / len(step.batches[rows.batch])
+        reduction, share = self._agreement.limits.reduction, rows.size / len(step.batches[rows.batch])
         if rows.is_padding:
             return 0.0
         if reduction is LossReduction.SUM or share == 1:
@@ -267,14 +159,14 @@ class BatchBalancer:
             backward(loss if batch.weight == 1 else loss * batch.weight, **kwargs)
             if not batch.is_last:
                 return
-            self._timer.stop()
-            if self._handler.discard_gradients_if_worker_lost(len(self._speeds)):
+            self._agreement.timer.stop()
+            if self._handler.discard_gradients_if_worker_lost(self._live_workers):
                 self._is_incomplete = True
                 accelerator.gradient_state._set_sync_gradients(False)  # so that a loop takes no step
 
         self._is_incomplete = False
         accelerator.gradient_state._set_sync_gradients(batch.is_last)
-        gather = self._timer.exclude_from_timing(accelerator.gather)
+        gather = self._agreement.timer.exclude_from_timing(accelerator.gather)
         with ExitStack() as stack:
             for model in () if batch.is_last else models:
                 stack.enter_context(accelerator.no_sync(model))
@@ -284,18 +176,6 @@ class BatchBalancer:
                 )
             )
             yield
-
-    def _choose_worker_speeds(
-        self, sizes: Sequence[int], reports: Sequence[WorkerSpeedAndLabelCounts]
-    ) -> Speeds:
-        if self._policy is None:
-            return self._speeds
-        return self._policy.choose_speeds(
-            self._steps,
-            self._speeds,
-            {report.worker: report.time for report in reports},
-            lambda speeds: count_rows_per_worker(assign_rows_to_workers(sizes, speeds, self._rule)),
-        )
 
 
 @contextmanager

@@ -1,0 +1,167 @@
+"""Agree on who computes which rows of a step.
+
+Under All-Reduce each step has one small all-gather, in which every worker reports its view of the shares, its
+time per row and the labels that it has loaded::
+
+    assign rows -> load -> gather -> views differ, or a host is new or lost?  adopt the reports, and repeat
+                                  -> other shares are faster?  adopt the measured speeds, and repeat
+                                  -> compute -> a host is missing from the mean?  repeat the step
+
+Under gossip a worker needs no other's counts, so the gather takes place only every few steps.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from accelerate import Accelerator
+from torch import nn
+
+from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
+from hf_decentral.balance.shares import (
+    MicroBatchSplitLimits,
+    RowRange,
+    Speeds,
+    assign_rows_to_workers,
+    count_rows_per_worker,
+    take_strictest_split_limits,
+)
+from hf_decentral.balance.speed import ComputeSecondsPerExample, ComputeTimer, RebalancePolicy
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.engine.handler import SyncHandler
+
+_EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
+
+
+class WorkerSpeedAndLabelCounts(NamedTuple):
+    """What a worker sends in a step's gather.
+
+    Attributes:
+        view: a checksum of the speeds and the rule from which it has assigned the rows.
+        speed: its own entry in those speeds.
+        labels: the labels in its ranges, for each micro-batch of the step.
+    """
+
+    worker: int
+    view: float
+    speed: float
+    time: ComputeSecondsPerExample
+    rule: Sequence[float]
+    labels: Sequence[float]
+
+    def to_float_list(self) -> list[float]:
+        """Return the fields as one flat list."""
+        return list(map(float, (self.worker, self.view, self.speed, *self.time, *self.rule, *self.labels)))
+
+    @classmethod
+    def from_float_list(cls, numbers: Sequence[float]) -> WorkerSpeedAndLabelCounts:
+        """Rebuild a report from :meth:`to_float_list`."""
+        return cls(
+            int(numbers[0]),
+            numbers[1],
+            numbers[2],
+            ComputeSecondsPerExample(*numbers[3:5]),
+            numbers[5:8],
+            numbers[8:],
+        )
+
+
+class RowAgreement:
+    """Keeps the live workers' views of the assignment equal, and changes it with their speeds.
+
+    Args:
+        count_labels: a function that returns the divisor of a loaded range's loss.
+        worker: this process's number in the run, over all slots of a lighthouse.
+        fixed_speeds: a speed for each of the run's workers; 0 for all if they are to be measured.
+    """
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        handler: SyncHandler,
+        gather: Gather,
+        count_labels: Callable[[GlobalBatch, RowRange], float],
+        worker: int,
+        fixed_speeds: Sequence[float],
+    ) -> None:
+        self._handler, self._gather, self._count_labels, self._worker = handler, gather, count_labels, worker
+        self._policy = None if any(fixed_speeds) else RebalancePolicy()
+        self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
+        self.limits = MicroBatchSplitLimits()
+        self.timer = ComputeTimer(accelerator.device.type == "cuda")
+        self._steps = 0
+
+    def restrict(self, limits: MicroBatchSplitLimits) -> None:
+        """Tighten the limits between two steps; the other workers adopt them in the next gather."""
+        self.limits = take_strictest_split_limits([self.limits, limits])
+
+    def get_assignment(self, sizes: Sequence[int]) -> dict[int, list[RowRange]]:
+        """Return each live worker's ranges in a step of these sizes, if the shares stay."""
+        return assign_rows_to_workers(sizes, self._speeds, self.limits)
+
+    def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
+        """Return this worker's part of :meth:`get_assignment`."""
+        return self.get_assignment(sizes)[self._worker]
+
+    @contextmanager
+    def measure_passes(self, sizes: Sequence[int], models: Sequence[nn.Module]) -> Iterator[None]:
+        """Time this worker's passes of a step."""
+        with self.timer.time_step(models, sum(rows.size for rows in self.get_own_row_ranges(sizes))):
+            yield
+
+    def finish_step(self, sizes: Sequence[int]) -> None:
+        """Record a step that need not be repeated."""
+        self._handler.tally.rows.append(count_rows_per_worker(self.get_assignment(sizes)))
+        self._steps += 1
+
+    def agree(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerSpeedAndLabelCounts]:
+        """Load this worker's ranges, and return the live workers' reports once all have the same view."""
+        steps = self._steps
+        due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
+        gathers = not self._handler.replicas_differ or (due and (self._policy is not None or not steps))
+        while True:
+            own = self._load_rows_and_build_report(reader, step)
+            if not gathers:
+                return [own]
+            every = self._handler.gather_between_hosts(self._gather(own.to_float_list()))
+            reports = list(map(WorkerSpeedAndLabelCounts.from_float_list, every))
+            speeds = {report.worker: report.speed for report in reports}
+            if speeds != self._speeds or any(report.view != own.view for report in reports):
+                self._speeds, self.limits = (
+                    speeds,
+                    take_strictest_split_limits(report.rule for report in reports),
+                )
+                self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
+            elif (chosen := self._choose_worker_speeds(step.micro_batch_sizes, reports)) != speeds:
+                self._speeds = chosen
+            else:
+                return reports
+            self.timer.reset()
+
+    def _load_rows_and_build_report(
+        self, reader: GlobalBatchReader, step: GlobalBatch
+    ) -> WorkerSpeedAndLabelCounts:
+        ranges, labels = self.get_own_row_ranges(step.micro_batch_sizes), [0.0] * len(step.batches)
+        reader.load_missing_row_ranges(step, ranges)
+        for rows in ranges:
+            labels[rows.batch] += self._count_labels(step, rows)
+        view = zlib.crc32(repr((sorted(self._speeds.items()), *map(int, self.limits))).encode())
+        speed = self._speeds[self._worker]
+        return WorkerSpeedAndLabelCounts(
+            self._worker, view, speed, self.timer.estimate_seconds_per_example(), self.limits, labels
+        )
+
+    def _choose_worker_speeds(
+        self, sizes: Sequence[int], reports: Sequence[WorkerSpeedAndLabelCounts]
+    ) -> Speeds:
+        if self._policy is None:
+            return self._speeds
+        return self._policy.choose_speeds(
+            self._steps,
+            self._speeds,
+            {report.worker: report.time for report in reports},
+            lambda speeds: count_rows_per_worker(assign_rows_to_workers(sizes, speeds, self.limits)),
+        )
