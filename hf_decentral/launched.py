@@ -26,6 +26,7 @@ class LaunchInfo:
         attached: whether this machine's output is shown on the first machine, as under ``--ssh``.
         tunnel_port: the loopback port of the launchers' store if all traffic goes through ssh, else 0.
         ssh_index: this machine's position in ``--ssh``, from 1; otherwise 0.
+        link: the bits per second between two distant machines, as their launchers measured it; otherwise 0.
     """
 
     names: list[str] = field(default_factory=list)
@@ -35,6 +36,7 @@ class LaunchInfo:
     attached: bool = False
     tunnel_port: int = 0
     ssh_index: int = 0
+    link: float = 0.0
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable from which :func:`read_launch_info` reads this description."""

@@ -55,11 +55,11 @@ class _LocalCopy:
 def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
     """Return by rank the copies of the save to resume; none if the ranks see different checkpoints.
 
-    A survivor's save replaces another one of its step, such as that of the other half of a cut link.
+    After a cut link, each half may hold its own save of a step. That of the lowest rank then wins.
     """
     held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes}
-    rescued = [copy for copy in held.values() if RESCUED in copy.manifest]
-    tokens = {copy.manifest.get("token") for copy in rescued[:1] or held.values()}
+    was_cut = any(RESCUED in copy.manifest for copy in held.values())
+    tokens = {copy.manifest.get("token") for copy in ([held[min(held)]] if was_cut else held.values())}
     if len(tokens) != 1 or len({copy.name for copy in copies}) != 1:
         return {}
     return {rank: copy for rank, copy in held.items() if copy.manifest.get("token") in tokens}

@@ -10,7 +10,8 @@ from pathlib import Path
 from hf_decentral.launched import FOLDER_VARIABLE
 from hf_decentral.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
-RUN_FINISHED_FILE = "run_finished"  # in the folder that the launcher shares with its workers
+# In the folder that the launcher shares with its workers.
+RUN_STARTED_FILE, RUN_FINISHED_FILE = "run_started", "run_finished"
 
 
 @dataclass(frozen=True)
@@ -39,6 +40,12 @@ def is_majority(slots: Collection[int], total: int) -> bool:
     Any two such sets share a slot, so two parts of a run never both train.
     """
     return 2 * len(slots) + (0 in slots) > total
+
+
+def report_run_started() -> None:
+    """Tell the launcher that training has begun, and no longer needs more than half of the machines."""
+    if folder := os.environ.get(FOLDER_VARIABLE):
+        Path(folder, RUN_STARTED_FILE).touch()
 
 
 def has_run_finished() -> bool:

@@ -28,7 +28,7 @@ import torch
 
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.elastic import notices, transfer
-from hf_decentral.elastic.config import ElasticConfig, has_run_finished, is_majority
+from hf_decentral.elastic.config import ElasticConfig, has_run_finished, is_majority, report_run_started
 from hf_decentral.elastic.group import (
     GroupBrokenError,
     HostGroup,
@@ -129,6 +129,7 @@ class HostMembership:
             self.leave_and_mark_state_outdated()  # the caller may live on; the others must not wait for it
             self.status.group = self.status.request = ""
             raise
+        report_run_started()
         return self.status.step, self.status.committed[1] == 0
 
     def begin_step(self, step: int) -> None:

@@ -236,7 +236,8 @@ def _make_checkpoint_overwrite_error(host: HostStatus, run_step_text: str) -> Ch
     return CheckpointError(
         f"{run_step_text}, but {describe_host(host.slot)} has a later checkpoint or a model in output_dir",
         "a restart does not replace them",
-        "continue with resume_from_checkpoint=True, give another output_dir, or delete them",
+        "continue with HF_DECENTRAL_RESUME=auto before the command or resume_from_checkpoint=True, "
+        "give another output_dir, or delete them",
     )
 
 

@@ -157,18 +157,20 @@ def describe_socket_error(error: OSError) -> str:
     return os.strerror(error.errno).lower() if error.errno else str(error)
 
 
-def _try_connect(endpoint: Endpoint) -> tuple[str, str]:
+def _try_connect(endpoint: Endpoint, seconds: float) -> tuple[str, str]:
     try:
-        with socket.create_connection(endpoint, CONNECT_SECONDS) as connection:
+        with socket.create_connection(endpoint, seconds) as connection:
             return connection.getpeername()[0], ""
     except OSError as error:
         return "", describe_socket_error(error)
 
 
-def find_reachable_endpoint(endpoints: Sequence[Endpoint]) -> tuple[Endpoint | None, list[str]]:
+def find_reachable_endpoint(
+    endpoints: Sequence[Endpoint], seconds: float = CONNECT_SECONDS
+) -> tuple[Endpoint | None, list[str]]:
     """Return the first endpoint that accepts a connection, or None and the reason for each failure."""
     pool = ThreadPoolExecutor(len(endpoints))
-    attempts = pool.map(_try_connect, endpoints)
+    attempts = pool.map(lambda endpoint: _try_connect(endpoint, seconds), endpoints)
     pool.shutdown(wait=False)
     problems = []
     for (_, port), (address, problem) in zip(endpoints, attempts, strict=True):

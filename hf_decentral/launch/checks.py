@@ -157,6 +157,8 @@ def _find_script_and_version_mismatches(
             "NCCL connects only equal versions: install the same build of torch, or use --ssh with --tunnel"
         )
         differences.append(("versions", there, here, advice))
+    if announcement.elastic and "torchft" in ours.libraries.keys() - theirs.libraries.keys():
+        differences.append(("versions", "no torchft", "torchft", "--elastic needs it on every machine"))
     if ours.digest != theirs.digest:
         here, there = (f"the script {p.script} with checksum {p.digest}" for p in (ours, theirs))
         differences.append(("script", there, here, "copy the same script to every machine"))

@@ -60,7 +60,6 @@ class RemoteCures:
 
     target: SshTarget
     program: ScriptDescription
-    elastic: bool
 
     def copy_program(self) -> list[str]:
         """Return the lines that copy the script and the files and folders among its arguments."""
@@ -79,8 +78,14 @@ class RemoteCures:
         create = self._ssh_in_folder("python3 -m venv --system-site-packages .venv")
         return [create, *self._install(".venv/bin/python", [*self.program.versions, *self.program.libraries])]
 
-    def fix_differences(self, machine: MachineInfo, allowed: Sequence[str]) -> list[str]:
-        """Return the lines for all files and versions that differ there, and are not ``allowed`` to."""
+    def fix_differences(
+        self, machine: MachineInfo, allowed: Sequence[str], needed: Sequence[str] = ()
+    ) -> list[str]:
+        """Return the lines for all files and versions that differ there, and are not ``allowed`` to.
+
+        Args:
+            needed: libraries that are also installed if they are missing.
+        """
         ours, theirs = self.program, machine.program
         paths = {
             "script": [ours.script] * (ours.digest != theirs.digest),
@@ -92,7 +97,7 @@ class RemoteCures:
         lines = self.copy(
             path for subject, found in paths.items() if subject not in allowed for path in found
         )
-        there = theirs.versions | theirs.libraries
+        there = dict.fromkeys(needed, "") | theirs.versions | theirs.libraries
         packages = [name for name, v in (ours.versions | ours.libraries).items() if there.get(name, v) != v]
         return lines + self._install(machine.python, [] if "versions" in allowed else packages)
 
@@ -115,7 +120,7 @@ class RemoteCures:
         pins = [f"{name}=={metadata.version(name).partition('+')[0]}" for name in packages if name != PACKAGE]
         if PACKAGE not in packages:
             return [self._ssh_in_folder(f"{pip} install {shlex.join(pins)}")] if pins else []
-        source, extra = find_package_source(), "[elastic]" * self.elastic
+        source, extra = find_package_source(), "[elastic]" * ("torchft" in self.program.libraries)
         if isinstance(source, str):
             files, requirement = [], f"{PACKAGE}{extra} @ {source}"
         elif source.suffix in (".whl", ".gz", ".zip"):

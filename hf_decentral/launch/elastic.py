@@ -7,8 +7,9 @@ import signal
 from collections.abc import Callable
 from pathlib import Path
 
-from hf_decentral.elastic.config import RUN_FINISHED_FILE
+from hf_decentral.elastic.config import RUN_FINISHED_FILE, RUN_STARTED_FILE
 from hf_decentral.launch.messages import (
+    CheckpointNotice,
     MachineDoneNotice,
     RunAnnouncement,
     StopSignalNotice,
@@ -16,6 +17,7 @@ from hf_decentral.launch.messages import (
 )
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
+from hf_decentral.launch.rescue import format_resume_command
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import DISCONNECTED
@@ -31,7 +33,9 @@ from hf_decentral.launch.workers import LocalWorkerProcesses
 
 _SIBLING_SECONDS = 2.0  # the worker that has failed first may exit last
 # A restart would raise these errors again.
-_PERMANENT = re.compile(r"^(Settings|Topology|Data|Parameter)Error \(worker", re.MULTILINE)
+_PERMANENT = re.compile(
+    r"^(Settings|Topology|Data|Parameter)Error \(worker|The run would start at step", re.MULTILINE
+)
 
 
 class FirstMachineLost(Exception):
@@ -63,7 +67,7 @@ class ElasticSupervisor:
         self._reported_failures = len(self._state.failures)
         self._reported_machines = {*self._state.machines}
         self._reported_gone = {*self._state.gone}
-        self._is_permanent = False
+        self._is_permanent = self._has_started = False
 
     def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
         """Start the workers, restart them after failures, and return the launcher's exit status.
@@ -86,7 +90,16 @@ class ElasticSupervisor:
                 break
         else:
             print_message("This machine's workers are not restarted again; see --max-restarts.")
-        return self._serve_lighthouse_until_others_leave(status) if self._is_first else status
+        if not self._is_first:
+            return status
+        self._serve_lighthouse_until_others_leave(status)
+        if status and self._has_started:
+            latest = CheckpointNotice(
+                self._session.me, path="auto", step=0, call=1, rescued=False, problem=""
+            )
+            line = format_resume_command(latest, self._offer, self._options)
+            print_message(f"A Trainer resumes from its latest checkpoint with:\n\n    {line}\n")
+        return status
 
     def _get_stop_signal(self) -> int:
         stops = (s.signal for s in self._state.stops if s.sender == self._offer.sender)
@@ -115,6 +128,12 @@ class ElasticSupervisor:
                 raise FirstMachineLost
             if self._have_others_finished():  # workers that wait to join then exit; saving ones do not
                 Path(workers.folder, RUN_FINISHED_FILE).touch()
+            self._has_started = self._has_started or Path(workers.folder, RUN_STARTED_FILE).exists()
+            if self._is_first and not self._has_started and self._have_too_many_left():
+                print_message("The run cannot start without the machines that have left.")
+                session.log.post(StopSignalNotice(session.me, int(signal.SIGTERM), False))
+                self._is_permanent = True
+                return FAILED
             session.poll()
         if number := self._get_stop_signal() or max(map(get_signal_from_exit_status, workers.poll())):
             return self._stop_workers(workers, number)
@@ -131,6 +150,12 @@ class ElasticSupervisor:
             print_message(describe_failure(session, failure))
         return FAILED
 
+    def _have_too_many_left(self) -> bool:
+        """Return whether half of the machines have left a tunnelled run, which nobody can join by hand."""
+        state = self._state
+        left = state.machines.keys() & state.gone.keys() - state.lost - state.done
+        return state.machines[self._session.me].tunnelled and 2 * len(left) >= self._offer.machines
+
     def _have_others_finished(self) -> bool:
         return self._state.has_majority_finished() or 0 < len(self._state.done) == self._offer.machines - 1
 
@@ -146,10 +171,9 @@ class ElasticSupervisor:
             print_message("The workers were killed before they had saved; see --save-timeout.")
         return 128 + signum
 
-    def _serve_lighthouse_until_others_leave(self, status: int) -> int:
+    def _serve_lighthouse_until_others_leave(self, status: int) -> None:
         """Keep the first machine's torchft lighthouse (coordination server) running until the other machines
-        have left; return
-        ``status``.
+        have left.
         """
         session, stopping = self._session, bool(self._signals.received)
         if status and not stopping and len(self._state.list_present_machines()) > 1:
@@ -162,7 +186,6 @@ class ElasticSupervisor:
                 session.log.post(StopSignalNotice(session.me, number, False))
                 poll_until(session, lambda: self._state.stops, 5.0)
             session.poll()
-        return status
 
     def _report_machine_changes(self) -> None:
         """Print the failures, joins and departures of other machines since the last call."""
@@ -174,12 +197,10 @@ class ElasticSupervisor:
         for key in state.machines.keys() - self._reported_machines:
             print_message(f"Machine {state.machines[key]} has connected, and starts its workers.")
         for key in state.gone.keys() & state.machines.keys() - self._reported_gone - state.done - {me}:
+            if state.stops:
+                break
             print_message(f"Machine {state.machines[key]} is gone: {state.gone[key]}.")
-            if (
-                self._join_line
-                and not state.stops
-                and not (state.machines[key].ssh_index and key in state.lost)
-            ):
+            if self._join_line and not (state.machines[key].ssh_index and key in state.lost):
                 print_message(
                     f"To bring it back, or another in its place, run there:\n\n    {self._join_line}\n"
                 )

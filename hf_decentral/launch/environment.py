@@ -9,8 +9,11 @@ from hf_decentral.launch import nccl
 from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
 from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.session import SharedRunState
 from hf_decentral.launched import LaunchInfo
 from hf_decentral.network import make_socket_ifname_vars, read_nccl_setting
+
+_DISTANT_SECONDS = 0.01  # of a round trip
 
 
 def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -> list[dict[str, str]]:
@@ -61,12 +64,14 @@ def make_network_variables(me: MachineInfo, machines: Sequence[MachineInfo]) -> 
 
 
 def describe_launch(
-    offer: RunAnnouncement, me: MachineInfo, machines: Sequence[MachineInfo], store_port: int
+    offer: RunAnnouncement, me: MachineInfo, state: SharedRunState, store_port: int
 ) -> LaunchInfo:
     """Return the run as this machine's workers see it. Of several machines with one rank, the last counts."""
-    by_rank = {machine.rank: machine for machine in machines}
+    by_rank = {machine.rank: machine for machine in state.machines.values()}
     ordered = [by_rank[rank] for rank in range(offer.machines)]
     hosts = [escape_control_characters(machine.host) for machine in ordered]
+    links = list(state.links[state.checks[0].id].get(offer.sender, {}).values())
+    is_distant_pair = len(links) == 1 and links[0].round_trip_seconds > _DISTANT_SECONDS
     return LaunchInfo(
         names=[host if hosts.count(host) == 1 else f"{host}#{rank}" for rank, host in enumerate(hosts)],
         workers=[machine.processes for machine in ordered],
@@ -75,4 +80,5 @@ def describe_launch(
         attached=bool(me.ssh_index),
         tunnel_port=store_port if me.tunnelled else 0,
         ssh_index=me.ssh_index,
+        link=links[0].bits_per_second if is_distant_pair else 0.0,
     )

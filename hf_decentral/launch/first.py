@@ -41,6 +41,7 @@ class FirstLauncher(MachineLauncher):
         self._remotes: dict[int, RemoteLauncher] = {}
         self._tunnel: Tunnel | None = None
         self._resources = ExitStack()
+        self._advised: set[str] = set()
 
     def run(self) -> int:
         """Wait for the other machines, train, and return the exit status."""
@@ -66,6 +67,8 @@ class FirstLauncher(MachineLauncher):
                 self._serve_workers(training, session.state.machines[session.me].address)
                 for remote in self._remotes.values():
                     remote.watch(session, redial=options.elastic)
+                if options.elastic:  # such a run goes on after a failure
+                    session.callbacks.append(lambda: self._print_cures_for_failures(session))
                 status = self._run_workers(session, offer)
                 self._print_cures_for_failures(session)
                 return status
@@ -115,7 +118,7 @@ class FirstLauncher(MachineLauncher):
             print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
             print_message(f"\n    {self._join_line}\n")
         for target in targets:
-            cures = RemoteCures(target, self._me.program, options.elastic)
+            cures = RemoteCures(target, self._me.program)
             remote = self._remotes[target.role.index] = RemoteLauncher(target, words, self._tunnel, cures)
             self._resources.callback(remote.close)
 
@@ -138,7 +141,8 @@ class FirstLauncher(MachineLauncher):
 
     def _list_cures(self, machine: MachineInfo) -> list[str]:
         remote = self._remotes.get(machine.ssh_index)
-        return remote.cures.fix_differences(machine, self._options.allow_different) if remote else []
+        needed = ["torchft"] * self._options.elastic
+        return remote.cures.fix_differences(machine, self._options.allow_different, needed) if remote else []
 
     def _serve_workers(self, listener: socket.socket, address: str) -> None:
         """Start the server at which the workers of all machines meet."""
@@ -152,7 +156,10 @@ class FirstLauncher(MachineLauncher):
             self._resources.enter_context(serve_tcp_store(listener, LOOPBACK))
 
     def _print_cures_for_failures(self, session: LauncherSession) -> None:
-        for failure in {failure.sender: failure for failure in reversed(session.state.failures)}.values():
+        for failure in session.state.failures:
+            if failure.sender in self._advised:
+                continue
+            self._advised.add(failure.sender)
             machine = session.state.machines[failure.sender]
             remote = self._remotes.get(machine.ssh_index)
             if remote and (lines := remote.cures.fix_failure(machine, failure.output)):

@@ -77,7 +77,7 @@ class MachineLauncher:
         words = commands.make_worker_args(options, chosen)
         if offer.elastic:
             chosen |= commands.make_elastic_settings(endpoint, me.rank, offer.machines)
-        info = environment.describe_launch(offer, me, [*machines.values()], session.port)
+        info = environment.describe_launch(offer, me, session.state, session.port)
         variables = settings.make_settings_environment(chosen) | info.to_environment()
         variables |= environment.make_network_variables(me, [me] if offer.elastic else [*machines.values()])
         variables |= environment.make_default_variables(me)

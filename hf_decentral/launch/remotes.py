@@ -63,9 +63,9 @@ class RemoteLauncher:
             error = LaunchError(
                 f"hf-decentral is not installed on {target}",
                 "expected it in a Python at the same path as here, on ssh's PATH, or in the folder's .venv",
-                "install it with these commands, on this machine",
+                "copy the script and install the package with these commands, on this machine",
             )
-            raise append_commands(error, cures.install_from_scratch())
+            raise append_commands(error, [*cures.copy_program(), *cures.install_from_scratch()])
         error = LaunchError(
             f"there is no folder {target.folder} on {target}"
             if status == NO_FOLDER

@@ -27,9 +27,10 @@ _ALIVE_SECONDS, _SPARE_SECONDS = 15, 60
 _PR_SET_PDEATHSIG = 1
 # A command of ssh gets no activated environment, so look where the package is usually installed.
 _FIND_AND_RUN = (
+    'run() {{ [ "$lacks" ] && exit "$lacks"; exec "$@"; }}; '
     'try() {{ p=$1; shift; "$p" -c "import hf_decentral, psutil, typer" >/dev/null 2>&1 </dev/null && '
-    'exec "$p" -m hf_decentral.cli "$@"; }}; try {python} "$@"; '
-    'command -v hf-decentral >/dev/null && exec hf-decentral "$@"; '
+    'run "$p" -m hf_decentral.cli "$@"; }}; try {python} "$@"; '
+    'command -v hf-decentral >/dev/null && run hf-decentral "$@"; '
     'try .venv/bin/python "$@"; try python3 "$@"; exit {status}'
 )
 
@@ -80,7 +81,7 @@ class SshTarget:
     def start(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start ``hf-decentral ARGV`` in the machine's folder."""
         run = _FIND_AND_RUN.format(python=shlex.quote(sys.executable), status=NO_PACKAGE)
-        script = f"cd -- {shlex.quote(self.folder)} 2>/dev/null || exit {NO_FOLDER}; {run}"
+        script = f"cd -- {shlex.quote(self.folder)} 2>/dev/null || lacks={NO_FOLDER}; {run}"
         return self.start_shell(script, argv)
 
     def start_shell(

@@ -16,6 +16,7 @@ from hf_decentral.launch.ssh import ROLE_VARIABLE
 from hf_decentral.network import get_local_address_for_host
 
 MARK = "hf-decentral answers:"
+_CONNECT_SECONDS = 2.5  # covers a lost SYN packet; every start behind NAT waits this long
 
 
 def _answer(value: object) -> None:
@@ -25,7 +26,8 @@ def _answer(value: object) -> None:
 
 def try_direct_path() -> None:
     """Answer the two questions of ``route.py``: where this machine meets the first, and whom it reaches."""
-    endpoint, _ = find_reachable_endpoint([(host, port) for host, port in json.loads(sys.stdin.readline())])
+    endpoints = [(host, port) for host, port in json.loads(sys.stdin.readline())]
+    endpoint, _ = find_reachable_endpoint(endpoints, _CONNECT_SECONDS)
     if endpoint is None:
         return _answer([])
     me = secrets.token_hex(8)

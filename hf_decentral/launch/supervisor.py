@@ -227,7 +227,7 @@ class WorkerSupervisor:
         verdict = describe_failure(session, cause or failures[0]) if cause or not loss else loss
         if state.successes and not cause and not loss:
             verdict += f"\n{self._describe_first_clean_exit()} while the others still needed it."
-        elif not cause and not self._stop:
+        elif not cause and not self._stop and "has ended" not in loss:
             verdict += "\nTo wait longer for a silent machine, give --set comm_timeout=SECONDS."
         return f"\nThe run has failed. {verdict}\n{self._save_and_end_workers(workers)}"
 

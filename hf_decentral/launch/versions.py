@@ -7,7 +7,7 @@ from importlib import metadata
 from pathlib import Path
 
 PACKAGE = "hf-decentral"
-_LIBRARIES = ("peft", "trl", "datasets", "tokenizers")
+_LIBRARIES = ("peft", "trl", "datasets", "tokenizers", "torchft")
 _PACKAGE = Path(__file__).resolve().parents[1]
 
 
@@ -34,7 +34,7 @@ def get_package_versions() -> dict[str, str]:
 
 
 def get_library_versions() -> dict[str, str]:
-    """Return the versions of the installed packages that may change a script's data or model."""
+    """Return the versions of the installed packages that only some runs need."""
     return {name: version for name in _LIBRARIES if (version := _find_version(name)) != "unknown"}
 
 

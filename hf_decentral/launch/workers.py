@@ -28,6 +28,7 @@ from hf_decentral.launched import FOLDER_VARIABLE
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
+_ERROR_START = re.compile(r"Traceback \(most recent call last\):$|^\w+ \(worker \d+\): ")
 _RUNNER_FRAME = re.compile(r'^  File "(<frozen runpy>|.*/hf_decentral/run/__\w+__\.py)".*\n(    .*\n)*', re.M)
 
 
@@ -61,7 +62,7 @@ class ProcessExitInfo:
         lines = [line.rstrip("\r").rpartition("\r")[2] for line in self.output.split("\n")]
         lines = [_RANK_PREFIX.sub("", line)[:_LINE_LENGTH] for line in lines if line.strip()]
         lines = _RUNNER_FRAME.sub("", "\n".join(lines)).split("\n")
-        starts = [k for k, line in enumerate(lines) if line.endswith("Traceback (most recent call last):")]
+        starts = [k for k, line in enumerate(lines) if _ERROR_START.search(line)]
         return "\n".join(lines[starts[-1] :][-_TRACEBACK_LINES:] if starts else lines[-_OTHER_LINES:])
 
 

@@ -79,6 +79,11 @@ def resolve_checkpoint(
     plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool
 ) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
+    # A script that looks for checkpoints itself finds none on a new machine.
+    first, first_output = plugin.handler.gather((str(resume_from or ""), str(output_dir)))[0]
+    if not resume_from and Path(first).name.startswith(TRAINER_PREFIX):
+        is_in_output = Path(first).parent.absolute() == Path(first_output).absolute()
+        resume_from = str(Path(output_dir, Path(first).name)) if is_in_output else None
     auto, rank = resume_from == "auto", plugin.accelerator.process_index
     latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
     named = Path(resume_from).expanduser() if resume_from and not latest else None

@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 # Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
@@ -36,6 +37,8 @@ def measure_link_bandwidth(
         all_reduce_mean_: replaces a tensor by its mean over the members, bitwise equal on all.
         model_bytes: the same on all members; larger messages than a model's gradients are not tried.
     """
+    if measured := read_launch_info().link:  # where the test below would take dozens of long round trips
+        return LinkBandwidth(measured, False)
 
     def time_all_reduce(size: int) -> float:
         values, times = torch.zeros(size // 4, dtype=torch.float32, device=device), []

@@ -14,9 +14,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.checkpoint import transfer
+from hf_decentral.checkpoint import copies, transfer
 from hf_decentral.checkpoint.folder import RESCUED, read_manifest, write_manifest
 from hf_decentral.errors import CheckpointError
+from hf_decentral.transport.messages import gather
 from tests.checkpoint.test_checkpoint import Run, same
 from tests.fixtures.write_two_disks import train
 from tests.processes import run
@@ -81,6 +82,11 @@ def _change_two_machines(rank, root):
         assert torch.equal(weights(train(mode, f"{mode}/checkpoint-2", **resume).model), expected)
     assert rank or count("not all of whose files") == 1
 
+    # As with get_last_checkpoint(), which finds nothing on a new machine.
+    use_disk(root, (0, "added")[rank])
+    assert train("int4", None if rank else "int4/checkpoint-2", **resume)._globalstep_last_logged == 2
+    use_disk(root, 1 - rank)
+
     # The halves of a cut link have each saved this step.
     folder = Path("int4/checkpoint-3")
     manifest = read_manifest(folder)
@@ -89,6 +95,11 @@ def _change_two_machines(rank, root):
     (folder / f"notes{rank}.txt").touch()
     train("int4", True, **resume)
     assert read_manifest(folder)["token"] == "half 0" and (folder / f"notes{rank}.txt").exists()
+
+    # A forgotten save of a survivor does not replace the first machine's ordinary one.
+    (folder / "decentral.json").unlink()
+    write_manifest(folder, manifest | ({RESCUED: True, "token": "stale"} if rank else {"token": "own"}))
+    assert set(copies._select_one_save(gather(copies._LocalCopy.read(folder)))) == {0}
 
     use_disk(root, ("empty", 1)[rank])
     if rank:

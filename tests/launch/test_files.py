@@ -73,8 +73,11 @@ def test_the_package_is_installed_from_where_this_machine_has_it(
     (tmp_path / "hf_decentral-0.1.0.dist-info").mkdir()
     (tmp_path / "hf_decentral-0.1.0.dist-info/direct_url.json").write_text(json.dumps(record))
     monkeypatch.syspath_prepend(tmp_path)
-    ours, theirs = (replace(PROGRAM, versions={"hf-decentral": v, "accelerate": v}) for v in "12")
-    cures = RemoteCures(*parse_ssh_targets("true -p 2", ["me@far:work"]), ours, elastic=True)
+    ours, theirs = (
+        replace(PROGRAM, versions={"hf-decentral": v, "accelerate": v}, libraries={"torchft": "0.2.0"})
+        for v in "12"
+    )
+    cures = RemoteCures(*parse_ssh_targets("true -p 2", ["me@far:work"]), ours)
     *copies, install = map(shlex.split, cures.fix_differences(replace(OTHER, program=theirs), []))
     assert [copied in words for words in copies] == [True] * bool(copied)
     assert install[:4] == ["true", "-p", "2", "me@far"]
@@ -82,7 +85,7 @@ def test_the_package_is_installed_from_where_this_machine_has_it(
 
 
 def test_a_missing_module_is_installed_by_the_name_of_its_package():
-    cures = RemoteCures(*parse_ssh_targets("true", ["far"]), PROGRAM, elastic=False)
+    cures = RemoteCures(*parse_ssh_targets("true", ["far"]), PROGRAM)
     (line,) = cures.fix_failure(
         OTHER, "Traceback:\n  import yaml\nModuleNotFoundError: No module named 'yaml'"
     )

@@ -112,3 +112,9 @@ def test_other_libraries_only_warn():
     warning = checks.describe_tolerated_differences(OFFER, first, other)
     assert "peft 0.19.0" in warning and "trl" not in warning and not problems(other, first=first)
     assert not checks.describe_tolerated_differences(replace(OFFER, allowed=["versions"]), first, other)
+
+
+def test_an_elastic_run_refuses_a_machine_without_torchft():
+    first = replace(FIRST, program=replace(PROGRAM, libraries={"torchft": "0.2.0"}))
+    assert "torchft" in problems(OTHER, replace(OFFER, elastic=True), first)
+    assert not problems(OTHER, first=first)

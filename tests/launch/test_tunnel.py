@@ -136,3 +136,13 @@ def test_the_printed_lines_copy_what_is_missing_or_differs(tmp_path):
         (home / "a:b.jsonl").write_text("2")
         assert "--allow-different data" in paste(1)
         assert [(far / name).read_text() for name in ("a:b.jsonl", "prompt.txt")] == ["2", "1"]
+
+
+def test_an_elastic_run_ends_if_it_cannot_start_without_a_machine_that_has_given_up(tmp_path):
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.write("slot.py", f"open('prompt.txt')\n{SLOT}")
+        (machines.folders[0] / "prompt.txt").touch()
+        machines.rent()
+        first = machines.launch_by_ssh("--tunnel --elastic slot.py")
+        assert first.end() == 1 and "Restarting" in first.output, first.output
+        assert len(re.findall(r"rsync .*prompt\.txt", first.output)) == 1
