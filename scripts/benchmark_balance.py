@@ -4,7 +4,8 @@
     torchrun --standalone --nproc-per-node 4 scripts/benchmark_balance.py --speeds 4,2,1,1 --change 0=2
 
 Each process is a host. It trains a real, small GPT-2 without dropout on the CPU, and sleeps until each
-forward and backward pass has taken as long as its rows would at the host's speed.
+forward and backward pass has taken as long as its rows would at the host's speed. With --fixed, a part
+of a full pass's time does not shrink with its rows, as on a GPU that the batch does not fill.
 
     stock               transformers' Trainer under DDP
     alone               the fastest host computes the whole batch, in a plain loop
@@ -36,6 +37,7 @@ from transformers import (
     GPT2Config,
     GPT2LMHeadModel,
     HfArgumentParser,
+    PreTrainedTokenizerFast,
     Trainer,
     TrainerCallback,
     TrainingArguments,
@@ -46,7 +48,11 @@ from hf_decentral.config.flag_values import parse_per_worker_values, parse_speed
 from hf_decentral.errors import exit_without_traceback, out_of_range_error
 from hf_decentral.files import write_json
 from hf_decentral.text import TextData, load_text
-from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.trainer import (
+    DecentralizedTrainer,
+    DecentralizedTrainerMixin,
+    DecentralizedTrainingArguments,
+)
 from hf_decentral.transport import messages
 
 OPTIMIZERS: dict[str, Any] = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}
@@ -63,13 +69,16 @@ class Arguments:
     speeds: str = field(default="3,1", metadata={"help": "relative speed of each process"})
     change: str | None = field(default=None, metadata={"help": "0=2: host 0 has speed 2 from the middle on"})
     row_seconds: float = field(default=0.04, metadata={"help": "time of a row on the fastest host"})
+    fixed: float = field(default=0.0, metadata={"help": "part of a full pass's time that any pass takes"})
+    accumulation: int = field(default=1, metadata={"help": "passes of a host in a step, with equal shares"})
+    sft: bool = field(default=False, metadata={"help": "use TRL's SFTTrainer in place of Trainer"})
     variants: list[str] = field(
         default_factory=lambda: ["stock", "alone", "allreduce:speed", "allreduce+int4:speed"],
         metadata={"help": "see the top of this file; the first is the baseline"},
     )
     seeds: list[int] = field(default_factory=lambda: [0], metadata={"help": "each runs all variants"})
     steps: int = 60
-    batch_size: int = field(default=8, metadata={"help": "rows of a host in a step, with equal shares"})
+    batch_size: int = field(default=8, metadata={"help": "rows of a full pass"})
     block_size: int = 16
     n_layer: int = 1
     n_embd: int = 32
@@ -87,6 +96,14 @@ class Arguments:
         speeds = parse_speeds("--speeds", self.speeds)
         changed = parse_per_worker_values("--change", self.change, "0=2") if 2 * step >= self.steps else {}
         return self.row_seconds * max(speeds) / changed.get(host, speeds[host])
+
+    def get_pass_seconds(self, host: int, step: int, rows: int) -> float:
+        """Return the seconds that a host needs for a forward and backward pass over ``rows`` rows."""
+        return (self.fixed * self.batch_size + (1 - self.fixed) * rows) * self.get_row_seconds(host, step)
+
+    def count_step_rows(self) -> int:
+        """Return the rows of a step over all hosts."""
+        return self.batch_size * self.accumulation * dist.get_world_size()
 
 
 class EmulatedHost(TrainerCallback):
@@ -115,7 +132,7 @@ class EmulatedHost(TrainerCallback):
     def _begin_pass(self, module: nn.Module, inputs: Any, embedded: Tensor) -> None:
         step = len(self.times) - 1
         self._began = time.perf_counter()
-        self._seconds = len(embedded) * self._args.get_row_seconds(dist.get_rank(), step)
+        self._seconds = self._args.get_pass_seconds(dist.get_rank(), step, len(embedded))
         if embedded.requires_grad:
             self.rows[step] += len(embedded)
             embedded.register_hook(self._end_pass)  # just before the last gradients, the embeddings'
@@ -141,7 +158,6 @@ def train_with_trainer(
     variant: str, model: nn.Module, rows: Tensor, host: EmulatedHost, args: Arguments
 ) -> None:
     """Train with the stock Trainer, or with ours as ``TOPOLOGY[+AVERAGING]:BALANCE``."""
-    data = [{"input_ids": row, "labels": row} for row in rows]
     with tempfile.TemporaryDirectory() as folder:
         common = {
             "output_dir": folder, "max_steps": args.steps, "per_device_train_batch_size": args.batch_size,
@@ -150,19 +166,48 @@ def train_with_trainer(
             "warmup_steps": args.decay * args.steps // 10, "train_sampling_strategy": "sequential",
             "report_to": "none", "disable_tqdm": True, "save_strategy": "no", "logging_strategy": "no",
             "use_cpu": True, "log_level": "error", "ddp_find_unused_parameters": False,
+            "gradient_accumulation_steps": args.accumulation,
         }  # fmt: skip
-        if variant == "stock":
-            Trainer(model, TrainingArguments(**common), train_dataset=data, callbacks=[host]).train()
-            return
         method, _, balance = variant.partition(":")
         topology, _, averaging = method.partition("+")
-        if topology != "allreduce" and args.optim == "adamw":
+        if topology not in ("stock", "allreduce") and args.optim == "adamw":
             common["optim"] = "accumadamw"
-        ours = DecentralizedTrainingArguments(
-            **common, topology=topology, averaging=averaging or None, balance=balance or None,
-            hosts=",".join("1" * dist.get_world_size()), embedding_scale=args.embedding_scale,
-        )  # fmt: skip
-        DecentralizedTrainer(model, ours, train_dataset=data, callbacks=[host]).train()
+        ours = {} if variant == "stock" else {
+            "topology": topology, "averaging": averaging or None, "balance": balance or None,
+            "hosts": ",".join("1" * dist.get_world_size()), "embedding_scale": args.embedding_scale,
+        }  # fmt: skip
+        trainer = (make_sft_trainer if args.sft else make_trainer)(model, rows, common | ours)
+        trainer.add_callback(host)
+        trainer.train()
+
+
+def make_trainer(model: nn.Module, rows: Tensor, settings: dict[str, Any]) -> Trainer:
+    """Return our Trainer if the settings name a topology, and otherwise the stock one."""
+    data = [{"input_ids": row, "labels": row} for row in rows]
+    if "topology" in settings:
+        return DecentralizedTrainer(model, DecentralizedTrainingArguments(**settings), train_dataset=data)
+    return Trainer(model, TrainingArguments(**settings), train_dataset=data)
+
+
+def make_sft_trainer(model: nn.Module, rows: Tensor, settings: dict[str, Any]) -> Any:
+    """Return TRL's SFTTrainer, with our mixin if the settings name a topology."""
+    from datasets import Dataset
+    from tokenizers import Tokenizer, models
+    from trl.trainer.sft_config import SFTConfig
+    from trl.trainer.sft_trainer import SFTTrainer
+
+    kind: Any = SFTTrainer
+    config: Any = SFTConfig
+    if "topology" in settings:
+        kind = type("DecentralizedSFTTrainer", (DecentralizedTrainerMixin, kind), {})
+        config = dataclass(type("DecentralizedSFTConfig", (DecentralizedTrainingArguments, config), {}))
+    words = Tokenizer(models.WordLevel({"end": 0}, "end"))  # the rows are tokens already
+    return kind(
+        model,
+        config(**settings, bf16=False, gradient_checkpointing=False),
+        train_dataset=Dataset.from_dict({"input_ids": rows.tolist()}),
+        processing_class=PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end", pad_token="end"),
+    )
 
 
 def train_alone(model: nn.Module, rows: Tensor, host: EmulatedHost, args: Arguments) -> None:
@@ -194,7 +239,7 @@ def join_hivemind(variant: str, model: nn.Module, args: Arguments) -> Any:
     return hivemind.Optimizer(
         dht=hivemind.DHT(peers, **local) if dht is None else dht,
         run_id="balance",
-        target_batch_size=args.batch_size * dist.get_world_size(),
+        target_batch_size=args.count_step_rows(),
         params=list(model.parameters()),
         optimizer=lambda params: OPTIMIZERS[args.optim](params, lr=args.learning_rate, weight_decay=0.0),
         delay_grad_averaging=delayed,
@@ -240,7 +285,7 @@ def measure_variant(variant: str, seed: int, data: TextData, args: Arguments) ->
     )  # fmt: skip
     model = GPT2LMHeadModel(config)
     model.loss_type = "ForCausalLM"
-    batches = data.make_train_batches(args.block_size, args.batch_size * dist.get_world_size(), seed=seed)
+    batches = data.make_train_batches(args.block_size, args.count_step_rows(), seed=seed)
     rows, host = torch.cat(list(islice(batches, args.steps))), EmulatedHost(model, args)
     if variant.startswith("hivemind"):
         train_with_hivemind(variant, model, rows, host, args)
@@ -299,6 +344,10 @@ def compare_variants(args: Arguments) -> list[dict[str, Any]]:
         raise out_of_range_error(
             "--change", args.change, f"a host below {hosts} and a speed above 0", "write 0=2"
         )
+    if not 0 <= args.fixed <= 1:
+        raise out_of_range_error("--fixed", args.fixed, "a part from 0 to 1", "write 0.5 for half")
+    if args.accumulation < 1:
+        raise out_of_range_error("--accumulation", args.accumulation, "1 or more", "leave it out for none")
     if (args.decay or args.embedding_scale) and any(
         v.startswith(("alone", "hivemind")) for v in args.variants
     ):

@@ -1,13 +1,14 @@
 """Agree on who computes which rows of a step.
 
 Under All-Reduce each step has one small all-gather, in which every worker reports its view of the shares, its
-time per row and the labels that it has loaded::
+times and the labels that it has loaded::
 
     assign rows -> load -> gather -> views differ, or a host is new or lost?  adopt the reports, and repeat
-                                  -> other shares are faster?  adopt the measured speeds, and repeat
+                                  -> the policy chooses other shares?  adopt them, and repeat
                                   -> compute -> a host is missing from the mean?  repeat the step
 
-Under gossip a worker needs no other's counts, so the gather takes place only every few steps.
+Under gossip a worker needs no other's counts, so the gather takes place only every few steps, and while
+new shares are on trial.
 """
 
 from __future__ import annotations
@@ -20,6 +21,9 @@ from typing import NamedTuple
 from accelerate import Accelerator
 from torch import nn
 
+from hf_decentral.balance.costs import StepShape
+from hf_decentral.balance.device import has_memory_for_second_pass
+from hf_decentral.balance.policy import RebalancePolicy
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import (
     MicroBatchSplitLimits,
@@ -29,32 +33,37 @@ from hf_decentral.balance.shares import (
     count_rows_per_worker,
     take_strictest_split_limits,
 )
-from hf_decentral.balance.speed import ComputeSecondsPerExample, ComputeTimer, RebalancePolicy
+from hf_decentral.balance.speed import ComputeTimer, Duration, WorkerTimes
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handler import SyncHandler
 
 _EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
+_MEMORY_STEPS = 3  # the first steps, which have equal shares and create the optimizer's state
 
 
 class WorkerSpeedAndLabelCounts(NamedTuple):
     """What a worker sends in a step's gather.
 
     Attributes:
-        view: a checksum of the speeds and the rule from which it has assigned the rows.
+        view: a checksum of what it has assigned the rows from, and of its policy's age.
         speed: its own entry in those speeds.
+        is_memory_full: whether its device has no room for a second pass.
         labels: the labels in its ranges, for each micro-batch of the step.
     """
 
     worker: int
     view: float
     speed: float
-    time: ComputeSecondsPerExample
+    is_memory_full: bool
+    times: WorkerTimes
     rule: Sequence[float]
     labels: Sequence[float]
 
     def to_float_list(self) -> list[float]:
         """Return the fields as one flat list."""
-        return list(map(float, (self.worker, self.view, self.speed, *self.time, *self.rule, *self.labels)))
+        times = *self.times.compute, *self.times.step, self.times.samples
+        own = self.worker, self.view, self.speed, self.is_memory_full
+        return list(map(float, (*own, *times, *self.rule, *self.labels)))
 
     @classmethod
     def from_float_list(cls, numbers: Sequence[float]) -> WorkerSpeedAndLabelCounts:
@@ -63,9 +72,10 @@ class WorkerSpeedAndLabelCounts(NamedTuple):
             int(numbers[0]),
             numbers[1],
             numbers[2],
-            ComputeSecondsPerExample(*numbers[3:5]),
-            numbers[5:8],
-            numbers[8:],
+            bool(numbers[3]),
+            WorkerTimes(Duration(*numbers[4:6]), Duration(*numbers[6:8]), int(numbers[8])),
+            numbers[9:12],
+            numbers[12:],
         )
 
 
@@ -92,7 +102,11 @@ class RowAgreement:
         self._speeds: Speeds = {k: float(speed or 1) for k, speed in enumerate(fixed_speeds)}
         self.limits = MicroBatchSplitLimits()
         self.timer = ComputeTimer(accelerator.device.type == "cuda")
-        self._steps = 0
+        self._device, self._workers = accelerator.device, len(fixed_speeds)
+        self._is_memory_full = False
+        self._single_pass: tuple[int, ...] = ()
+        self._typical_sizes: tuple[int, ...] = ()
+        self._steps = self._policy_began = 0
 
     def restrict(self, limits: MicroBatchSplitLimits) -> None:
         """Tighten the limits between two steps; the other workers adopt them in the next gather."""
@@ -100,7 +114,9 @@ class RowAgreement:
 
     def get_assignment(self, sizes: Sequence[int]) -> dict[int, list[RowRange]]:
         """Return each live worker's ranges in a step of these sizes, if the shares stay."""
-        return assign_rows_to_workers(sizes, self._speeds, self.limits)
+        fits = StepShape(tuple(sizes), self.limits, self._single_pass).fits_memory(self._speeds)
+        speeds = self._speeds if fits else dict.fromkeys(self._speeds, 1.0)
+        return assign_rows_to_workers(sizes, speeds, self.limits)
 
     def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
         """Return this worker's part of :meth:`get_assignment`."""
@@ -109,18 +125,24 @@ class RowAgreement:
     @contextmanager
     def measure_passes(self, sizes: Sequence[int], models: Sequence[nn.Module]) -> Iterator[None]:
         """Time this worker's passes of a step."""
-        with self.timer.time_step(models, sum(rows.size for rows in self.get_own_row_ranges(sizes))):
+        with self.timer.time_step(models, len(sizes) >= len(self._typical_sizes)):
             yield
+        accumulates = len(self._typical_sizes) > self._workers
+        if self._policy is not None and self._steps < _MEMORY_STEPS and not accumulates:
+            self._is_memory_full |= not has_memory_for_second_pass(self._device, models)
 
     def finish_step(self, sizes: Sequence[int]) -> None:
         """Record a step that need not be repeated."""
         self._handler.tally.rows.append(count_rows_per_worker(self.get_assignment(sizes)))
+        self._handler.tally.equal_share_seconds = self._policy.equal_share_seconds if self._policy else None
+        self._handler.tally.single_pass_workers = self._single_pass
         self._steps += 1
 
     def agree(self, reader: GlobalBatchReader, step: GlobalBatch) -> list[WorkerSpeedAndLabelCounts]:
         """Load this worker's ranges, and return the live workers' reports once all have the same view."""
-        steps = self._steps
+        steps = self._steps - self._policy_began
         due = steps in _EARLY_GOSSIP_REVIEWS or steps % _GOSSIP_REVIEW_EVERY == 0
+        due |= self._policy is not None and self._policy.is_trying
         gathers = not self._handler.replicas_differ or (due and (self._policy is not None or not steps))
         while True:
             own = self._load_rows_and_build_report(reader, step)
@@ -129,12 +151,14 @@ class RowAgreement:
             every = self._handler.gather_between_hosts(self._gather(own.to_float_list()))
             reports = list(map(WorkerSpeedAndLabelCounts.from_float_list, every))
             speeds = {report.worker: report.speed for report in reports}
-            if speeds != self._speeds or any(report.view != own.view for report in reports):
-                self._speeds, self.limits = (
-                    speeds,
-                    take_strictest_split_limits(report.rule for report in reports),
-                )
+            single_pass = tuple(report.worker for report in reports if report.is_memory_full)
+            is_known = (speeds, single_pass) == (self._speeds, self._single_pass)
+            if not is_known or any(report.view != own.view for report in reports):
+                self._speeds, self._single_pass = speeds, single_pass
+                self.limits = take_strictest_split_limits(report.rule for report in reports)
                 self._policy = self._policy and RebalancePolicy()  # so that a new host decides alike
+                self._policy_began = self._steps
+                self._typical_sizes = ()
             elif (chosen := self._choose_worker_speeds(step.micro_batch_sizes, reports)) != speeds:
                 self._speeds = chosen
             else:
@@ -145,13 +169,17 @@ class RowAgreement:
         self, reader: GlobalBatchReader, step: GlobalBatch
     ) -> WorkerSpeedAndLabelCounts:
         ranges, labels = self.get_own_row_ranges(step.micro_batch_sizes), [0.0] * len(step.batches)
+        if reader.loader.num_workers:  # what they prefetched for other shares is missed only for a few steps
+            self.timer.end_step()
         reader.load_missing_row_ranges(step, ranges)
+        self.timer.end_step()
         for rows in ranges:
             labels[rows.batch] += self._count_labels(step, rows)
-        view = zlib.crc32(repr((sorted(self._speeds.items()), *map(int, self.limits))).encode())
+        state = sorted(self._speeds.items()), self._single_pass, self._steps - self._policy_began
+        view = zlib.crc32(repr((*state, *map(int, self.limits))).encode())
         speed = self._speeds[self._worker]
         return WorkerSpeedAndLabelCounts(
-            self._worker, view, speed, self.timer.estimate_seconds_per_example(), self.limits, labels
+            self._worker, view, speed, self._is_memory_full, self.timer.estimate_times(), self.limits, labels
         )
 
     def _choose_worker_speeds(
@@ -159,9 +187,10 @@ class RowAgreement:
     ) -> Speeds:
         if self._policy is None:
             return self._speeds
+        self._typical_sizes = max(self._typical_sizes, tuple(sizes), key=len)  # an epoch may end short
         return self._policy.choose_speeds(
-            self._steps,
+            self._steps - self._policy_began,
             self._speeds,
-            {report.worker: report.time for report in reports},
-            lambda speeds: count_rows_per_worker(assign_rows_to_workers(sizes, speeds, self.limits)),
+            {report.worker: report.times for report in reports},
+            StepShape(self._typical_sizes, self.limits, self._single_pass),
         )

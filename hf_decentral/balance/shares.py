@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
 from functools import lru_cache
-from itertools import groupby, islice
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -67,7 +66,8 @@ def assign_rows_to_workers(
     """Return each worker's ranges of rows, so that the slowest finishes as early as possible.
 
     Every row is in one range, every worker gets at least one range, and no range crosses micro-batches.
-    Workers of equal speed get whole micro-batches, as under DDP. The result is cached: do not change it.
+    Workers of equal speed get whole micro-batches, as under DDP, and so do workers in lockstep. Parts of
+    micro-batches come last, when the gradients take up memory. The result is cached: do not change it.
 
     Args:
         micro_batch_sizes: the rows of each micro-batch; there are at least as many of these as workers.
@@ -75,72 +75,75 @@ def assign_rows_to_workers(
     return _assign_rows_cached(tuple(micro_batch_sizes), tuple(sorted(speeds.items())), split_limits)
 
 
-@lru_cache(maxsize=8)
+@lru_cache(maxsize=32)
 def _assign_rows_cached(
     micro_batch_sizes: tuple[int, ...],
     speeds: tuple[tuple[int, float], ...],
     split_limits: MicroBatchSplitLimits,
 ) -> dict[int, list[RowRange]]:
     workers, rates = zip(*speeds, strict=True)
-    is_even = len(set(rates)) == 1 and len(micro_batch_sizes) % len(rates) == 0
-    unit_rows = (
-        max(micro_batch_sizes)
-        if is_even or split_limits.reduction is LossReduction.INDIVISIBLE
-        else split_limits.min_rows
-    )
-    units = [
-        unit
-        for batch, size in enumerate(micro_batch_sizes)
-        for unit in _split_row_range(RowRange(batch, 0, size), unit_rows)
-    ]
-    for minimum in range(1, len(units) // len(rates) + 1):
-        counts, remaining = _apportion_by_speed(len(units), rates, minimum), iter(units)
-        ranges = [_merge_adjacent_ranges(islice(remaining, count)) for count in counts]
-        passes = max(map(len, ranges))
-        if not split_limits.lockstep or min(counts) >= passes:
-            break
     if split_limits.lockstep:
-        ranges = [_split_into_forward_passes(own, passes, unit_rows) for own in ranges]
+        rates = (1.0,) * len(rates)
+    is_even = len(set(rates)) == 1 and len(micro_batch_sizes) % len(rates) == 0
+    units = [1] * len(micro_batch_sizes) if is_even else count_units(micro_batch_sizes, split_limits)
+    counts = apportion_units(sum(units), len(rates), lambda worker, count: count / rates[worker])
+
+    def to_rows(part: RowRange) -> RowRange:
+        batch, rows = part.batch, split_limits.min_rows
+        stop = micro_batch_sizes[batch] if part.stop == units[batch] else part.stop * rows
+        return RowRange(batch, part.start * rows, stop)
+
+    ranges = [list(map(to_rows, own)) for own in _pack_units(units, counts)]
+    if split_limits.lockstep:
+        ranges = [own + [own[0]._replace(is_padding=True)] * (max(counts) - len(own)) for own in ranges]
     return dict(zip(workers, ranges, strict=True))
 
 
-def _split_row_range(rows: RowRange, unit_rows: int) -> list[RowRange]:
-    """Split a range into units of ``unit_rows`` rows; the last one also takes the remainder."""
-    starts = range(rows.start, max(rows.start + 1, rows.stop - unit_rows + 1), unit_rows)
-    return [RowRange(rows.batch, *ends) for ends in zip(starts, [*starts[1:], rows.stop], strict=True)]
+def count_units(micro_batch_sizes: Sequence[int], split_limits: MicroBatchSplitLimits) -> list[int]:
+    """Return into how many parts each micro-batch may be cut."""
+    is_whole = split_limits.lockstep or split_limits.reduction is LossReduction.INDIVISIBLE
+    return [1 if is_whole else max(1, size // split_limits.min_rows) for size in micro_batch_sizes]
 
 
-def _merge_adjacent_ranges(units: Iterable[RowRange]) -> list[RowRange]:
-    groups = (list(group) for _, group in groupby(units, key=lambda unit: unit.batch))
-    return [group[0]._replace(stop=group[-1].stop) for group in groups]
+def apportion_units(total: int, workers: int, predict_time: Callable[[int, int], float]) -> list[int]:
+    """Give each worker one unit, and each further one to the worker that would finish it first.
 
-
-def _apportion_by_speed(total: int, speeds: Sequence[float], minimum: int) -> list[int]:
-    """Give each worker ``minimum`` units, and each further one to the worker that would finish it first."""
-    counts = [minimum] * len(speeds)
-    finish_times = sorted(((minimum + 1) / speed, worker) for worker, speed in enumerate(speeds))
-    for _ in range(total - sum(counts)):
+    Args:
+        predict_time: a function of a worker's index and its number of units.
+    """
+    counts = [1] * workers
+    finish_times = sorted((predict_time(worker, 2), worker) for worker in range(workers))
+    for _ in range(total - workers):
         worker = finish_times[0][1]
         counts[worker] += 1
-        heapq.heapreplace(finish_times, ((counts[worker] + 1) / speeds[worker], worker))
+        heapq.heapreplace(finish_times, (predict_time(worker, counts[worker] + 1), worker))
     return counts
 
 
-def _split_into_forward_passes(ranges: list[RowRange], passes: int, unit_rows: int) -> list[RowRange]:
-    """Halve a worker's largest ranges until it has ``passes`` of them; pad if they cannot be halved."""
-    while len(ranges) < passes:
-        largest = max(ranges, key=lambda rows: rows.size)
-        units, at = _split_row_range(largest, unit_rows), ranges.index(largest)
-        if len(units) == 1:
-            return ranges + [largest._replace(is_padding=True)] * (passes - len(ranges))
-        half = len(units) // 2
-        ranges = [
-            *ranges[:at],
-            *_merge_adjacent_ranges(units[:half]),
-            *_merge_adjacent_ranges(units[half:]),
-            *ranges[at + 1 :],
-        ]
-    return ranges
+def _pack_units(units: Sequence[int], counts: Sequence[int]) -> list[list[RowRange]]:
+    """Cut micro-batches of ``units`` units into ``counts`` units for each worker, in few passes.
+
+    All take whole micro-batches first. Then the slowest cut first, since a further pass costs them most.
+    """
+    left, needs = dict(enumerate(units)), list(counts)
+    parts: list[list[RowRange]] = [[] for _ in counts]
+
+    def take(worker: int, batch: int) -> None:
+        size = min(needs[worker], left[batch])
+        parts[worker].append(RowRange(batch, left[batch] - size, left[batch]))
+        needs[worker] -= size
+        left[batch] -= size
+        if not left[batch]:
+            del left[batch]
+
+    for worker in range(len(counts)):
+        while left and left[first := next(iter(left))] <= needs[worker]:
+            take(worker, first)
+    for worker in sorted(range(len(counts)), key=counts.__getitem__):
+        while needs[worker]:
+            fitting = (batch for batch, size in left.items() if size == needs[worker])
+            take(worker, next(fitting, max(left, key=left.__getitem__)))
+    return parts
 
 
 def count_rows_per_worker(assignment: Mapping[int, Sequence[RowRange]]) -> dict[int, int]:

@@ -1,65 +1,81 @@
-"""Measure how long a worker takes for a row, and decide when the shares should follow."""
+"""Measure how long a worker computes in a step, and how long the whole step takes."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from statistics import fmean, median
+from statistics import fmean, median, median_low
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 
-from hf_decentral.balance.shares import Speeds
 from hf_decentral.transport.stopwatch import Stopwatch
 
 _RECENT_SAMPLES, _MAX_SAMPLES = 3, 32
-_TWO_SAMPLE_ERROR = 0.12
+_FEW_SAMPLES_ERROR = 0.12
 _JUMP = 1.25  # recent samples that all differ by this factor replace the older ones
-_SMALL_GAIN, _LARGE_GAIN = 1.02, 1.2  # of the step time; a large one is taken at once
-_FIRST_HOLD, _LONGEST_HOLD = 4, 128  # steps from one small change to the next
 
 
-class ComputeSecondsPerExample(NamedTuple):
-    """A worker's forward and backward time for one example (row), and its relative error; 0 if unknown."""
+class Duration(NamedTuple):
+    """A measured time, 0 if unknown, and its relative error."""
 
     seconds: float = 0.0
     error: float = 0.0
 
+    @property
+    def low(self) -> float:
+        """The shortest time that the samples support."""
+        return self.seconds / (1 + self.error)
 
-class SecondsPerExampleEstimator:
-    """Estimates a worker's seconds per row from its recent steps, ignoring single outliers."""
+    @property
+    def high(self) -> float:
+        """The longest time that the samples support."""
+        return self.seconds * (1 + self.error)
+
+
+class WorkerTimes(NamedTuple):
+    """A worker's time for the passes of a step and for all of it, since its share or speed last changed."""
+
+    compute: Duration = Duration()
+    step: Duration = Duration()
+    samples: int = 0
+
+
+class DurationEstimator:
+    """Estimates a time from its recent samples, ignoring single outliers."""
 
     def __init__(self) -> None:
         self._samples: deque[float] = deque(maxlen=_MAX_SAMPLES)
 
+    def __len__(self) -> int:
+        return len(self._samples)
+
     def add_sample(self, seconds: float) -> None:
-        """Record one step's seconds per row."""
+        """Record one step's seconds."""
         self._samples.append(seconds)
         samples = list(self._samples)
         older, recent = samples[:-_RECENT_SAMPLES], samples[-_RECENT_SAMPLES:]
         if older and (min(recent) > _JUMP * median(older) or _JUMP * max(recent) < median(older)):
             self._samples = deque(recent, maxlen=_MAX_SAMPLES)
 
-    def estimate_seconds_per_example(self) -> ComputeSecondsPerExample:
+    def estimate_duration(self) -> Duration:
         """Return the median of the samples, with its error."""
-        if len(self._samples) < 2 or not (center := median(self._samples)):
-            return ComputeSecondsPerExample()
-        if len(self._samples) == 2:  # enough only if they agree, and for workers that are far apart
-            agree = max(self._samples) < _JUMP * min(self._samples)
-            return (
-                ComputeSecondsPerExample(center, _TWO_SAMPLE_ERROR) if agree else ComputeSecondsPerExample()
-            )
+        if not self._samples or not (center := median_low(self._samples)):
+            return Duration()
+        if len(self._samples) < _RECENT_SAMPLES:
+            return Duration(center, max(_FEW_SAMPLES_ERROR, max(self._samples) / center - 1))
         # One sample may be anything, such as a step that compiled.
         deviations = sorted(abs(sample / center - 1) for sample in self._samples)[:-1]
-        return ComputeSecondsPerExample(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)
+        return Duration(center, 2 * fmean(deviations) / (len(deviations) - 1) ** 0.5)
 
 
 class ComputeTimer:
     """Times a step's forward and backward passes up to the last gradient, after which a worker only waits.
 
-    On GPUs it uses events, and reads them only once they have completed.
+    On GPUs it uses events, and reads them only once they have completed. The whole step is timed by the
+    host's clock, until :meth:`end_step`.
     """
 
     def __init__(self, on_gpu: bool) -> None:
@@ -71,13 +87,15 @@ class ComputeTimer:
         self.reset()
 
     def reset(self) -> None:
-        """Forget the steps so far: with other shares, fixed costs weigh differently."""
-        self._estimator = SecondsPerExampleEstimator()
-        self._pending: deque[tuple[Stopwatch, int]] = deque()
+        """Forget the steps so far, which had other shares."""
+        self._compute, self._step = DurationEstimator(), DurationEstimator()
+        self._pending: deque[tuple[Stopwatch, float]] = deque()
+        self._step_began: float | None = None
 
     @contextmanager
-    def time_step(self, models: Sequence[nn.Module], rows: int) -> Iterator[None]:
-        """Time the passes over ``rows`` rows that run inside the context."""
+    def time_step(self, models: Sequence[nn.Module], is_typical: bool = True) -> Iterator[None]:
+        """Time the passes that run inside the context; only typical steps enter the estimates."""
+        step_began = Stopwatch().record_timestamp()
         params: list[Any] = [self._last_param]
         if not (self._has_gradient and self._last_param.requires_grad):  # it may be unused or frozen
             params = [p for model in models for p in model.parameters() if p.requires_grad]
@@ -91,9 +109,15 @@ class ComputeTimer:
         finally:
             for hook in hooks:
                 hook.remove()
-        if self._is_warm and self._has_gradient:
-            self._pending.append((self._stopwatch, rows))
+        if self._is_warm and self._has_gradient and is_typical:
+            self._step_began = step_began
         self._is_warm = True
+
+    def end_step(self) -> None:
+        """End the step that :meth:`time_step` began, unless it has ended."""
+        if self._step_began is not None:
+            self._pending.append((self._stopwatch, Stopwatch().record_timestamp() - self._step_began))
+        self._step_began = None
 
     @_disable_dynamo
     def _record_gradient_ready_time(self, param: Tensor) -> None:
@@ -120,47 +144,12 @@ class ComputeTimer:
 
         return call
 
-    def estimate_seconds_per_example(self) -> ComputeSecondsPerExample:
-        """Return this worker's seconds per row, from the steps that its device has finished."""
+    def estimate_times(self) -> WorkerTimes:
+        """Return this worker's times, from the steps that its device has finished."""
         while self._pending and self._pending[0][0].is_complete:
-            stopwatch, rows = self._pending.popleft()
-            self._estimator.add_sample(stopwatch.seconds / rows)
-        return self._estimator.estimate_seconds_per_example()
-
-
-class RebalancePolicy:
-    """Decides when measured speeds replace those in use.
-
-    A gain must exceed the noise of the measurement. Small gains are taken ever more rarely, because fixed
-    costs of a forward pass can make two neighbouring splits each look better than the other.
-    """
-
-    def __init__(self) -> None:
-        self._hold, self._next_step = _FIRST_HOLD, 0
-
-    def choose_speeds(
-        self,
-        step: int,
-        speeds: Speeds,
-        times: Mapping[int, ComputeSecondsPerExample],
-        count_rows: Callable[[Speeds], Mapping[int, int]],
-    ) -> Speeds:
-        """Return new speeds with the mean 1 if they shorten a step enough, and otherwise ``speeds``.
-
-        Args:
-            count_rows: a function that returns each worker's rows under given speeds.
-        """
-        if not all(time.seconds for time in times.values()):
-            return speeds
-        mean = fmean(1 / time.seconds for time in times.values())
-        measured = {worker: 1 / time.seconds / mean for worker, time in times.items()}
-        now, then = count_rows(speeds), count_rows(measured)
-        # The gain that remains if both bottlenecks were measured in its favour.
-        gain = max(now[k] * time.seconds / (1 + time.error) for k, time in times.items()) / max(
-            then[k] * time.seconds * (1 + time.error) for k, time in times.items()
+            passes, seconds = self._pending.popleft()
+            self._compute.add_sample(passes.seconds)
+            self._step.add_sample(max(seconds, passes.seconds))  # the host may run ahead of a GPU
+        return WorkerTimes(
+            self._compute.estimate_duration(), self._step.estimate_duration(), len(self._compute)
         )
-        if gain < (_SMALL_GAIN if step >= self._next_step else _LARGE_GAIN):
-            return speeds
-        self._hold = _FIRST_HOLD if gain >= _LARGE_GAIN else min(2 * self._hold, _LONGEST_HOLD)
-        self._next_step = step + self._hold
-        return measured

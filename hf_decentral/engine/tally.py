@@ -81,11 +81,15 @@ class StepStatistics:
         rows: each live worker's rows in the recent steps, if batches are balanced.
         is_balanced: whether batches are being balanced.
         worker_hosts: the host of each worker in ``rows``.
+        equal_share_seconds: each worker's time for an equal share; None unless speeds are measured.
+        single_pass_workers: the workers whose memory holds no second pass.
     """
 
     def __init__(self) -> None:
         self.is_balanced = False
         self.worker_hosts: Sequence[int] = ()
+        self.equal_share_seconds: dict[int, float] | None = None
+        self.single_pass_workers: Sequence[int] = ()
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
         self.link: LinkBandwidth | None = None

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
-from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
+from hf_decentral.engine.tally import HostFaultCounts, StepStatistics, TrainingTotals
 from hf_decentral.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.transport.link_test import LinkBandwidth
 
@@ -34,6 +34,8 @@ class RunSummary:
         equal_reason: why they were not, although the settings ask for it.
         loads: the usual rows of each one's workers, as a multiple of an equal share.
         data_differences: how the machines' data differ.
+        follows_speeds: whether the shares came from measured speeds.
+        memory_full: the hosts or workers whose memory held no second pass.
     """
 
     unit: str
@@ -49,6 +51,22 @@ class RunSummary:
     equal_reason: str = ""
     loads: Mapping[int, float] = field(default_factory=dict)
     data_differences: Sequence[str] = ()
+    follows_speeds: bool = False
+    memory_full: Sequence[int] = ()
+
+
+def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
+    """Compare the hosts by the balancer's times, if it took any: unlike a time per row, they count passes."""
+    if tally.equal_share_seconds is None:
+        return summary
+    seconds: dict[int, float] = {}
+    for worker, own in tally.equal_share_seconds.items():
+        if units[worker] in summary.names:
+            seconds[units[worker]] = max(own, seconds.get(units[worker], 0.0))
+    full = sorted({units[worker] for worker in tally.single_pass_workers} & set(summary.names))
+    return replace(
+        summary, compute_seconds=seconds or summary.compute_seconds, follows_speeds=True, memory_full=full
+    )
 
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
@@ -177,8 +195,9 @@ def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) ->
         return ""
     if metrics["slowest_factor"] < _NOTICEABLE:
         return f"none: the {summary.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
-    name, per_row = summary.names[int(metrics["slowest"])], " for a row" * bool(summary.shares)
-    return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{per_row}"
+    name = summary.names[int(metrics["slowest"])]
+    work = " for an equal share" if summary.follows_speeds else " for a row" * bool(summary.shares)
+    return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{work}"
 
 
 def _describe_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
@@ -186,10 +205,19 @@ def _describe_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) ->
         return summary.equal_reason and f"equal, because {summary.equal_reason}"
     text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
     names = " : ".join(summary.names.get(unit, f"{summary.unit} {unit}") for unit in summary.shares)
-    is_uneven = metrics.get("slowest_factor", 1) >= _NOTICEABLE
-    is_reversed = is_uneven and summary.loads.get(int(metrics["slowest"]), 1) > 1
-    advice = "; the slowest has too many, so try balance=speed" * is_reversed
-    return f"{text} of the rows, for {names}{advice}"
+    return f"{text} of the rows, for {names}{_explain_batch_shares(summary, metrics)}"
+
+
+def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+    if metrics.get("slowest_factor", 1) < _NOTICEABLE:
+        return ""
+    slowest = int(metrics["slowest"])
+    if not summary.follows_speeds:
+        return "; the slowest has too many, so try balance=speed" * (summary.loads.get(slowest, 1) > 1)
+    cure = "try a smaller batch size with more gradient accumulation"
+    if full := [summary.names[unit] for unit in summary.memory_full if unit != slowest]:
+        return f"; no memory for a second pass on {', '.join(full)}, so {cure}"
+    return "; no faster split was found" * (set(summary.loads.values()) == {1})
 
 
 def _describe_host_failures(faults: HostFaultCounts | None) -> str:

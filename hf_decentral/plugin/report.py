@@ -36,7 +36,7 @@ from hf_decentral.engine.progress import transfer_totals
 from hf_decentral.engine.tally import TrainingTotals
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.plugin.data_check import DataCheck
-from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
+from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
@@ -189,7 +189,7 @@ class RunReport:
         from hf_decentral.plugin.balance import add_row_shares
 
         units = self._tally.worker_hosts if run.unit == "host" else self._units
-        return add_row_shares(run, self._tally.rows, units)
+        return add_measured_speeds(add_row_shares(run, self._tally.rows, units), self._tally, units)
 
     @property
     def num_hosts(self) -> int:

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from hf_decentral.balance.speed import ComputeSecondsPerExample, ComputeTimer
+from hf_decentral.balance.speed import ComputeTimer, Duration, WorkerTimes
 
 
 class Event:
@@ -33,14 +33,15 @@ def test_events_are_read_late_and_waits_do_not_count(monkeypatch):
     monkeypatch.setattr(torch.cuda, "Event", Event)
     model, timer = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1)), ComputeTimer(on_gpu=True)
     for _ in range(5):
-        with timer.time_step([model], rows=4):
+        with timer.time_step([model]):
             for _ in range(2):
                 advance(3)
                 timer.exclude_from_timing(advance)(50)  # a gather
                 advance(1)
                 model(torch.ones(2, 2)).sum().backward()
             advance(100)  # the All-Reduce
-        assert timer.estimate_seconds_per_example() == ComputeSecondsPerExample()
+        timer.end_step()
+        assert timer.estimate_times() == WorkerTimes()
     Event.reached = Event.now
-    assert timer.estimate_seconds_per_example() == ComputeSecondsPerExample(2.0, 0.0)
+    assert timer.estimate_times() == WorkerTimes(Duration(8.0), Duration(8.0), 4)
     assert not any(p._post_accumulate_grad_hooks for p in model.parameters())
