@@ -50,9 +50,9 @@ from hf_decentral.files import write_json
 from hf_decentral.text import TextData, load_text
 from hf_decentral.trainer import (
     DecentralizedTrainer,
-    DecentralizedTrainerMixin,
     DecentralizedTrainingArguments,
 )
+from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.transport import messages
 
 OPTIMIZERS: dict[str, Any] = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}
@@ -126,7 +126,9 @@ class EmulatedHost(TrainerCallback):
         self._began = self._seconds = 0.0
         self.hooks = [
             model.transformer.drop.register_forward_hook(self._begin_pass),
-            model.register_forward_hook(lambda *_: self._sleep_until(self._began + self._seconds / 3)),
+            model.transformer.ln_f.register_forward_hook(
+                lambda *_: self._sleep_until(self._began + self._seconds / 3)
+            ),
         ]
 
     def _begin_pass(self, module: nn.Module, inputs: Any, embedded: Tensor) -> None:

@@ -103,3 +103,15 @@ def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
     output = launch(machines, f"{line} --per_device_eval_batch_size 64", gpus="0,1")
     assert "2 workers" in output and "in int4" in output
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
+
+
+def test_a_second_pass_needs_free_memory(python):
+    torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    ended = subprocess.run(
+        [*torchrun, "--nproc-per-node=2", HERE / "second_pass.py"],
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0,1", "GLOO_SOCKET_IFNAME": "lo"},
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
