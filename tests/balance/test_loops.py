@@ -75,7 +75,7 @@ def the_call_alone_measures_speeds(rank):
         for batch in loop.loader:
             loop.step(batch)
             if loop.accelerator.sync_gradients:
-                cases.Clock.now += 8 * rank  # the fast worker has waited for the gradients
+                cases.Clock.now = max(loop.plugin.gather(cases.Clock.now))  # the wait for the gradients
                 loop.accelerator.gather(torch.ones(1))
     assert loop.plugin.report.finish().get("sync_share_0") == (None if rank else 0.25)
 
