@@ -2,22 +2,32 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
 from typing import Any, NamedTuple
 
 from accelerate import Accelerator
 from torch import Tensor, nn
 
 from hf_decentral.balance.agreement import RowAgreement, WorkerSpeedAndLabelCounts
+from hf_decentral.balance.collectives import (
+    CollectiveWatch,
+    PassInterrupted,
+    unmatched_collective_error,
+    wait_until_all_interrupted,
+)
+from hf_decentral.balance.ddp import fill_skipped_gradients, forget_interrupted_pass
+from hf_decentral.balance.losses import EQUAL_PASSES, LabelCounter, SplitRule
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.balance.shares import (
     LossReduction,
-    MicroBatchSplitLimits,
     RowRange,
 )
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.errors import ParameterError
 
 
 class WeightedMicroBatch(NamedTuple):
@@ -27,6 +37,7 @@ class WeightedMicroBatch(NamedTuple):
         weight: the factor by which ``accelerator.backward`` multiplies its loss.
         worker_labels: the labels of the DDP worker that these rows belong to; under gossip, of this one.
         total_labels: the labels of the whole step; under gossip, of this worker.
+        round: the place of its micro-batch among those of that DDP worker.
         is_first: whether a step, or its repetition, begins here.
     """
 
@@ -34,21 +45,23 @@ class WeightedMicroBatch(NamedTuple):
     weight: float
     worker_labels: float
     total_labels: float
+    round: int
     is_first: bool
     is_last: bool
 
 
-class LossInspectionCallbacks(NamedTuple):
-    """What the balancer needs to know about a script's loss.
+class TrainingScript(NamedTuple):
+    """What the balancer needs to know about the code that runs the passes.
 
     Attributes:
-        count_labels: a function that returns the number of labels in collated inputs, or None if it has none.
-        find_split_rule: a function that finds out how micro-batches may be split. It is collective within a
-            launch, and is called only while the shares are unequal.
+        warn: a function that tells the user why the shares stay equal from now on.
+        is_interruptible: whether it catches :class:`PassInterrupted` and asks for the next batch.
     """
 
-    count_labels: Callable[[Any], float | None]
-    find_split_rule: Callable[[GlobalBatchReader, GlobalBatch], MicroBatchSplitLimits]
+    rule: SplitRule
+    count_labels: LabelCounter
+    warn: Callable[[str], None]
+    is_interruptible: bool
 
 
 class BatchBalancer:
@@ -67,15 +80,18 @@ class BatchBalancer:
         accelerator: Accelerator,
         handler: SyncHandler,
         gather: Gather,
-        loss: LossInspectionCallbacks,
+        script: TrainingScript,
         worker: int,
         fixed_speeds: Sequence[float],
     ) -> None:
-        self._accelerator, self._handler, self._gather, self._loss = accelerator, handler, gather, loss
+        self._accelerator, self._handler, self._script = accelerator, handler, script
         self._worker, self.workers = worker, len(fixed_speeds)
         self._is_incomplete = False
         self._agreement = RowAgreement(accelerator, handler, gather, self._count_labels, worker, fixed_speeds)
-        self._live_workers = 0
+        self._agreement.restrict(script.rule.limits)
+        self._live_workers, self._has_ddp_passes = 0, True
+        self._communicates = self._is_interrupted = self._ran_backward = False
+        self._step_began = self._step_seconds = 0.0
         self.labels_by_worker: list[float] = []
 
     def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
@@ -88,27 +104,66 @@ class BatchBalancer:
         """Yield this worker's inputs of a step; the caller runs forward and backward on each. Collective.
 
         Only the last synchronizes gradients. If a host was lost meanwhile, the gradients are zeroed, and the
-        step begins again with that host's rows shared among the others.
+        step begins again with that host's rows shared among the others. It also begins again, with DDP's
+        passes, if all workers were about to communicate in unequal ones.
         """
-        if not self._live_workers:
-            self._agreement.restrict(self._loss.find_split_rule(reader, step))
+        sizes = step.micro_batch_sizes
         while True:
             reports = self._agreement.agree(reader, step)
             self.labels_by_worker = [sum(report.labels) for report in reports]
-            self._live_workers = len(self._agreement.get_assignment(step.micro_batch_sizes))
-            with self._agreement.measure_passes(step.micro_batch_sizes, models):
+            self._begin_passes(sizes)
+            with self._agreement.measure_passes(sizes, models):
                 for batch in self._iterate_weighted_batches(reader, step, reports):
                     with self._patch_backward_and_grad_sync(batch, models):
                         yield batch
-            if not self._is_incomplete:
+                    if self._is_interrupted:
+                        forget_interrupted_pass(models)
+                        break
+                    self._check_backward_ran()
+            self._step_seconds = time.monotonic() - self._step_began
+            if self._communicates:
+                self._agreement.restrict(EQUAL_PASSES)
+            if not (self._is_incomplete or self._is_interrupted):
                 break
-            for optimizer in self._handler.optimizers:
-                optimizer.zero_grad()
-        self._agreement.finish_step(step.micro_batch_sizes)
+            for owner in (*self._handler.optimizers, *models):
+                owner.zero_grad()
+        self._agreement.finish_step(sizes)
+
+    def _begin_passes(self, sizes: Sequence[int]) -> None:
+        assignment = self._agreement.get_assignment(sizes).values()
+        self._live_workers, self._step_began = len(assignment), time.monotonic()
+        self._has_ddp_passes = len(set(map(len, assignment))) == 1 and all(
+            rows.size == sizes[rows.batch] for ranges in assignment for rows in ranges
+        )
+        self._is_incomplete = self._is_interrupted = self._communicates = False
+
+    def _check_backward_ran(self) -> None:
+        if not self._ran_backward:
+            raise ParameterError(
+                "a balanced micro-batch ended without accelerator.backward()",
+                "that call weights each batch's loss by its share of the step",
+                "call it for every batch and evaluate with another loader, or give balance=equal",
+            )
+
+    def _handle_collective(self, batch: WeightedMicroBatch, name: str) -> None:
+        """Let a script's collective run if all workers have DDP's passes, and keep to those from now on."""
+        if self._agreement.limits.lockstep:
+            return
+        if not self._has_ddp_passes:
+            if batch.is_last and not self._script.is_interruptible:
+                return  # a loop may communicate under `if accelerator.sync_gradients:`
+            seconds = max(self._step_seconds, time.monotonic() - self._step_began)
+            if not (self._script.is_interruptible and wait_until_all_interrupted(seconds)):
+                raise unmatched_collective_error(name)
+            self._is_interrupted = True
+        self._communicates = True
+        self._script.warn(f"the script communicates ({name}) inside a pass, not between steps")
+        if self._is_interrupted:
+            raise PassInterrupted
 
     def _count_labels(self, step: GlobalBatch, rows: RowRange) -> float:
-        count = 0 if rows.is_padding else self._loss.count_labels(step.loaded[rows])
-        return rows.size if count is None else count
+        count = 0 if rows.is_padding else self._script.count_labels(step.loaded[rows])
+        return rows.size if count is None else float(count)
 
     def _iterate_weighted_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerSpeedAndLabelCounts]
@@ -131,7 +186,7 @@ class BatchBalancer:
                 reader.load_missing_row_ranges(step, [rows])
             first = rows.batch // accumulation * accumulation
             own = sum(labels if is_local else labels[first : first + accumulation])
-            place = index == 0, index == len(ranges) - 1
+            place = rows.batch - first, index == 0, index == len(ranges) - 1
             yield WeightedMicroBatch(step.loaded[rows], scale * weight, own, sum(labels), *place)
 
     def _compute_loss_weight(self, step: GlobalBatch, rows: RowRange, labels: Sequence[float]) -> float:
@@ -154,17 +209,24 @@ class BatchBalancer:
     ) -> Iterator[None]:
         """Make the Accelerator weight a batch's loss, and synchronize only after the last batch."""
         accelerator, backward = self._accelerator, self._accelerator.backward
+        watch = CollectiveWatch(partial(self._handle_collective, batch))
 
-        def weighted_backward(loss: Tensor, **kwargs: Any) -> None:
-            backward(loss if batch.weight == 1 else loss * batch.weight, **kwargs)
+        def weighted_backward(loss: Tensor, **kwargs: object) -> None:
+            watch.stop()  # the plugin's own collectives follow
+            loss, self._ran_backward = loss if batch.weight == 1 else loss * batch.weight, True
             if not batch.is_last:
+                with loss.register_hook(lambda _: watch.start()):
+                    backward(loss, **kwargs)
                 return
+            is_ddp = self._has_ddp_passes and self._live_workers == self.workers
+            with nullcontext() if is_ddp else fill_skipped_gradients(loss, models):
+                backward(loss, **kwargs)
             self._agreement.timer.stop()
             if self._handler.discard_gradients_if_worker_lost(self._live_workers):
                 self._is_incomplete = True
                 accelerator.gradient_state._set_sync_gradients(False)  # so that a loop takes no step
 
-        self._is_incomplete = False
+        self._ran_backward = False
         accelerator.gradient_state._set_sync_gradients(batch.is_last)
         gather = self._agreement.timer.exclude_from_timing(accelerator.gather)
         with ExitStack() as stack:
@@ -175,11 +237,16 @@ class BatchBalancer:
                     accelerator, backward=weighted_backward, gather=gather, _do_sync=lambda: None
                 )
             )
+            for gossip in self._handler.handles:  # the order cta averages in a step's first forward pass
+                average = watch.pause()(gossip.average_with_neighbours)
+                stack.enter_context(temporarily_set_attributes(gossip, average_with_neighbours=average))
+            stack.callback(watch.stop)
+            watch.start()
             yield
 
 
 @contextmanager
-def temporarily_set_attributes(target: object, **methods: Any) -> Iterator[None]:
+def temporarily_set_attributes(target: object, **methods: object) -> Iterator[None]:
     """Set attributes on one instance inside the context."""
     before = {name: vars(target)[name] for name in methods if name in vars(target)}
     vars(target).update(methods)

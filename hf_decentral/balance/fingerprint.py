@@ -57,6 +57,13 @@ def compute_tokenizer_checksum(*owners: object) -> int | None:
     return None
 
 
+def compute_rows_checksum(rows: object) -> int:
+    """Return a checksum of the whole content of rows that are loaded already."""
+    checksum = _LoadedRowsChecksum()
+    checksum.add(rows)
+    return checksum.state.intdigest()
+
+
 def _count_rows(value: object) -> int | None:
     with suppress(TypeError, NotImplementedError, OverflowError):
         if isinstance(value, Sized) and not isinstance(value, IterableDataset):
@@ -154,6 +161,11 @@ class _Checksum:
             self.add([getattr(value, field.name, None) for field in fields(value)])
         elif hasattr(type(value), "to_numpy"):
             self.add(value.to_numpy())
+        else:
+            self._add_other(value)
+
+    def _add_other(self, value: object) -> None:
+        """Skip an object of another type, since reading it may open a file."""
 
     def _add_arrow(self, array: pa.Array) -> None:
         if isinstance(array, pa.ExtensionArray):
@@ -166,3 +178,8 @@ class _Checksum:
             self._add_arrow(array.flatten())
         else:
             self.add(array.to_numpy(zero_copy_only=False))
+
+
+class _LoadedRowsChecksum(_Checksum):
+    def _add_other(self, value: object) -> None:
+        self.add(np.asarray(value) if hasattr(type(value), "__array_interface__") else repr(value))

@@ -6,7 +6,6 @@ A *round* holds one micro-batch for each worker.
 from __future__ import annotations
 
 import math
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, cycle, islice, tee
 from typing import Any
@@ -16,6 +15,7 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher
 from accelerate.utils import recursively_apply, synchronize_rng_states
 from torch import Tensor
 
+from hf_decentral.balance.fingerprint import compute_rows_checksum
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.log import warn_once
 from hf_decentral.seeding import iterate_with_own_seed
@@ -49,7 +49,7 @@ def iterate_sampler_batches_by_worker(loader: Any, epoch: int, gather: Gather) -
         if hasattr(sampler, "set_epoch"):
             sampler.set_epoch(epoch)
         first = list(islice(batches := map(list, order), _COMPARED_BATCHES))
-        if len(set(gather(_compute_checksum(first)))) == 1:
+        if len(set(gather(compute_rows_checksum(first)))) == 1:
             break
     else:
         raise CannotBalanceError("the workers' samplers draw different rows")
@@ -98,7 +98,7 @@ def iterate_stream_batches_by_worker(
         first = next(rounds, [])
     except OSError:
         pass  # under DDP only worker 0 needs the files; its loader reports the error if it lacks them
-    if len(set(gather(_compute_checksum(first[:1] + first[-1:])))) > 1 or not first:
+    if len(set(gather(compute_rows_checksum(first)))) > 1 or not first:
         raise CannotBalanceError("the workers' streams do not begin with the same rows")
     for rows in chain([first], rounds):
         if len(rows) == size * workers or not loader.drop_last:
@@ -111,7 +111,7 @@ def iterate_until_any_stream_ends(steps: Iterator[list[Rows]], gather: Gather) -
     """Yield a stream's steps until one worker's has ended, and warn if they differ. Collective."""
     while True:
         step = next(steps, [])
-        every = gather((len(step), _compute_checksum(step and step[-1][-1])))
+        every = gather((len(step), compute_rows_checksum(step)))
         if len(set(every)) > 1:
             warn_once(
                 "balance: the workers' streams have begun to differ, so rows may be repeated or left out. "
@@ -149,10 +149,6 @@ def _restore_tensors(rows: Rows) -> Any:
 
 def _agree_on_epoch_seed(epoch: int, gather: Gather) -> int:
     return int(gather(torch.initial_seed() % 2**32)[0] + epoch)
-
-
-def _compute_checksum(value: object) -> int:
-    return zlib.crc32(repr(value).encode(errors="replace"))
 
 
 def iterate_in_chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:

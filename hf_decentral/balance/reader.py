@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from accelerate.data_loader import (
     DataLoaderShard,
     IterableDatasetShard,
 )
+from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from hf_decentral.balance.order import (
@@ -60,9 +61,16 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
 
     def __getitem__(self, request: tuple[list[Rows], Sequence[RowRange]]) -> GlobalBatch:
         batches, ranges = request
-        return GlobalBatch(
-            batches, {r: self._collate_rows(batches[r.batch][r.start : r.stop]) for r in ranges}
-        )
+        return GlobalBatch(batches, {r: self._collate_range(batches[r.batch], r) for r in ranges})
+
+    def _collate_range(self, rows: Rows, part: RowRange) -> Any:
+        inputs = self._collate_rows(rows[part.start : part.stop])
+        if part.size < len(rows) and _is_padded_text(inputs, part.size):
+            # Pad as DDP does: padding on the left shifts positions, and padding may have labels.
+            whole = self._collate_rows(rows)
+            if _is_padded_text(whole, len(rows)):
+                inputs.update({name: x[part.start : part.stop] for name, x in whole.items()})
+        return inputs
 
     def _collate_rows(self, rows: Rows) -> Any:
         if not isinstance(self._dataset, IterableDataset):
@@ -80,6 +88,15 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._dataset, name, value)
+
+
+def _is_padded_text(inputs: object, rows: int) -> bool:
+    """Return whether collated inputs hold tokens, and only tensors with one entry for each row."""
+    return (
+        isinstance(inputs, MutableMapping)
+        and "input_ids" in inputs
+        and all(isinstance(x, Tensor) and x.shape[:1] == (rows,) for x in inputs.values())
+    )
 
 
 def _return_unchanged(item: Any) -> Any:

@@ -140,6 +140,11 @@ class Settings:
         "Share of a step by which weights lead the optimizer under All-Reduce. Default: 0.5 below 4 bits.",
         parse=parse_share,
     )
+    balance_loss: str | None = option(
+        "What your own loss is, so that balance may split micro-batches: sum (also if divided by "
+        "num_items_in_batch), mean_over_labels or mean_over_rows; other keeps them whole.",
+        parse=make_choice_parser(lambda: ("sum", "mean_over_labels", "mean_over_rows", "other")),
+    )
 
     @cached_property
     def strategy(self) -> SyncStrategy:
@@ -197,6 +202,7 @@ class SettingsKwargs(TypedDict, total=False):
     slots: int | None
     join_timeout: float | None
     balance: str | Sequence[float] | None
+    balance_loss: str | None
 
 
 FIELDS = {field.name: field for field in fields(Settings) if field.metadata}

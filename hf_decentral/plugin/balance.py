@@ -6,39 +6,86 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import count
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import torch
+from accelerate import Accelerator
+from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
-from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
+from transformers import PreTrainedModel
 
 from hf_decentral.balance.balancer import (
     BatchBalancer,
-    LossInspectionCallbacks,
+    TrainingScript,
     WeightedMicroBatch,
     temporarily_set_attributes,
 )
-from hf_decentral.balance.losses import contains_module_of_type, count_labels, find_min_trainable_batch_size
+from hf_decentral.balance.heads import explain_unknown_loss, unwrap_to_head
+from hf_decentral.balance.losses import (
+    LabelCounter,
+    SplitRule,
+    choose_split_rule,
+    count_labels,
+    has_causal_lm_loss,
+)
 from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
-from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits, summarize_row_shares_by_host
+from hf_decentral.balance.shares import LossReduction, summarize_row_shares_by_host
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.config.settings import Settings
 from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.config.values import EQUAL, SPEED
+from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.errors import ParameterError
+from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary
 
-Plugin = Any  # the DecentralizedPlugin, which imports this module
-_COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "save_state")
+_COLLECTIVES = ("wait_for_everyone", "save_state")
 _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 
 
+class _Report(Protocol):
+    data: DataCheck
+
+    def warn_of_balancing_fallback(self, reason: str) -> None: ...
+
+
+class Plugin(Protocol):
+    """What balancing uses of the DecentralizedPlugin, which imports this module."""
+
+    settings: Settings
+
+    @property
+    def accelerator(self) -> Accelerator:
+        """The Accelerator that it is attached to."""
+
+    @property
+    def handler(self) -> SyncHandler:
+        """What synchronizes the workers."""
+
+    @property
+    def report(self) -> _Report:
+        """The run's report."""
+
+    @property
+    def gossips(self) -> bool:
+        """Whether workers average parameters."""
+
+    @property
+    def processes(self) -> int:
+        """The number of processes in this launch."""
+
+    def shard(self, dataset: DataLoader[object]) -> DataLoader[object]:
+        """Return this host's share of a loader."""
+
+
 def create_batch_balancer(
-    plugin: Plugin, loader: Any, gather: Gather, loss: LossInspectionCallbacks
+    plugin: Plugin, loader: DataLoader[object], gather: Gather, script: TrainingScript, accumulation: int
 ) -> tuple[BatchBalancer, GlobalBatchReader]:
     """Return the balancer of a run whose models are prepared, and a reader of its loader. Collective.
 
@@ -67,8 +114,26 @@ def create_batch_balancer(
     worker = (settings.slot or 0) * processes + accelerator.process_index
     speeds = _parse_fixed_worker_speeds(settings.balance, hosts)
     reader = GlobalBatchReader(loader, len(hosts), gather)
+    if len(set(gather(int(script.rule.limits.reduction)))) > 1:
+        raise CannotBalanceError("the workers have different losses, or different values of balance_loss")
+    _announce_split_rule(plugin, script.rule, accumulation)
     handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
-    return BatchBalancer(accelerator, handler, gather, loss, worker, speeds), reader
+    return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
+
+
+def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int) -> None:
+    """Say what limits the shares and what would allow more; raise CannotBalanceError if nothing can move."""
+    if not rule.reason:
+        return
+    if accumulation > 1 and not rule.limits.lockstep:
+        advice = rule.advice and f" To split them, {rule.advice}."
+        warn_once(f"balance: only whole micro-batches are shared out, because {rule.reason}.{advice}")
+        return
+    advice = ", or ".join(filter(None, ("give gradient_accumulation_steps of 2 or more", rule.advice)))
+    reason = rule.reason if rule.limits.lockstep else f"{rule.reason}. To balance, {advice}"
+    if not plugin.settings.slots:  # with a lighthouse, survivors still take a lost host's micro-batches
+        raise CannotBalanceError(reason)
+    plugin.report.warn_of_balancing_fallback(reason)
 
 
 def is_training_alone(plugin: Plugin) -> bool:
@@ -105,11 +170,11 @@ class BalancedLoader:
         loader: the prepared loader, whose length and order it keeps.
     """
 
-    def __init__(self, plugin: Plugin, loader: Any, count: Callable[[Any], float] | None = None) -> None:
+    def __init__(self, plugin: Plugin, loader: DataLoaderShard, count: LabelCounter | None = None) -> None:
         self._plugin, self.loader, self._epoch = plugin, loader, 0
-        self._loss = LossInspectionCallbacks(count or self._count_labels, self._find_split_rule)
+        self._count = count
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
-        self._is_equal = self._shifts_labels = False
+        self._is_equal = False
 
     def __len__(self) -> int:
         return len(self.loader)
@@ -162,12 +227,9 @@ class BalancedLoader:
         self, epoch: int, skip: int, accumulation: int, prefetch: bool = True
     ) -> Iterator[GlobalBatch]:
         plugin = self._plugin
-        self._shifts_labels = any(map(_has_causal_lm_loss, plugin.handler.models))
         try:
             if not self._is_equal:
-                self._started = self._started or create_batch_balancer(
-                    plugin, self.loader, plugin.handler.gather, self._loss
-                )
+                self._started = self._started or self._create_batch_balancer()
                 balancer, reader = self._started
                 predict = balancer.get_own_row_ranges if prefetch else lambda sizes: []
                 yield from reader.iterate_global_batches(epoch, skip, accumulation, predict)
@@ -185,24 +247,20 @@ class BalancedLoader:
                 yield send_to_device(batch.inputs, accelerator.device, non_blocking=True)
             guard.check()
 
-    def _count_labels(self, inputs: Any) -> float | None:
-        return count_labels(inputs, self._shifts_labels)
-
-    def _find_split_rule(self, reader: GlobalBatchReader, step: GlobalBatch) -> MicroBatchSplitLimits:
-        models = self._plugin.handler.models
-        lockstep = contains_module_of_type(models, nn.SyncBatchNorm)
-        return MicroBatchSplitLimits(
-            LossReduction.MEAN_OVER_LABELS, find_min_trainable_batch_size(models), lockstep
+    def _create_batch_balancer(self) -> tuple[BatchBalancer, GlobalBatchReader]:
+        plugin, models = self._plugin, self._plugin.handler.models
+        # The call of plugin.balance declares a mean for the loop's own loss, but not for one of transformers.
+        pretrained = [model for model in models if isinstance(unwrap_to_head(model)[-1], PreTrainedModel)]
+        unknown = "" if self._count else next(filter(None, map(explain_unknown_loss, pretrained)), "")
+        rule = choose_split_rule(
+            models, plugin.settings.balance_loss, unknown or LossReduction.MEAN_OVER_LABELS
         )
-
-
-def _has_causal_lm_loss(model: nn.Module) -> bool:
-    """Return whether the outermost transformers model in ``model`` is a causal language model."""
-    inner: Any = next((m for m in model.modules() if hasattr(type(m), "loss_function")), None)
-    if inner is None or getattr(inner.config, "is_encoder_decoder", False):
-        return False
-    kind = getattr(inner, "loss_type", None)  # without one, transformers falls back on the causal loss
-    return LOSS_MAPPING.get(kind) is ForCausalLMLoss if kind else bool(inner.can_generate())
+        counter = self._count or partial(count_labels, skip_first_label=any(map(has_causal_lm_loss, models)))
+        script = TrainingScript(
+            rule, counter, plugin.report.warn_of_balancing_fallback, is_interruptible=False
+        )
+        accumulation = plugin.accelerator.gradient_accumulation_steps
+        return create_batch_balancer(plugin, self.loader, plugin.handler.gather, script, accumulation)
 
 
 class _MicroBatchLoopChecker:
@@ -214,17 +272,17 @@ class _MicroBatchLoopChecker:
             plugin.handler.optimizers,
             batch,
         )
-        self._after_backward: list[Any] | None = None
+        self._after_backward: list[object] | None = None
 
-    def make_accelerator_overrides(self) -> dict[str, Any]:
+    def make_accelerator_overrides(self) -> dict[str, object]:
         """Return methods for the Accelerator that clip and communicate only at the end of a step."""
         accelerator, backward = self._accelerator, self._accelerator.backward
 
-        def record_backward(loss: Tensor, **kwargs: Any) -> None:
+        def record_backward(loss: Tensor, **kwargs: object) -> None:
             backward(loss, **kwargs)
             self._after_backward = self._snapshot_gradients_and_rates()
 
-        def clip_at_end(clip: Callable[..., Any]) -> Callable[..., Any]:
+        def clip_at_end(clip: Callable[..., object]) -> Callable[..., object]:
             return lambda *args, **kw: clip(*args, **kw) if accelerator.sync_gradients else torch.zeros(())
 
         clips = {name: clip_at_end(getattr(accelerator, name)) for name in _CLIPPING}
@@ -233,21 +291,15 @@ class _MicroBatchLoopChecker:
         }
         return {"backward": record_backward, **clips, **refused}
 
-    def _snapshot_gradients_and_rates(self) -> list[Any]:
+    def _snapshot_gradients_and_rates(self) -> list[object]:
         groups = [] if self._batch.is_last else [g for o in self._optimizers for g in o.param_groups]
         firsts = [p for group in groups for p in group["params"][:4]]
         rates = [group.get("lr") for group in groups]
         return rates + [(p._version, None if p.grad is None else p.grad._version) for p in firsts]
 
     def check(self) -> None:
-        """Raise a ParameterError if the loop skipped backward, or changed what only a whole step may."""
-        if self._after_backward is None:
-            raise ParameterError(
-                "the loop asked plugin.balance() for a batch without accelerator.backward() on the last one",
-                "that call weights each batch's loss by its share of the step",
-                "call accelerator.backward(loss) for every batch, and evaluate with another loader",
-            )
-        if self._after_backward != self._snapshot_gradients_and_rates():
+        """Raise a ParameterError if the loop changed what only a whole step may."""
+        if self._after_backward not in (None, self._snapshot_gradients_and_rates()):
             raise ParameterError(
                 "gradients, weights or the learning rate changed between the micro-batches of a step",
                 "with plugin.balance() workers get unequally many, and only the last one ends the step",
@@ -256,7 +308,7 @@ class _MicroBatchLoopChecker:
             )
 
 
-def _refuse_collective(name: str, *args: Any, **kwargs: Any) -> NoReturn:
+def _refuse_collective(name: str, *args: object, **kwargs: object) -> NoReturn:
     raise ParameterError(
         f"accelerator.{name}() was called between the micro-batches of a step",
         "with plugin.balance() workers get unequally many, so they would not call it equally often",
@@ -265,8 +317,8 @@ def _refuse_collective(name: str, *args: Any, **kwargs: Any) -> NoReturn:
 
 
 def make_speed_balanced_loader(
-    plugin: Plugin, loader: Any, count_labels: Callable[[Any], float] | None
-) -> Any:
+    plugin: Plugin, loader: DataLoader[object], count_labels: LabelCounter | None
+) -> DataLoader[object] | BalancedLoader:
     """Prepare a loader if necessary, and wrap it unless the run has one worker or asks for equal shares."""
     settings = plugin.settings
     if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):

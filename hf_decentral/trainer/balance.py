@@ -6,25 +6,52 @@ placeholders, and the last one runs all of this worker's micro-batches.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from functools import partial
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+from transformers import Trainer
+from transformers.trainer_utils import TrainOutput
 
-from hf_decentral.balance.balancer import BatchBalancer, LossInspectionCallbacks, WeightedMicroBatch
+from hf_decentral.balance.balancer import BatchBalancer, TrainingScript, WeightedMicroBatch
+from hf_decentral.balance.collectives import PassInterrupted
+from hf_decentral.balance.losses import SplitRule
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
+from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
     is_training_alone,
 )
-from hf_decentral.trainer.loss_trial import TrainerLossInspector, check_training_step_not_overridden
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.consensus import WorkerMetrics
+from hf_decentral.trainer.known_loss import TrainerLoss
+from hf_decentral.trainer.sft_metrics import DeferredSftMetrics, SftTrainer
 
-Method = Callable[..., Any]
+_Samples = tuple[Sequence[object], Tensor | int | None]
+_WRAPPED = (
+    "_run_epoch",
+    "get_batch_samples",
+    "training_step",
+    "_maybe_log_save_evaluate",
+    "_finalize_training",
+)
+
+if TYPE_CHECKING:
+
+    class _MixedTrainer(Trainer):
+        """What this module uses of DecentralizedTrainerMixin, which imports it."""
+
+        plugin: DecentralizedPlugin
+        model: nn.Module
+        _worker_metrics: WorkerMetrics
+        _make_desync_detecting_gather: Callable[[str], Gather]
 
 
 class MicroBatchPlaceholder(dict[str, Tensor]):
@@ -39,21 +66,21 @@ class BalancedTrainerPatches:
     Each wrapper is named after the method that it wraps, and takes that method as its first argument.
     """
 
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._loader: Any = None
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = cast("_MixedTrainer", trainer)
+        self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
-        self._loss = TrainerLossInspector(trainer)
-        for name in ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training"):
+        self._metrics: DeferredSftMetrics | None = None
+        for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
-    def _run_epoch(self, run_epoch: Method, **loop: Any) -> None:
+    def _run_epoch(self, run_epoch: Callable[..., None], **loop: Any) -> None:
         """Train an epoch, reading whole steps in place of the loader that the Trainer has prepared."""
         args = self._trainer.args
         if loop["train_dataloader"] is not self._loader:
             self._loader = loop["train_dataloader"]
-            self._started = self._create_batch_balancer()
+            self._started = self._create_batch_balancer(loop["train_dataloader"])
         resumes = loop["epoch"] == loop["epochs_trained"] and loop["resume_from_checkpoint"] is not None
         skip = loop["steps_trained_in_current_epoch"] if resumes and not args.ignore_data_skip else 0
         if self._started is not None:
@@ -67,20 +94,30 @@ class BalancedTrainerPatches:
         finally:
             self._steps = None  # ends the loader's processes
 
-    def _create_batch_balancer(self) -> tuple[BatchBalancer, GlobalBatchReader] | None:
+    def _create_batch_balancer(
+        self, loader: DataLoader[object]
+    ) -> tuple[BatchBalancer, GlobalBatchReader] | None:
         trainer = self._trainer
         if is_training_alone(trainer.plugin):
             return None
         try:
-            check_training_step_not_overridden(trainer)
+            self._loss = loss = TrainerLoss(trainer, trainer.model, trainer.plugin.settings.balance_loss)
+            rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
+            if trainer._train_batch_size == accumulation == 1 and not rule.reason:
+                rule = SplitRule(rule.limits, "a worker has only one row in a step")
+            gather = trainer._make_desync_detecting_gather("the metrics of SFTTrainer")
+            self._metrics = DeferredSftMetrics(cast(SftTrainer, trainer), gather) if loss.is_sft else None
+            warn = trainer.plugin.report.warn_of_balancing_fallback
+            script = TrainingScript(rule, loss.count_labels, warn, is_interruptible=True)
             gather = trainer._make_desync_detecting_gather("the next batches of the data")
-            loss = LossInspectionCallbacks(self._loss.count_labels, self._loss.find_split_rule)
-            return create_batch_balancer(trainer.plugin, self._loader, gather, loss)
+            return create_batch_balancer(trainer.plugin, loader, gather, script, accumulation)
         except CannotBalanceError as reason:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
 
-    def _get_batch_samples(self, original: Method, iterator: Any, number: int, device: Any) -> Any:
+    def _get_batch_samples(
+        self, original: Callable[..., _Samples], iterator: Iterator[object], number: int, device: torch.device
+    ) -> _Samples:
         """Return ``number`` placeholders for the next step, or none at the end of a stream."""
         try:
             step = None if self._steps is None else next(self._steps, None)
@@ -100,7 +137,14 @@ class BalancedTrainerPatches:
     def _get_main_input_name(self) -> str:
         return getattr(self._trainer.model, "main_input_name", "input_ids")
 
-    def _training_step(self, original: Method, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+    def _training_step(
+        self,
+        original: Callable[..., Tensor],
+        model: nn.Module,
+        inputs: object,
+        *args: object,
+        **kwargs: object,
+    ) -> Tensor:
         """Run this worker's micro-batches at a step's last placeholder, and return their weighted loss."""
         if not isinstance(inputs, MicroBatchPlaceholder) or self._started is None:
             return original(model, inputs, *args, **kwargs)
@@ -109,22 +153,36 @@ class BalancedTrainerPatches:
         if inputs.step is None:
             return zero
         trainer.current_gradient_accumulation_steps = len(inputs.step.batches) // balancer.workers
-        computed: list[Any] = []
+        computed: list[Mapping[str, Tensor]] = []
         for batch in balancer.iterate_batches(reader, inputs.step, [model]):
             if batch.is_first:
                 total, computed = zero, []
-            loss = original(model, batch.inputs, self._compute_num_items_in_batch(batch))
-            if batch.weight:
-                total = total + batch.weight * loss
-                computed.append(batch.inputs)
+            step, metrics = trainer.state.global_step, self._metrics
+            with suppress(PassInterrupted), metrics.record_pass(step, batch) if metrics else nullcontext():
+                loss = original(model, batch.inputs, self._compute_num_items_in_batch(batch))
+                if batch.weight:
+                    total = total + batch.weight * loss
+                    computed.append(batch.inputs)
         inputs.update(_concatenate_inputs(computed, (self._get_main_input_name(), "attention_mask")))
         if not trainer.plugin.handler.replicas_differ and not trainer.plugin.settings.slots:
             trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
         return total
 
-    def _finalize_training(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _maybe_log_save_evaluate(
+        self, original: Callable[..., None], *args: object, **kwargs: object
+    ) -> None:
+        control = self._trainer.control
+        if self._metrics and (control.should_log or control.should_evaluate):
+            self._metrics.flush()
+        original(*args, **kwargs)
+
+    def _finalize_training(
+        self, original: Callable[..., TrainOutput], *args: object, **kwargs: object
+    ) -> TrainOutput:
         """Finish training; ``train_loss`` needs the workers' mean, as each loss is weighted by its share."""
         trainer = self._trainer
+        if self._metrics:
+            self._metrics.flush()
         if self._started is not None and not trainer.plugin.handler.replicas_differ:
             gathered = trainer._make_desync_detecting_gather("the end of training")(trainer._tr_loss.item())
             trainer._tr_loss.fill_(fmean(gathered))
@@ -135,10 +193,10 @@ class BalancedTrainerPatches:
         args, slots = self._trainer.args, self._trainer.plugin.settings.slots or 1
         # The Trainer multiplies the loss only by the processes of its own launch.
         count = batch.total_labels / slots if args.average_tokens_across_devices else batch.worker_labels
-        return torch.full((), count, device=args.device) if self._loss.uses_num_items else None
+        return torch.full((), count or 1.0, device=args.device) if self._loss.uses_num_items else None
 
 
-def _concatenate_inputs(batches: list[Any], names: tuple[str, ...]) -> dict[str, Tensor]:
+def _concatenate_inputs(batches: list[Mapping[str, Tensor]], names: tuple[str, ...]) -> dict[str, Tensor]:
     first = batches[0] if batches and isinstance(batches[0], Mapping) else {}
     names = tuple(name for name in names if isinstance(first.get(name), Tensor))
     return {name: torch.cat([batch[name].flatten() for batch in batches]) for name in names}

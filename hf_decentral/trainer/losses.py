@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import Any
 
 from transformers import Trainer
@@ -37,9 +36,7 @@ def warn_if_loss_scaled_by_world_size(trainer: Any) -> None:
 
 
 def ignores_num_items_in_batch(model: Any) -> bool:
-    """Return whether a model's ``forward`` seems to ignore ``num_items_in_batch``, as in BERT and T5."""
-    try:
-        source = inspect.getsource(type(model).forward)
-    except (OSError, TypeError):
-        return False
-    return "Loss(" in source and "num_items_in_batch" not in source and "loss_function(" not in source
+    """Return whether a model is known to ignore ``num_items_in_batch``, as BERT and T5 do."""
+    from hf_decentral.balance.heads import Divisor, find_divisor
+
+    return find_divisor(model) is Divisor.LABELS

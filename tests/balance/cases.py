@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import torch
 from torch import nn
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import Dataset, IterableDataset, default_collate
 
 from hf_decentral.transport import stopwatch
@@ -76,6 +77,8 @@ class Clock:
 
 
 class MeanOverLabels(nn.Module):
+    declared = "mean_over_labels"
+
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
@@ -93,6 +96,8 @@ class MeanOverLabels(nn.Module):
 
 
 class SumOverLabels(MeanOverLabels):
+    declared = "sum"
+
     def forward(self, input_ids, labels, row, num_items_in_batch=None, **kwargs):
         loss = functional.cross_entropy(self.predict(input_ids, row), labels, reduction="sum")
         return {"loss": loss / num_items_in_batch}
@@ -106,18 +111,24 @@ class IgnoresTheCount(MeanOverLabels):
 
 
 class MeanOverRows(MeanOverLabels):
+    declared = "mean_over_rows"
+
     def forward(self, input_ids, labels, row):
         losses = functional.cross_entropy(self.predict(input_ids, row), labels, reduction="none")
         return {"loss": (losses.sum(1) / labels.ne(-100).sum(1)).mean()}
 
 
 class InBatchNegatives(MeanOverLabels):
+    declared = None
+
     def forward(self, input_ids, labels, row):
         points = self.predict(input_ids, row)[:, :, 0]
         return {"loss": functional.cross_entropy(points @ input_ids[:, :3].T, torch.arange(len(row)))}
 
 
 class GatheredNegatives(MeanOverLabels):
+    declared = None
+
     def forward(self, input_ids, labels, row):
         every = [torch.empty_like(input_ids) for _ in range(torch.distributed.get_world_size())]
         torch.distributed.all_gather(every, input_ids)
@@ -126,12 +137,16 @@ class GatheredNegatives(MeanOverLabels):
 
 
 class WeightedClasses(MeanOverLabels):
+    declared = None
+
     def forward(self, input_ids, labels, row):
         logits, rare = self.predict(input_ids, row)[:, :, 0], (row % 10 == 0).long()
         return {"loss": functional.cross_entropy(logits, rare, torch.tensor([1.0, 9.0, 1.0]))}
 
 
 class GradientPenalty(MeanOverLabels):
+    declared = None
+
     def forward(self, input_ids, labels, row):
         loss = super().forward(input_ids.requires_grad_(), labels, row)["loss"]
         return {"loss": loss + torch.autograd.grad(loss, input_ids, create_graph=True)[0].square().sum()}
@@ -141,3 +156,39 @@ class Normalized(MeanOverLabels):
     def __init__(self):
         super().__init__()
         self.net.insert(1, nn.BatchNorm1d(8))
+
+
+class RatedRows(MeanOverLabels):
+    """Only some rows have a target, and no label says so."""
+
+    declared = None
+
+    def forward(self, input_ids, labels, row):
+        each, known = self.predict(input_ids, row).square().mean((1, 2)), labels[:, 1] >= 0
+        return {"loss": (each * known).sum() / known.sum()}
+
+
+class Branched(MeanOverLabels):
+    """As a vision tower that rows of text skip, under reentrant checkpointing."""
+
+    def __init__(self):
+        super().__init__()
+        self.tower = nn.Linear(4, 4)
+
+    def predict(self, x, row):
+        if (has_image := row % 4 == 0).any():
+            x = x + has_image[:, None] * checkpoint(self.tower, x.requires_grad_(), use_reentrant=True)
+        return super().predict(x, row)
+
+
+class LongRows(IterableDataset):
+    """Rows that differ only in their middle, in another order on worker 1."""
+
+    def __iter__(self):
+        for row in range(60)[:: -1 if torch.distributed.get_rank() else 1]:
+            yield {**Rows()[1], "input_ids": functional.pad(torch.full((4,), row / 60), (510, 510))}
+
+
+class ReadsTheMiddle(MeanOverLabels):
+    def predict(self, x, row):
+        return super().predict(x[:, 510:514], row)

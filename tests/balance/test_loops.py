@@ -87,7 +87,8 @@ def loops_that_would_go_wrong_are_stopped(rank):
             [mistake(loop, batch) for batch in loop.loader]
 
     check(lambda loop, batch: loop.model(**batch)["loss"].backward(), "accelerator.backward")
-    check(lambda loop, batch: loop.accelerator.gather_for_metrics(torch.ones(1)), "accelerator.gather")
+    check(lambda loop, batch: loop.accelerator.gather_for_metrics(torch.ones(1)), "balance=equal")
+    check(lambda loop, batch: torch.distributed.barrier(), "balance=equal")
     for change in (
         lambda loop: loop.model.zero_grad(),
         lambda loop: torch.nn.utils.clip_grad_norm_(loop.model.parameters(), 0.1),

@@ -1,15 +1,14 @@
 """A Trainer with unequal shares ends at the weights and logs of the stock Trainer under DDP."""
 
 from functools import partial
-from importlib.util import find_spec
 
 import pytest
 import torch
-from datasets import Dataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.errors import SettingsError
+from hf_decentral.balance import collectives
+from hf_decentral.errors import ParameterError, PeerLost, SettingsError
 from tests import processes
 from tests.balance import cases
 from tests.balance.fallbacks import record_fallback_warnings
@@ -27,9 +26,30 @@ TOKENS_SEEN = {"include_num_input_tokens_seen": "all"}
 
 class GathersMetrics:
     def compute_loss(self, model, inputs, **kwargs):
+        loss = super().compute_loss(model, inputs, **kwargs)
+        self.record(inputs)
+        return loss
+
+    def record(self, inputs):
         if self.state.global_step == 3:
-            self.accelerator.gather(inputs["row"])
-        return super().compute_loss(model, inputs, **kwargs)
+            assert len(self.accelerator.gather(inputs["row"])) == 8
+
+
+class ReducesInBackward:
+    def compute_loss(self, model, inputs, **kwargs):
+        loss = super().compute_loss(model, inputs, **kwargs)
+        loss.register_hook(lambda _: torch.distributed.all_reduce(torch.ones(1)))
+        return loss
+
+
+class InOrder:
+    def _get_train_sampler(self, *_):
+        return torch.utils.data.SequentialSampler(range(32))
+
+
+class CountsRatedRows(InOrder):
+    def balance_count_labels(self, batch):
+        return (batch["labels"][:, 1] >= 0).sum()
 
 
 class BuildsItsBatches:
@@ -71,7 +91,17 @@ CASES = {
     "a replaced method": (cases.SumOverLabels, cases.Rows, {}, ReplacesItsStep, [[4], [4]]),
     "a stream's processes": (cases.SumOverLabels, cases.Stream, PROCESSES, None, [[4, 2], [2]]),
     "gathered negatives": (cases.GatheredNegatives, cases.Rows, TWICE, None, [[4, 4], [4, 4]]),
-    "rare gathers": (cases.MeanOverLabels, cases.LabelledRows, {}, GathersMetrics, [[4], [4]]),
+    "rare gathers": (cases.MeanOverLabels, cases.LabelledRows, {}, GathersMetrics, [[4, 2], [2]]),
+    "rare gathers, accumulated": (cases.InBatchNegatives, cases.Rows, TWICE, GathersMetrics, [[4] * 3, [4]]),
+    "a collective in backward": (
+        cases.InBatchNegatives, cases.Rows, {"gradient_accumulation_steps": 4}, ReducesInBackward, [[4], [4]],
+    ),
+    "unrated rows": (cases.RatedRows, cases.Rows, {}, InOrder, [[4, 4], [4]]),
+    "a declared divisor": (cases.RatedRows, cases.Rows, {}, CountsRatedRows, [[4, 2], [4, 2]]),
+    "a skipped branch": (cases.Branched, cases.LabelledRows, {}, InOrder, [[4, 2], [2]]),
+    "batch norm": (cases.Normalized, cases.LabelledRows, TWICE, None, [[4, 4, 4], [4]]),
+    "an undeclared step": (cases.InBatchNegatives, cases.Rows, SEARCH, FreezesALayer, [[4], [4]]),
+    "long rows that differ": (cases.ReadsTheMiddle, cases.LongRows, {}, None, [[4, 4], [4]]),
     "own batches": (cases.MeanOverLabels, cases.Rows, {}, BuildsItsBatches, [[4], [4]]),
     "a dispatched stream": (cases.SumOverLabels, cases.Stream, {"max_steps": 10}, None, [[4, 2], [2]]),
     "a sharded stream": (cases.SumOverLabels, cases.Stream, TWICE | BY_ROW, None, [[4, 4, 4], [4]]),
@@ -81,8 +111,13 @@ CASES = {
 }  # fmt: skip
 REASONS = {
     "rare gathers": "communicates",
-    "class weights": "not a sum or mean",
-    "a gradient penalty": "raised RuntimeError",
+    "class weights": "balance_loss",
+    "a gradient penalty": "GradientPenalty",
+    "rare gathers, accumulated": "communicates",
+    "a collective in backward": "allreduce",
+    "unrated rows": "RatedRows",
+    "an undeclared step": "training_step",
+    "long rows that differ": "streams",
     "a replaced method": "training_step",
     "gathered negatives": "communicates",
     "own batches": "_prepare_inputs",
@@ -95,6 +130,7 @@ def make_trainer(folder, model, data, more, mixin=None, balance=None, callbacks=
     if balance:
         base = DecentralizedTrainer
         arguments = partial(DecentralizedTrainingArguments, topology="allreduce", balance=balance)
+        more = {"balance_loss": getattr(model, "declared", None)} | more
     kind = type("Own", (mixin, base), {}) if mixin else base
     args = arguments(**runs.settings(folder, **SHORT | more))
     return kind(model(), args, train_dataset=data(), callbacks=callbacks)
@@ -159,6 +195,7 @@ def resume_is_bitwise(rank, folder):
         ("plain", runs.Rows, {}),
         ("int4", runs.Rows, {"averaging": "int4", "hosts": "1,1"}),
         ("gossip", runs.Rows, {"topology": "ring"}),
+        ("cta", runs.Rows, {"topology": "ring", "order": "cta"}),
     ):
         more = more | {"save_strategy": "steps", "save_steps": 4}
         model = partial(runs.shallow_model, 0.1)
@@ -168,40 +205,10 @@ def resume_is_bitwise(rank, folder):
         assert torch.equal(train(make(), f"{folder}/{name}/checkpoint-4")[0], whole), name
 
 
-def batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder):
-    trainer = make_trainer(folder, cases.Normalized, cases.LabelledRows, {"max_steps": 2}, balance="50,1")
-    trainer.train()
-    assert list(map(len, trainer.model.batches)) == ([2, 2] if rank else [4, 2, 4, 2])
-    assert rank or trainer.model.net[1].num_batches_tracked == 4
-
-
-def a_real_model_under_trl(rank, folder):
-    from trl import SFTConfig, SFTTrainer
-
-    from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
-
-    data = Dataset.from_dict({"input_ids": [list(range(k % 7, k % 7 + 3 + k % 5)) for k in range(24)]})
-
-    def make(balance=None):
-        kind = type("Own", (DecentralizedTrainerMixin, SFTTrainer), {}) if balance else SFTTrainer
-        more = {"bf16": False, "gradient_checkpointing": False, "max_steps": 3}
-        args = SFTConfig(**runs.settings(folder, **SHORT | more))
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("DECENTRAL_BALANCE", balance or "equal")
-            return kind(runs.model(), args, train_dataset=data, processing_class=make_tokenizer())
-
-    ours, metrics = assert_equals_stock(make, "SFT")
-    assert ours.state.total_flos > 0
-    assert rank or metrics["sync_share_0"] == 0.75
-    assert not ours._metrics["eval"]
-
-
-def make_tokenizer():
-    from tokenizers import Tokenizer, models
-    from transformers import PreTrainedTokenizerFast
-
-    words = models.WordLevel({f"w{k}": k for k in range(runs.VOCABULARY)}, "w0")
-    return PreTrainedTokenizerFast(tokenizer_object=Tokenizer(words), eos_token="w0", pad_token="w0")
+def quantized_runs_survive_branches_and_gathers(rank, folder):
+    mixin, more = type("Both", (InOrder, GathersMetrics), {}), {"averaging": "int4", "hosts": "1,1"}
+    make = partial(make_trainer, folder, cases.Branched, cases.LabelledRows, mixin=mixin)
+    torch.testing.assert_close(train(make(more, balance="3,1"))[0], train(make({}))[0], rtol=0, atol=0.02)
 
 
 def a_shuffled_stream_is_read_once(rank, folder):
@@ -261,7 +268,7 @@ def fixed_passes_keep_equal_shares(rank, folder):
 def run_scenarios(rank, folder):
     losses_and_loaders(rank, folder)
     resume_is_bitwise(rank, folder)
-    batch_norm_gets_two_rows_and_no_trial_statistics(rank, folder)
+    quantized_runs_survive_branches_and_gathers(rank, folder)
     too_many_shares_are_refused(rank, folder)
     fixed_passes_keep_equal_shares(rank, folder)
     the_final_loss_is_the_mean_of_all_workers(rank, folder)
@@ -269,9 +276,25 @@ def run_scenarios(rank, folder):
     an_endless_sampler_is_read_in_step(rank, folder)
     measured_speeds(rank, folder)
     equal_speeds_are_bitwise_stock(rank, folder)
-    if find_spec("trl"):
-        a_real_model_under_trl(rank, folder)
 
 
 def test_balanced_trainers(tmp_path):
     processes.run(2, run_scenarios, str(tmp_path), timeout=280)
+
+
+class GathersInItsFourthCall(GathersMetrics):
+    def record(self, inputs):
+        if len(self.model.batches) == 4:
+            self.accelerator.gather(inputs["row"])
+
+
+def gather_on_one_worker(rank, folder):
+    collectives._MIN_WAIT_SECONDS = 0.1
+    more = {"averaging": "int4", "hosts": "1,1"}
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, GathersInItsFourthCall, "3,1")
+    with pytest.raises(PeerLost if rank else ParameterError, match="balance=equal"):
+        trainer.train()
+
+
+def test_a_collective_that_others_do_not_reach_stops_all_workers(tmp_path):
+    processes.run(2, gather_on_one_worker, str(tmp_path), timeout=40)

@@ -1,0 +1,103 @@
+"""Notice a script's collective before it is sent, since workers with other passes may never join it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import ClassVar
+
+import torch
+import torch.distributed as dist
+
+from hf_decentral.errors import ParameterError
+
+# The functions of torch.distributed end in these methods, under whichever name a script has imported them.
+_METHOD_PREFIXES = (
+    "allgather", "all_gather", "allreduce", "alltoall", "all_to_all", "barrier", "broadcast", "gather",
+    "monitored_barrier", "recv", "reduce", "scatter", "send",
+)  # fmt: skip
+_ARRIVALS_KEY = "hf_decentral/interrupted_passes"
+_MIN_WAIT_SECONDS, _WAIT_STEPS, _POLL_SECONDS = 10.0, 5, 0.02
+
+
+class PassInterrupted(BaseException):
+    """Ends a pass whose step begins again. It is no Exception, so that a script's handlers let it through."""
+
+
+class CollectiveWatch:
+    """Passes the name of each collective of this thread or of autograd to ``on_call``, which may raise."""
+
+    _active: ClassVar[CollectiveWatch | None] = None
+
+    def __init__(self, on_call: Callable[[str], None]) -> None:
+        self._on_call, self._thread = on_call, threading.get_ident()
+        _wrap_process_group_methods()
+
+    def start(self) -> None:
+        """Begin or resume watching."""
+        CollectiveWatch._active = self
+
+    def stop(self) -> None:
+        """Let collectives pass unseen."""
+        if CollectiveWatch._active is self:
+            CollectiveWatch._active = None
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Let the collectives inside the context pass unseen."""
+        active, CollectiveWatch._active = CollectiveWatch._active, None
+        try:
+            yield
+        finally:
+            CollectiveWatch._active = active
+
+    @classmethod
+    def notify(cls, name: str, group: dist.ProcessGroup) -> None:
+        """Tell the active watch, if any, of a collective that is about to start."""
+        if (watch := cls._active) is None or group.size() == 1:
+            return
+        if threading.get_ident() == watch._thread or torch._C._current_graph_task_id() != -1:
+            watch._on_call(name)
+
+
+@cache
+def _wrap_process_group_methods() -> None:
+    def wrap(name: str, method: Callable[..., object]) -> Callable[..., object]:
+        def call(group: dist.ProcessGroup, /, *args: object, **kwargs: object) -> object:
+            CollectiveWatch.notify(name, group)
+            return method(group, *args, **kwargs)
+
+        return call
+
+    for name in dir(dist.ProcessGroup):
+        if name.lstrip("_").startswith(_METHOD_PREFIXES) and not name.startswith("__"):
+            setattr(dist.ProcessGroup, name, wrap(name, getattr(dist.ProcessGroup, name)))
+
+
+def wait_until_all_interrupted(step_seconds: float) -> bool:
+    """Return whether all processes of this launch call this within the time of a few steps.
+
+    It uses the store, since the others may be inside the All-Reduce of their gradients.
+    """
+    store, processes = dist.distributed_c10d._get_default_store(), dist.get_world_size()
+    arrived = store.add(_ARRIVALS_KEY, 1)
+    complete = arrived + -arrived % processes  # the count runs on over several trainings
+    deadline = time.monotonic() + _MIN_WAIT_SECONDS + _WAIT_STEPS * step_seconds
+    while store.add(_ARRIVALS_KEY, 0) < complete:
+        if time.monotonic() > deadline:
+            store.add(_ARRIVALS_KEY, -1)
+            return False
+        time.sleep(_POLL_SECONDS)
+    return True
+
+
+def unmatched_collective_error(name: str) -> ParameterError:
+    """Return the error for a collective that the other workers would not join."""
+    return ParameterError(
+        f"the script called a collective ({name}) in a pass that only balance=equal gives to all workers",
+        "with unequal shares, workers run different passes and can communicate only between steps",
+        "give balance=equal, or move that call to a callback or under `if accelerator.sync_gradients:`",
+    )

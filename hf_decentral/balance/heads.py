@@ -1,0 +1,75 @@
+"""List the transformers heads whose loss is known, and recognize a model as an unchanged one of them."""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
+
+
+class Divisor(Enum):
+    """The number by which a head divides the sum of its rows' losses."""
+
+    NUM_ITEMS = auto()  # num_items_in_batch if it is given, or else the labels after each row's first
+    LABELS = auto()  # the labels of its own batch, whatever it is given
+
+
+_DECODERS = ("Llama", "Mistral", "Qwen2", "Qwen3", "Gemma2", "Gemma3", "Phi3", "GPTNeoX", "Olmo2", "SmolLM3")
+# By class, not by suffix: BartForCausalLM has another divisor, and MixtralForCausalLM a second term.
+# tests/balance/test_heads.py compares every entry with DDP.
+HEADS = {
+    "GPT2LMHeadModel": Divisor.NUM_ITEMS,
+    **{f"{family}ForCausalLM": Divisor.NUM_ITEMS for family in _DECODERS},
+    **{
+        f"{family}For{task}": Divisor.LABELS
+        for family in ("Bert", "Roberta", "DistilBert")
+        for task in ("MaskedLM", "SequenceClassification", "TokenClassification")
+    },
+    "T5ForConditionalGeneration": Divisor.LABELS,
+    "BartForConditionalGeneration": Divisor.LABELS,
+}
+# Their wrappers of a forward method leave its loss as it is.
+_LIBRARIES = ("torch.", "transformers.", "accelerate.", "peft.", "trl.", "hf_decentral.")
+
+
+def unwrap_to_head(model: nn.Module) -> list[nn.Module]:
+    """Return the wrappers of DDP, torch.compile and peft from the outside in, and last the model itself."""
+    inner = model.module if isinstance(model, DistributedDataParallel) else model._modules.get("_orig_mod")
+    if inner is None and (get_base_model := getattr(type(model), "get_base_model", None)):
+        inner = get_base_model(model)
+    return [model] if inner is None or inner is model else [model, *unwrap_to_head(inner)]
+
+
+def find_divisor(model: nn.Module) -> Divisor | None:
+    """Return the table's entry for a model; a subclass or remote code of the same name has none."""
+    kind = type(unwrap_to_head(model)[-1])
+    return HEADS.get(kind.__name__) if kind.__module__.startswith("transformers.models.") else None
+
+
+def explain_unknown_loss(model: nn.Module) -> str:
+    """Return why the table does not tell a model's loss, or an empty string if it does."""
+    layers, divisor = unwrap_to_head(model), find_divisor(model)
+    head, name = layers[-1], type(layers[-1]).__name__
+    if divisor is None:
+        return f"the loss of {name} is not known"
+    for layer in layers:
+        if not all(is_defined_in(f, _LIBRARIES) for f in (layer.forward, *layer._forward_hooks.values())):
+            return f"the forward() of {name} is replaced or has a hook"
+        for config in getattr(layer, "peft_config", {}).values():
+            if config.peft_type != "LORA":  # AdaLoRA adds a term, and prompts add labels
+                return f"the loss under peft's {type(config).__name__} is not known"
+    function = LOSS_MAPPING.get(getattr(head, "loss_type", ""), ForCausalLMLoss)
+    if divisor is Divisor.NUM_ITEMS and getattr(head, "_loss_function", function) is not ForCausalLMLoss:
+        return f"{name} has its own loss_function"
+    return ""
+
+
+def is_defined_in(function: object, modules: tuple[str, ...]) -> bool:
+    """Return whether a callable, and all that it wraps, come from modules with one of these prefixes."""
+    inner = getattr(function, "__wrapped__", None)
+    function = getattr(function, "func", function)
+    # functools.wraps copies __module__, but not the globals.
+    module = getattr(function, "__globals__", {}).get("__name__", type(function).__module__)
+    return module.startswith(modules) and (inner is None or is_defined_in(inner, modules))

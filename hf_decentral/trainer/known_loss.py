@@ -1,0 +1,85 @@
+"""Tell how a Trainer's loss may be split, from its classes and the user's declaration. Nothing is run."""
+
+from __future__ import annotations
+
+import torch
+from transformers import Trainer
+
+from hf_decentral.balance import heads, losses
+from hf_decentral.balance.balancer import temporarily_set_attributes
+from hf_decentral.balance.order import CannotBalanceError
+from hf_decentral.balance.shares import LossReduction
+
+_STOCK = ("transformers.", "hf_decentral.")
+_SFT = "trl.trainer.sft_trainer"
+
+
+class TrainerLoss:
+    """Describes the loss of a Trainer, and counts its labels.
+
+    Args:
+        declared: the setting ``balance_loss``.
+
+    Attributes:
+        is_sft: whether the loss and its metrics are those of TRL's SFTTrainer.
+        uses_num_items: whether the Trainer passes ``num_items_in_batch`` for the inputs last counted.
+
+    Raises:
+        CannotBalanceError: the script or a subclass, such as GRPOTrainer, builds steps itself.
+    """
+
+    def __init__(self, trainer: Trainer, model: torch.nn.Module, declared: str | None) -> None:
+        self._trainer, self._model, self.uses_num_items = trainer, model, False
+        self._own_count: losses.LabelCounter | None = getattr(trainer, "balance_count_labels", None)
+        self._shifts_labels = losses.has_causal_lm_loss(model)
+        self._check_steps_are_stock(is_declared=bool(declared or self._own_count))
+        self.is_sft = heads.is_defined_in(trainer.compute_loss, (_SFT,)) and not self._has_own_loss()
+        if getattr(trainer, "aux_loss_enabled", False):  # TRL asks for it in each call, not in the config
+            self.rule = losses.ROUTER_RULE
+        else:
+            self.rule = losses.choose_split_rule([model], declared, self._find_reduction())
+
+    def count_labels(self, inputs: object) -> float | None:
+        """Return the divisor of a mean; for other losses, these inputs' part of ``num_items_in_batch``."""
+        with temporarily_set_attributes(self._trainer.args, average_tokens_across_devices=False):
+            items = self._trainer._get_num_items_in_batch([inputs], torch.device("cpu"))
+        self.uses_num_items = items is not None
+        if items is not None and self.rule.limits.reduction is not LossReduction.MEAN_OVER_LABELS:
+            return float(items)
+        if self._own_count is not None:
+            return self._own_count(inputs)
+        return losses.count_labels(inputs, self._shifts_labels)
+
+    def _find_reduction(self) -> LossReduction | str:
+        """Return the reduction of the loss, or why it is not known."""
+        if self._own_count is not None:
+            return LossReduction.MEAN_OVER_LABELS
+        if self._has_own_loss():
+            return "the Trainer has its own compute_loss"
+        if self._trainer.label_smoother is not None:
+            return "the divisor of label smoothing differs between versions of transformers"
+        if reason := heads.explain_unknown_loss(self._model):
+            return reason
+        takes_items = heads.find_divisor(self._model) is heads.Divisor.NUM_ITEMS
+        is_sum = takes_items and self._trainer.model_accepts_loss_kwargs
+        return LossReduction.SUM if is_sum else LossReduction.MEAN_OVER_LABELS
+
+    def _has_own_loss(self) -> bool:
+        return self._trainer.compute_loss_func is not None or self._overrides("compute_loss")
+
+    def _check_steps_are_stock(self, is_declared: bool) -> None:
+        for name in ("_run_epoch", "get_batch_samples", "_prepare_inputs", "training_step"):
+            if not self._overrides(name):
+                continue
+            reason = f"the Trainer has its own {name}(), which may depend on the batch size"
+            # One that the script has put around ours would get placeholders.
+            if name != "training_step" or not heads.is_defined_in(self._trainer.training_step, _STOCK):
+                raise CannotBalanceError(reason)
+            if not is_declared:
+                raise CannotBalanceError(f"{reason}. If it does not, give balance_loss (docs/balance.md)")
+
+    def _overrides(self, name: str) -> bool:
+        """Return whether a method has a definition from outside transformers, SFTTrainer and this package."""
+        owners = (self._trainer, *type(self._trainer).__mro__)
+        methods = (vars(owner)[name] for owner in owners if name in vars(owner))
+        return not all(heads.is_defined_in(method, (*_STOCK, _SFT)) for method in methods)
