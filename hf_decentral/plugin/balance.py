@@ -23,6 +23,7 @@ from hf_decentral.balance.balancer import (
     WeightedMicroBatch,
     temporarily_set_attributes,
 )
+from hf_decentral.balance.device import uses_cuda_graphs
 from hf_decentral.balance.heads import explain_unknown_loss, unwrap_to_head
 from hf_decentral.balance.losses import (
     LabelCounter,
@@ -103,6 +104,8 @@ def create_batch_balancer(
     modules = (module for model in handler.models for module in model.modules())
     if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
         raise CannotBalanceError("DDP's static_graph needs the same passes in every step")
+    if uses_cuda_graphs(accelerator, handler.models):
+        raise CannotBalanceError("CUDA graphs cannot accumulate gradients over several passes")
     plugin.report.data.compare_loaders(accelerator._dataloaders, gather)
     if plugin.report.data.differences:
         raise CannotBalanceError("the machines have different data")
