@@ -1,7 +1,7 @@
 """Reconcile settings that depend on each other.
 
 A weaker source may set what a stronger one makes needless: a launch file's topology yields to an algorithm on
-the command line. Settings that conflict within one source are an error.
+the command line. Settings that conflict within one source are an error. One that is dropped gets a warning.
 """
 
 from __future__ import annotations
@@ -11,19 +11,20 @@ from typing import Any
 
 from hf_decentral.averaging.rules import parse_per_parameter_rules
 from hf_decentral.codecs.formats import (
+    FORMATS,
     GRADIENT_ONLY,
-    PLAIN,
     check_all_reduce_averaging,
     check_gossip_averaging,
 )
 from hf_decentral.config.settings import Settings, import_algorithms_module
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, SyncStrategy, is_auto_topology
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
+from hf_decentral.log import warn_once
 from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_host_port
 
 
 def resolve_interdependent_settings(
-    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
+    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int], is_gossip_averaging: bool
 ) -> None:
     """Adjust settings that depend on each other, in place; raise SettingsError if they conflict.
 
@@ -31,12 +32,30 @@ def resolve_interdependent_settings(
         values: each setting's value, by name.
         sources: where each value came from, such as the environment or a file.
         precedence: the precedence of each setting's source; 0 is the highest.
+        is_gossip_averaging: whether the source of ``averaging`` also names a gossip topology.
     """
     _apply_algorithm_settings(values, sources, precedence)
-    _merge_workers_per_host_into_hosts(values, precedence)
-    _resolve_auto_topology_conflicts(values, precedence)
-    _resolve_averaging_conflicts(values, sources, precedence)
+    _merge_workers_per_host_into_hosts(values, sources, precedence)
+    _resolve_auto_topology_conflicts(values, sources, precedence)
+    is_overridden = values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]
+    if is_overridden and (is_gossip_averaging or values["averaging"] not in FORMATS):
+        _drop("averaging", values, sources, "it was given for gossip, and this run uses plain All-Reduce")
+    _resolve_averaging_conflicts(values, sources)
+    if values["topology"] == ALLREDUCE:
+        drop_gossip_settings(values, sources)
     _complete_fault_tolerance_settings(values, sources)
+
+
+def drop_gossip_settings(values: dict[str, Any], sources: dict[str, str]) -> None:
+    """Reset the settings that All-Reduce does not use, in place, with a warning."""
+    for name in ("order", "delay"):
+        _drop(name, values, sources, "it applies to gossip, and this run uses All-Reduce")
+
+
+def _drop(name: str, values: dict[str, Any], sources: dict[str, str], reason: str) -> None:
+    if values[name] != getattr(Settings, name):
+        warn_once(f"{name}={values[name]} ({sources.get(name, 'argument')}) is ignored: {reason}.")
+        values[name], sources[name] = getattr(Settings, name), "default"
 
 
 def _apply_algorithm_settings(
@@ -82,13 +101,17 @@ def _apply_algorithm_settings(
     if not asked and (rounds != base or sources["topology"] == "default"):
         sources["topology"] = f"algorithm {name}"
     how = algorithm.to_decentralize_kwargs(base)
-    values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
     for setting in ("order", "averaging", "delay"):
         if precedence[setting] > own:
+            if values[setting] != how[setting]:
+                _drop(setting, values, sources, f"algorithm={name} ({sources['algorithm']}) has its own")
             values[setting], sources[setting] = how[setting], f"algorithm {name}"
+    values["averaging"] = how["averaging"]  # with diloco, int4 is short for diloco(int4)
 
 
-def _merge_workers_per_host_into_hosts(values: dict[str, Any], precedence: Mapping[str, int]) -> None:
+def _merge_workers_per_host_into_hosts(
+    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
+) -> None:
     hosts, size = values["hosts"], values["workers_per_host"]
     if size is not None and isinstance(hosts, int):
         values["hosts"] = (size,) * hosts
@@ -98,9 +121,13 @@ def _merge_workers_per_host_into_hosts(values: dict[str, Any], precedence: Mappi
             "expected hosts as a single number",
             f"give hosts=2 for two hosts with {size} workers each, or leave both out to have the hosts found",
         )
+    elif size is not None and set(hosts or ()) != {size}:
+        _drop("workers_per_host", values, sources, f"hosts={hosts} ({sources['hosts']}) overrides it")
 
 
-def _resolve_auto_topology_conflicts(values: dict[str, Any], precedence: Mapping[str, int]) -> None:
+def _resolve_auto_topology_conflicts(
+    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
+) -> None:
     if values["write_cluster"] is not None:
         if not is_auto_topology(values["topology"]):
             raise SettingsError(
@@ -122,14 +149,10 @@ def _resolve_auto_topology_conflicts(values: dict[str, Any], precedence: Mapping
                 "a cluster file is only used to choose a topology",
                 "give topology='auto', or leave the cluster out",
             )
-        values["cluster"] = None
+        _drop("cluster", values, sources, "only topology=auto reads it")
 
 
-def _resolve_averaging_conflicts(
-    values: dict[str, Any], sources: dict[str, str], precedence: Mapping[str, int]
-) -> None:
-    if values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]:
-        values["averaging"], sources["averaging"] = PLAIN, "default"
+def _resolve_averaging_conflicts(values: dict[str, Any], sources: dict[str, str]) -> None:
     if SyncStrategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
         check_all_reduce_averaging(values["averaging"])
     elif values["averaging"] in GRADIENT_ONLY:

@@ -14,7 +14,7 @@ from typing import Any
 
 from hf_decentral.codecs.formats import check_all_reduce_averaging
 from hf_decentral.config.launch_file import PREFIX, read_settings_from_file
-from hf_decentral.config.reconcile import resolve_interdependent_settings
+from hf_decentral.config.reconcile import drop_gossip_settings, resolve_interdependent_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import unknown_name_error
@@ -22,6 +22,7 @@ from hf_decentral.startup import find_launcher_config
 
 # Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
 _DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
+has_resolved_settings = False  # the start-up hook asks this of a script that it left as written
 
 
 def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str] | None = None) -> Settings:
@@ -35,6 +36,8 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
         SettingsError: an unknown name (the nearest is offered), a value out of range, an unusable file, or
             settings that conflict.
     """
+    global has_resolved_settings
+    has_resolved_settings = True
     _check_setting_names("setting", explicit)
     places = [
         ("argument", {name: value for name, value in explicit.items() if value is not None}),
@@ -44,7 +47,8 @@ def resolve_settings(explicit: Mapping[str, Any], environment: Mapping[str, str]
     ranks = {name: next(k for k, (_, place) in enumerate(places) if name in place) for name in NAMES}
     sources = {name: places[rank][0] for name, rank in ranks.items()}
     values = {name: parse_setting(name, places[rank][1][name]) for name, rank in ranks.items()}
-    resolve_interdependent_settings(values, sources, ranks)
+    beside_averaging = str(places[ranks["averaging"]][1].get("topology", ALLREDUCE))
+    resolve_interdependent_settings(values, sources, ranks, beside_averaging.strip().lower() != ALLREDUCE)
     return Settings(**values, sources=tuple(sources.items()))
 
 
@@ -73,7 +77,10 @@ def default_to_all_reduce(settings: Settings) -> Settings:
         averaging = settings.averaging if settings.is_explicitly_set("averaging") else default
         settings = replace(settings, averaging=averaging, sources=tuple(sources.items()))
     check_all_reduce_averaging(settings.averaging)
-    return replace(settings, topology=ALLREDUCE)
+    values, sources = {name: getattr(settings, name) for name in NAMES}, dict(settings.sources)
+    values["topology"] = ALLREDUCE
+    drop_gossip_settings(values, sources)
+    return Settings(**values, sources=tuple(sources.items()))
 
 
 def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:

@@ -102,10 +102,9 @@ def test_all_reduce_has_plain_gradients_or_codes() -> None:
         assert resolve_settings({"topology": "allreduce", "averaging": code}, {}).averaging == code
     with pytest.raises(SettingsError, match=r"top_k.*\n.*bf16, int8, int4"):
         resolve_settings({"topology": "allreduce", "averaging": "top_k"}, {})
-    # The baseline of a run whose launch file names a method for neighbours is the plain one.
     for name in ("int8", "bf16"):
         settings = resolve_settings({"topology": "allreduce"}, {"DECENTRAL_AVERAGING": name})
-        assert settings.averaging == "plain" and "averaging=plain (default)" in settings.describe()
+        assert settings.averaging == name and f"averaging={name} (environment)" in settings.describe()
 
 
 def test_rules_keep_the_capitals_of_names() -> None:
