@@ -39,11 +39,16 @@ def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -
 
 
 def make_default_variables(me: MachineInfo) -> dict[str, str]:
-    """Return the variables for threads and output, except those that the user has set."""
+    """Return the variables for threads, output and GPUs, except those that the user has set."""
     defaults = {
         "OMP_NUM_THREADS": str(me.cores // me.processes or 1),
         "TORCH_CPP_LOG_LEVEL": "ERROR",  # its warnings describe a lost connection by pages of C++ frames
     }
+    if me.gpus:
+        from accelerate.utils import check_cuda_p2p_ib_support
+
+        if not check_cuda_p2p_ib_support():  # RTX 40s with an old driver, which Accelerate would refuse
+            defaults |= {"NCCL_P2P_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
     if me.ssh_index:
         defaults["TQDM_DISABLE"] = "1"  # the first machine shows the progress
     return {name: value for name, value in defaults.items() if not os.environ.get(name)}

@@ -1,0 +1,21 @@
+"""The workers get the NCCL variables that ``accelerate launch`` would set for their GPUs."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from hf_decentral.launch.environment import make_default_variables
+
+
+@pytest.mark.parametrize(("driver", "expected"), [("535.54.03", "1"), ("560.28.03", None)])
+def test_rtx_40_with_an_old_driver(monkeypatch, tmp_path, driver, expected):
+    program = tmp_path / "nvidia-smi"
+    gpu = "echo 2, RTX 4090"
+    program.write_text(f"#!/bin/sh\ncase $1 in *driver*) echo {driver};; *) {gpu}; {gpu};; esac\n")
+    program.chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    machine = SimpleNamespace(gpus=["RTX 4090"] * 2, cores=2, processes=2, ssh_index=0)
+    variables = make_default_variables(machine)
+    assert variables.get("NCCL_P2P_DISABLE") == variables.get("NCCL_IB_DISABLE") == expected
+    monkeypatch.setenv("NCCL_IB_DISABLE", "0")
+    assert "NCCL_IB_DISABLE" not in make_default_variables(machine)
