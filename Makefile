@@ -1,6 +1,7 @@
 # make demo   a small GPT-2 on a slow network, the same time for All-Reduce, bf16, 4 bits and gossip: table and plot
 # make test   everything that is checked before a change lands
 # make soak   5 hosts train for 20 minutes through 50 random faults
+# make versions   the Trainer's and the plugin's tests on the oldest and newest transformers and accelerate
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
 
@@ -18,7 +19,7 @@ export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test types pytest soak install clean
+.PHONY: demo test types pytest versions oldest newest soak install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -34,6 +35,24 @@ types: install
 
 pytest: install
 	$(BIN)/python -m pytest -n $(LANES) --dist worksteal --durations 30 $(ARGS)
+
+# The ranges in pyproject.toml, such as accelerate>=1.11,<2.
+RANGES = $(shell grep -oE '"(accelerate|transformers)>=[^"]+"' pyproject.toml)
+TESTS ?= tests/trainer tests/plugin
+SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
+oldest: WANTED = $(subst >=,==,$(RANGES))
+newest: WANTED = $(RANGES)
+
+versions:
+	$(MAKE) --no-print-directory --keep-going oldest newest
+
+# Each has an environment that also sees .venv, so pip installs only what differs, and no second torch.
+oldest newest: install
+	$(BIN)/python -m venv --without-pip build/$@
+	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE))')" > "$$(build/$@/bin/python $(SITE))/base.pth"
+	build/$@/bin/python -m pip install --quiet --no-compile --upgrade $(WANTED)
+	build/$@/bin/python -m pip list --local
+	build/$@/bin/python -m pytest -n $(LANES) --dist worksteal $(TESTS) $(ARGS)
 
 soak: install
 	$(BIN)/python scripts/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \

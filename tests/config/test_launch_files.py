@@ -107,6 +107,9 @@ def test_the_device_for_a_simulated_gpu_count(
 
 def test_the_cpu_file_hides_gpus_from_any_script(monkeypatch):
     args = launch_command_parser().parse_args(["--config_file", str(CONFIGS / "cpu_one_host.yaml"), "x.py"])
-    environment = prepare_multi_gpu_env(_validate_launch_command(args)[0])
+    args = _validate_launch_command(args)[0]
+    # From 1.16, Accelerate sets the variable only for a CUDA build of torch.
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda *_, **__: torch.device("cuda"))
+    environment = prepare_multi_gpu_env(args)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", environment["CUDA_VISIBLE_DEVICES"])
     assert args.multi_gpu and torch.cuda._parse_visible_devices() == []
