@@ -1,15 +1,18 @@
 """Restart a launcher's worker through ``hf_decentral.run`` if it was launched with decentralized settings.
 
-The wheel installs ``startup.pth`` in site-packages, and Python reads it before the script. In what may be a
-worker it executes this file by its path, so this file must not import torch or the rest of the package.
+Python runs ``hf_decentral_startup`` from site-packages before the script. In what may be a worker, that
+executes this file by its path, so this file must not import torch or the rest of the package.
 """
 
 from __future__ import annotations
 
+import ast
+import atexit
+import json
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -17,23 +20,23 @@ from typing import NamedTuple
 
 SWITCH = "HF_DECENTRAL_AUTORUN"
 _MARKER = "HF_DECENTRAL_RUNNING"
-# Both patterns are loose on purpose: a misspelt name must reach the settings parser, which reports it.
-_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|OPTIM)")
+# The settings that change a run by themselves; any other one alone gets a warning. The patterns are loose
+# on purpose: a misspelt name must reach the settings parser, which reports it.
+_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM)")
 _SETTING = re.compile(
-    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth)[\w-]*[\"']?\s*:",
+    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth|look.?a)"
+    r"[\w-]*[\"']?\s*:",
     re.I | re.M,
 )
-_OWN_IMPORT = re.compile(r"^\s*(?:from|import) hf_decentral\b", re.M)
-_OWN_SETUP = re.compile(
-    r"^[^#\n]*\b(?:Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce)\b", re.M
-)
+_ANY_SETTING = re.compile(r"^[^#\n]*\bdecentral_\w+[\"']?\s*:", re.M)
+_OWN_SETUP = re.compile(r"Decentralized(?:Plugin|\w*Trainer)|decentralize|(?:Coded|Quantized)AllReduce")
 _NOT_TRAINING = re.compile(r"(?:hf.decentral|accelerate|torchrun|torch\.distributed|pip3?)(?:$|\.(?!py$))")
 # The flags of `accelerate launch` that take no value. Its own parser would import torch.
 ACCELERATE_SWITCHES = frozenset(
     "h help q quiet cpu multi_gpu tpu enable_cpu_affinity dynamo_use_fullgraph dynamo_use_dynamic "  # noqa: SIM905
     "dynamo_use_regional_compilation use_deepspeed use_fsdp use_parallelism_config use_megatron_lm "
     "same_network m module no_python tpu_cluster no_tpu_cluster tpu_use_sudo downcast_bf16 "
-    "fp8_use_autocast_during_eval debug".split()
+    "fp8_use_autocast_during_eval debug use_xpu".split()
 )
 
 
@@ -138,18 +141,67 @@ def _find_config_file(flags: Sequence[str], folder: Path) -> Path | None:
     return default if default.is_file() else None
 
 
-# ---- the hook ----
+# ---- the processes of one worker ----
 
 
-def mark_worker_as_already_wrapped() -> None:
-    """Record in the environment that this worker already runs under ``hf_decentral.run``, so that the
-    start-up hook restarts neither it nor its helper processes.
+class WorkerMarker(NamedTuple):
+    """What a worker tells the programs that it starts, or becomes by ``exec``, through the environment.
+
+    Attributes:
+        worker: identifies the rank and its launch.
+        pid: the process that wrote the marker.
+        first_pid: the process that the launcher started.
+        options: the flags of ``hf_decentral.run``; None if the script runs as written.
+        receipt: a file that a subprocess creates when it trains in place of the first process.
+        holds_rank: whether the process is the one that trains, so that its subprocesses are only helpers.
     """
-    os.environ[_MARKER] = _get_worker_id()
+
+    worker: str
+    pid: int
+    first_pid: int
+    options: dict[str, str] | None
+    receipt: str
+    holds_rank: bool = False
+
+    @property
+    def is_subprocess(self) -> bool:
+        """Whether another script of this worker started the process."""
+        return self.pid != self.first_pid
 
 
 def _get_worker_id() -> str:
     return f"{os.environ.get('LOCAL_RANK', '0')}:{os.environ.get('TORCHELASTIC_ERROR_FILE', '')}"
+
+
+def _read_marker() -> WorkerMarker | None:
+    with suppress(KeyError, ValueError, TypeError):
+        marker = WorkerMarker(*json.loads(os.environ[_MARKER]))
+        if marker.worker == _get_worker_id():
+            return marker
+    return None
+
+
+def mark_worker(options: Mapping[str, str] | None) -> WorkerMarker:
+    """Record in the environment that this process runs a worker's script, and with which options."""
+    receipt = os.path.join(os.environ.get("TMPDIR") or "/tmp", f"hf-decentral-{os.urandom(16).hex()}")
+    flags = None if options is None else dict(options)
+    marker = WorkerMarker(_get_worker_id(), os.getpid(), os.getpid(), flags, os.path.abspath(receipt))
+    if (earlier := _read_marker()) and earlier.options is not None:
+        marker = marker._replace(first_pid=earlier.first_pid, receipt=earlier.receipt)
+    os.environ[_MARKER] = json.dumps(marker)
+    return marker
+
+
+def set_holds_rank(holds_rank: bool) -> None:
+    """Record whether this process is the one of its worker that trains."""
+    if marker := _read_marker():
+        os.environ[_MARKER] = json.dumps(marker._replace(holds_rank=holds_rank))
+        if holds_rank and marker.is_subprocess:
+            with suppress(OSError):
+                Path(marker.receipt).touch(exist_ok=False)
+
+
+# ---- the hook ----
 
 
 def _read_ascii_characters(path: str) -> str | None:
@@ -160,27 +212,43 @@ def _read_ascii_characters(path: str) -> str | None:
     return None
 
 
-def _has_decentral_settings() -> bool:
-    """Return whether this process is a worker whose environment or config file has decentralized settings."""
+def _find_settings() -> dict[str, bool]:
+    """Return a worker's variables and files that hold settings, and whether each asks for a restart."""
     ranked, by_accelerate = "LOCAL_RANK" in os.environ, "ACCELERATE_MIXED_PRECISION" in os.environ
     # A single process of `accelerate launch` has no rank.
     if not ranked and not any(
         _extract_launcher_flags(words) is not None for words, _ in _list_parent_commands()[:1]
     ):
-        return False
-    if any(value and _VARIABLE.match(name) for name, value in os.environ.items()):
-        return True
-    files = [os.environ.get("DECENTRAL_CONFIG") or None, find_launcher_config() if by_accelerate else None]
-    texts = [_read_ascii_characters(str(path)) for path in files if path is not None]
-    return any(text is None or _SETTING.search(text) for text in texts)
+        return {}
+    names = [name for name, value in os.environ.items() if value and name.startswith("DECENTRAL_")]
+    found = {name: bool(_VARIABLE.match(name)) for name in names}
+    files = [os.environ.get("DECENTRAL_CONFIG"), find_launcher_config() if by_accelerate else None]
+    for path in map(str, filter(None, files)):
+        text = _read_ascii_characters(path)
+        if text is None or _SETTING.search(text):
+            found[path] = True
+        elif _ANY_SETTING.search(text):
+            found[path] = False
+    return found
 
 
 def _script_already_uses_decentral(command: PythonCommand) -> bool:
-    """Return whether the command's script imports hf_decentral and sets up training itself, so that the
-    interpreter start-up hook must not restart it through ``hf_decentral.run``.
+    """Return whether the script imports hf_decentral and names something with which it sets up training.
+
+    Such a script may need the stock classes beside ours, so this must be known before its first import.
     """
-    source = "" if command.is_module else _read_ascii_characters(command.program) or ""
-    return bool(_OWN_IMPORT.search(source) and _OWN_SETUP.search(source))
+    if command.is_module or "hf_decentral" not in (_read_ascii_characters(command.program) or ""):
+        return False
+    try:
+        nodes = list(ast.walk(ast.parse(Path(command.program).read_bytes())))
+    except (SyntaxError, ValueError):
+        return False
+    imported = [node.name for node in nodes if isinstance(node, ast.alias)]
+    imported += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    used = [node.attr for node in nodes if isinstance(node, ast.Attribute)]
+    used += [node.id for node in nodes if isinstance(node, ast.Name)]
+    is_imported = any(name.partition(".")[0] == "hf_decentral" for name in imported)
+    return is_imported and any(map(_OWN_SETUP.fullmatch, imported + used))
 
 
 def _is_spawned_by_training_script(command: PythonCommand) -> bool:
@@ -202,21 +270,57 @@ def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
     command = parse_python_command(argv)
     if command is None or _NOT_TRAINING.match(Path(command.program).name):
         return None
-    if (
-        os.environ.get(_MARKER) == _get_worker_id()
-        or not _has_decentral_settings()
-        or _script_already_uses_decentral(command)
-    ):
+    marker = _read_marker()
+    if marker and marker.holds_rank and marker.pid != os.getpid():
+        return None
+    inherited = marker.options if marker else None
+    settings = _find_settings() if inherited is None else {}
+    if not (settings if inherited is None else _is_source_or_module(command)):
+        return None
+    # The workers of `hf-decentral launch` need the patches for its network, whatever their script does.
+    if "HF_DECENTRAL_LAUNCH" not in os.environ and _script_already_uses_decentral(command):
+        mark_worker(None)
+        set_holds_rank(True)
         return None
     named = [*["-m"] * command.is_module, command.program]
-    if _is_spawned_by_training_script(command):
+    if inherited is None and not any(settings.values()):
+        mark_worker(None)
+        return None
+    if inherited is None and _is_spawned_by_training_script(command):
         sys.stderr.write(
             "hf_decentral: the DECENTRAL_* settings are not used, since the script starts its own workers. "
             f"Start it with `python -m hf_decentral.run {' '.join(named)}`.\n"
         )
         return None
-    return [*command.flags, "-m", "hf_decentral.run", *named, *command.arguments]
+    options = [f"--{name}={value}" for name, value in (inherited or {}).items()]
+    return [*command.flags, "-m", "hf_decentral.run", *options, *named, *command.arguments]
 
 
-if __name__ == "startup_hook" and (redirected := build_reexec_arguments(sys.orig_argv[1:])):
-    os.execv(sys.executable, [sys.executable, *redirected])
+def _is_source_or_module(command: PythonCommand) -> bool:
+    """Return False for a folder, an archive or bytecode, which only Python itself can run."""
+    from zipfile import is_zipfile
+
+    path = Path(command.program)
+    return command.is_module or (path.is_file() and path.suffix != ".pyc" and not is_zipfile(path))
+
+
+def _warn_if_settings_unread(places: Sequence[str]) -> None:
+    """Warn at the end of a script that ran as written, unless it has read the settings or has failed."""
+    was_read = getattr(sys.modules.get("hf_decentral.config.sources"), "has_resolved_settings", False)
+    if not was_read and not hasattr(sys, "last_value") and not {"-h", "--help"} & {*sys.argv}:
+        sys.stderr.write(
+            f"hf_decentral: the script ran as written, and did not read the settings in {', '.join(places)}. "
+            "To apply them, put `-m hf_decentral.run` before the script's name.\n"
+        )
+
+
+def _run_hook() -> None:
+    is_first = _read_marker() is None
+    if redirected := build_reexec_arguments(sys.orig_argv[1:]):
+        os.execv(sys.executable, [sys.executable, *redirected])
+    if is_first and _read_marker() and os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
+        atexit.register(_warn_if_settings_unread, list(_find_settings()))
+
+
+if __name__ == "startup_hook":  # editable installs of earlier versions use this name too
+    _run_hook()

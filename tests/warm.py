@@ -432,11 +432,10 @@ def _become(request: Any, files: list[int]) -> list[str]:
     sys.executable = PYTHON
     multiprocessing.set_executable(PYTHON)
     np.random.seed()  # Python's own generator does this by itself
-    if any("hf_decentral" in word for word in startup.build_reexec_arguments(words) or words):
+    words = startup.build_reexec_arguments(words) or words  # what the start-up hook does in a new process
+    if any("hf_decentral" in word for word in words):
         network.configure_socket_ifname()  # what importing the package does in a new process
-    flags, words = _flags(
-        startup.build_reexec_arguments(words) or words
-    )  # what the start-up hook does in a new process
+    flags, words = _flags(words)
     if "-u" in flags or os.environ.get("PYTHONUNBUFFERED"):
         sys.stdout = io.TextIOWrapper(io.FileIO(1, "w", closefd=False), write_through=True)  # type: ignore[arg-type]
     return words

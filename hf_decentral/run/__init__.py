@@ -17,7 +17,7 @@ import os
 import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
@@ -26,11 +26,11 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.run.deferred import call_after_import, call_before_first_library_import
+from hf_decentral.run.deferred import FirstLibraryImport, call_after_import
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.process_groups import patch_process_groups
-from hf_decentral.startup import mark_worker_as_already_wrapped
+from hf_decentral.startup import WorkerMarker, mark_worker, set_holds_rank
 
 if TYPE_CHECKING:
     from hf_decentral.run.patches import ScriptPatches
@@ -76,23 +76,38 @@ def _parse_args_allowing_decentral_flags(
     """Parse a script's arguments like ``parse_args``, but accept unknown flags if all are hf_decentral's."""
     parsed, unknown = parser.parse_known_args(*args, **kwargs)
     if unknown:
-        from hf_decentral.run.flags import are_decentral_flags
+        from hf_decentral.run.flags import are_decentral_flags, check_flag_values
 
         if not are_decentral_flags(unknown):
             return original(parser, *args, **kwargs)  # reports them
+        check_flag_values(unknown)
     return parsed
+
+
+def _patch_torch() -> None:
+    """Patch the process groups, and let this process hold its rank while it has a default group."""
+
+    def update(original: Method, group: object) -> None:
+        original(group)
+        set_holds_rank(group is not None)
+
+    patch_process_groups()
+    if (dist := sys.modules["torch.distributed"]).is_available():
+        wrap_method(dist.distributed_c10d, "_update_default_pg", update)
+
+
+def _must_use_settings(marker: WorkerMarker) -> bool:
+    """Return whether this is the worker's first process, and no subprocess has trained in its place."""
+    return not marker.is_subprocess and not os.path.exists(marker.receipt)
 
 
 @contextmanager
 def _patch_libraries_for_script(
-    options: Mapping[str, str], script_args: Sequence[str], script_dir: Path | None
+    options: Mapping[str, str], script_args: Sequence[str], script_dir: Path
 ) -> Iterator[None]:
     """Patch torch, Accelerate and transformers for the script that runs inside this context.
 
-    If the script succeeds, warn of settings that it never used.
-
-    Args:
-        script_dir: the script's directory. If given, patching waits until code in it first imports a library.
+    Patching waits for the first import of a library. If the script succeeds, warn of unused settings.
     """
     parsers: list[argparse.ArgumentParser] = []
 
@@ -102,6 +117,7 @@ def _patch_libraries_for_script(
 
     @cache
     def patch() -> ScriptPatches:
+        first_import.cancel()
         from hf_decentral.run.flags import DecentralFlagExtractor
         from hf_decentral.run.patches import ScriptPatches
 
@@ -109,25 +125,31 @@ def _patch_libraries_for_script(
         with exit_without_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
             return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
-    mark_worker_as_already_wrapped()
-    call_after_import("torch", patch_process_groups)
+    def finish() -> None:
+        if (must_use := _must_use_settings(marker)) or not first_import.is_pending:
+            patch().finish_run(must_use)
+
+    marker = mark_worker(options)
+    call_after_import("torch", _patch_torch)
     wrap_method(argparse.ArgumentParser, "parse_known_args", record)
     wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
-    if script_dir is None:
-        patch()
-    else:
-        call_before_first_library_import(str(script_dir), patch)
+    first_import = FirstLibraryImport(str(script_dir), patch)
     try:
         yield
     except SystemExit as end:
         if not end.code and not {"-h", "--help"} & {*script_args}:
-            patch().finish_run()
+            finish()
         raise
     except KeyboardInterrupt:  # a Trainer that has saved raises SystemExit
         if os.environ.get("LOCAL_RANK", "0") == "0":
             sys.stderr.write("The script did not handle Ctrl-C: expect no new checkpoint.\n")
         raise
-    patch().finish_run()
+    else:
+        finish()
+    finally:
+        if not marker.is_subprocess:
+            with suppress(OSError):
+                os.remove(marker.receipt)
 
 
 def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:
@@ -161,7 +183,7 @@ def run_module(name: str, script_args: Sequence[str], options: Mapping[str, str]
         LaunchError: there is no such module.
     """
     find_runnable_module_spec(name)
-    with _patch_libraries_for_script(options or {}, script_args, None):
+    with _patch_libraries_for_script(options or {}, script_args, Path.cwd()):
         sys.argv = [name, *script_args]
         runpy.run_module(name, run_name="__main__", alter_sys=True)
 

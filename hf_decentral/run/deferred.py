@@ -7,45 +7,86 @@ once. Many scripts set those in their first lines.
 from __future__ import annotations
 
 import builtins
+import importlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
 _NOT_LIBRARIES = sys.stdlib_module_names | {"dotenv"}  # scripts use dotenv to set their variables
+_TRAINING_LIBRARIES = {"hf_decentral", "transformers", "peft", "trl"}
+# Unsloth must start before transformers. Its import also derives Trainers, so its end would be too late.
+_UNSLOTH = {"unsloth", "unsloth_zoo"}
+_is_nested: ContextVar[bool] = ContextVar("is_nested", default=False)
 
 
-def call_before_first_library_import(folder: str, callback: Callable[[], object]) -> None:
-    """Call ``callback`` once, just before the script's code imports an installed package.
+class FirstLibraryImport:
+    """Calls ``callback`` once, just before any code imports a package that is not the script's own.
 
-    Imports made by other libraries do not trigger it. The callback may import transformers, which could then
-    need a library that is only half imported.
+    The callback may import transformers. Any later, that could need a library that is only half imported.
 
     Args:
         folder: where the script and its own modules are.
     """
-    original, pending = builtins.__import__, True
 
-    def is_own(name: str) -> bool:
-        if name == "hf_decentral":
-            return False
-        spec = None if name == "__main__" else PathFinder.find_spec(name, [folder])
-        return name == "__main__" or (spec is not None and spec.origin is not None)
+    def __init__(self, folder: str, callback: Callable[[], object]) -> None:
+        self._folder, self._callback = folder, callback
+        self.is_pending, self._has_torch = True, False
+        call_after_import("torch", lambda: setattr(self, "_has_torch", True))
+        self._stock_import, self._stock_import_module = builtins.__import__, importlib.import_module
+        builtins.__import__, importlib.import_module = self._import, self._import_module
 
-    def watch(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
-        nonlocal pending
+    def cancel(self) -> None:
+        """Stop watching, and restore the import functions unless other code has wrapped them since."""
+        self.is_pending = False
+        if builtins.__import__ == self._import:
+            builtins.__import__ = self._stock_import
+        if importlib.import_module == self._import_module:
+            importlib.import_module = self._stock_import_module
+
+    def _import(
+        self, name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0
+    ) -> ModuleType:
+        with self._watch("" if level else name):
+            return self._stock_import(name, globals, locals, fromlist, level)
+
+    def _import_module(self, name: str, package: str | None = None) -> ModuleType:
+        with self._watch((package or "") if name.startswith(".") else name):
+            return self._stock_import_module(name, package)
+
+    @contextmanager
+    def _watch(self, name: str) -> Iterator[None]:
         package = name.partition(".")[0]
-        if pending and not level and package not in _NOT_LIBRARIES:
-            importer = str(sys._getframe(1).f_globals.get("__name__")).partition(".")[0]
-            if not is_own(package) and is_own(importer):
-                pending = False
-                if builtins.__import__ is watch:
-                    builtins.__import__ = original
-                callback()
-        return original(name, globals, locals, fromlist, level)
+        is_inside_torch = "torch" in sys.modules and not self._has_torch
+        if not self.is_pending or _is_nested.get() or is_inside_torch or self._is_own(package):
+            yield
+            return
+        token = _is_nested.set(True)
+        try:
+            if _needs_patches_first(package):
+                self.cancel()
+                self._callback()
+            yield
+        finally:
+            _is_nested.reset(token)
 
-    builtins.__import__ = watch
+    def _is_own(self, package: str) -> bool:
+        if not package or package.startswith("_") or package in _UNSLOTH:  # as __main__ or _sysconfigdata
+            return True
+        if package in _TRAINING_LIBRARIES:
+            return False
+        spec = PathFinder.find_spec(package, [self._folder])
+        return spec is not None and spec.origin is not None
+
+
+def _needs_patches_first(package: str) -> bool:
+    if "unsloth" in sys.modules:
+        return package in _TRAINING_LIBRARIES
+    return package not in _NOT_LIBRARIES and (package in sys.modules or find_spec(package) is not None)
 
 
 def call_after_import(package: str, callback: Callable[[], object]) -> None:

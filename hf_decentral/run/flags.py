@@ -8,8 +8,8 @@ import re
 from collections.abc import Mapping, Sequence
 
 from hf_decentral.config import settings
-from hf_decentral.config.sources import read_raw_settings_with_sources
-from hf_decentral.errors import unknown_name_error
+from hf_decentral.config.sources import check_setting_values, read_raw_settings_with_sources
+from hf_decentral.errors import DecentralizedError, unknown_name_error
 from hf_decentral.log import warn_once
 
 NAMES = ("optim", *settings.NAMES)
@@ -37,11 +37,7 @@ class DecentralFlagExtractor:
             if name not in NAMES:
                 raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
         self.applied = dict(options)
-        self._unclaimed: dict[str, str] = {}
-        for word, following in zip(script_args, [*script_args[1:], ""], strict=False):
-            flag, equals, value = word.partition("=")
-            if flag.startswith("--") and _to_setting_name(flag) in NAMES:
-                self._unclaimed[_to_setting_name(flag)] = value if equals else following
+        self._unclaimed = _find_flags(script_args)
         self._export_to_environment()
 
     def ignore_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
@@ -60,13 +56,15 @@ class DecentralFlagExtractor:
     def export_flags(self) -> dict[str, str]:
         """Export hf_decentral's command-line flags as environment variables, and return those in effect.
 
-        A flag that the script's own parser declares is left to the script.
+        A flag that the script's own parser declares is left to the script. So is one whose value our
+        setting does not take, since the script may read it by fire, click or ``sys.argv``.
         """
         self._ignore_script_declared_flags()
-        flags = self._unclaimed
+        flags = {name: value for name, value in self._unclaimed.items() if _is_valid(name, value)}
         if _has_unambiguous_decentral_flag(flags):
             warn_once(f"The script does not declare {_format_flags(flags)}; hf_decentral takes it.")
-            self.applied, self._unclaimed = flags | self.applied, {}
+            self.applied = flags | self.applied
+            self._unclaimed = {name: value for name, value in self._unclaimed.items() if name not in flags}
             self._export_to_environment()
         self.warn_of_unused_flags()
         return self.applied
@@ -74,15 +72,40 @@ class DecentralFlagExtractor:
     def warn_of_unused_flags(self) -> None:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
         self._ignore_script_declared_flags()
-        if self._unclaimed:
+        if invalid := {name: value for name, value in self._unclaimed.items() if not _is_valid(name, value)}:
+            warn_once(f"{_format_flags(invalid)} is left to the script: hf_decentral has no such value.")
+        if unused := {name: value for name, value in self._unclaimed.items() if name not in invalid}:
             warn_once(
-                f"{_format_flags(self._unclaimed)} has no effect unless the script reads it. To pass it to "
+                f"{_format_flags(unused)} has no effect unless the script reads it. To pass it to "
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )
 
     def _export_to_environment(self) -> None:
         for name in self.applied.keys() & settings.NAMES:
             os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
+
+
+def _find_flags(argv: Sequence[str]) -> dict[str, str]:
+    """Return the value of each flag that has the name of one of ours."""
+    found = {}
+    for word, following in zip(argv, [*argv[1:], ""], strict=False):
+        flag, equals, value = word.partition("=")
+        if flag.startswith("--") and _to_setting_name(flag) in NAMES:
+            found[_to_setting_name(flag)] = value if equals else following
+    return found
+
+
+def check_flag_values(argv: Sequence[str]) -> None:
+    """Raise a SettingsError if these command-line arguments give a setting an invalid value."""
+    check_setting_values({name: value for name, value in _find_flags(argv).items() if name != "optim"})
+
+
+def _is_valid(name: str, value: str) -> bool:
+    try:
+        check_flag_values([f"--{name}={value}"])
+    except DecentralizedError:
+        return False
+    return True
 
 
 def are_decentral_flags(argv: Sequence[str]) -> bool:

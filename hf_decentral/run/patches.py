@@ -38,6 +38,7 @@ from hf_decentral.run.loop import UnmodifiedScriptPlugin
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from hf_decentral.startup import set_holds_rank
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
 
@@ -71,12 +72,12 @@ class ScriptPatches:
         self._hub_variables = _read_hub_env_variables()
         register_optimizer_step_post_hook(self._on_optimizer_step)
 
-    def finish_run(self) -> None:
+    def finish_run(self, must_use_settings: bool = True) -> None:
         """Print the run report at the script's end; warn about unused settings and weights that were never
         averaged.
         """
         finish_reports()
-        if not self._child_finished[0]:
+        if must_use_settings and not self._child_finished[0]:
             self._warn_if_settings_unused()
         for plugin in self._list_live_plugins():
             plugin.warn_if_never_averaged()
@@ -107,6 +108,7 @@ class ScriptPatches:
         trains = any(isinstance(item, nn.Module | Optimizer) for item in (*args, *kwargs.values()))
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
+            set_holds_rank(True)  # a single worker has no process group
             self._checked, self._trained_in = True, os.getpid()
             self._warn_of_hub_env_set_after_import()
             if hasattr(accelerator, _PLUGIN):
@@ -230,7 +232,7 @@ class ScriptPatches:
         shown = [
             f"{name}={value} ({source})"
             for name, (value, source) in named.items()
-            if name in ("topology", "algorithm", "averaging", "lighthouse")
+            if name in ("topology", "algorithm", "averaging", "lighthouse", "look_ahead")
         ]
         if shown:
             warn_once(

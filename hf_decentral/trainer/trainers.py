@@ -75,9 +75,10 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             upstream.check_accelerate_prepares_model(self)
         silence_if_relayed(self.callback_handler.callbacks)
         arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
-        # On the instance: axolotl compiles the source of the first two again, and replaces them in the class.
+        # On the instance: Unsloth and axolotl read the first three's source, and replace them in the class.
         # A subclass may replace the others with code that needs a model file.
         for name, wrapper in (
+            ("get_batch_samples", self._get_batches_in_lockstep),
             ("evaluation_loop", self._evaluate_without_padding_rows),
             ("_maybe_log_save_evaluate", self._gather_losses_and_log_save_eval),
             ("_load_from_checkpoint", self._load_checkpoint_weights),
@@ -207,16 +208,24 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         dataset = data.make_dataset_evenly_shardable(dataset, self.plugin.processes)
         return super()._get_dataloader(dataset, *args, **kwargs)
 
-    @_skip_override_under_plain_ddp
-    def get_batch_samples(self, epoch_iterator: Iterator[Any], num_batches: int, device: Any) -> Any:
+    def _get_batches_in_lockstep(
+        self,
+        get: Callable[..., Any],
+        epoch_iterator: Iterator[Any],
+        num_batches: int,
+        *args: Any,
+        **kwargs: Any,
+    ) -> Any:
         """Return one step's batches and their number of labelled items, such as tokens.
 
         Streams end on all workers at the same step. The count is averaged within each FSDP2 replica.
         """
+        if self._is_plain_ddp:
+            return get(epoch_iterator, num_batches, *args, **kwargs)
         if not has_length(self.callback_handler.train_dataloader):
             epoch_iterator = iter(self._stream_end.take_batches(epoch_iterator, num_batches))
         self._token_counts: list[int] = []
-        batches, items = super().get_batch_samples(epoch_iterator, num_batches, device)
+        batches, items = get(epoch_iterator, num_batches, *args, **kwargs)
         if self._token_counts:
             self._worker_metrics.record_tokens(self._token_counts)
         own_loss = self.plugin.handler.replicas_differ

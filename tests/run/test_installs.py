@@ -41,5 +41,6 @@ def test_an_install_in_a_new_environment(tmp_path, source):
     ]
     subprocess.run([*pip, *install, source], check=True)
     assert started_as(python, tmp_path) == "-m hf_decentral.run train.py"
+    assert (site / "hf_decentral_startup.start").read_text() == "hf_decentral_startup:main\n"
     subprocess.run([*pip, "uninstall", "--yes", "hf-decentral"], check=True)
     assert [path.name for path in site.glob("*.pth")] == ["dependencies.pth"]

@@ -72,8 +72,13 @@ def test_a_misspelt_variable_reaches_the_reader_of_settings(worker, name):
         read_raw_settings_with_sources()
 
 
-def test_a_workers_children_are_left_alone_unless_they_are_workers(worker):
-    startup.mark_worker_as_already_wrapped()
+def test_a_workers_children_are_left_alone_unless_they_are_workers(worker, monkeypatch):
+    Path("helper.py").touch()
+    startup.mark_worker({})
+    assert startup.build_reexec_arguments(["."]) is None
+    startup.set_holds_rank(True)
+    assert startup.build_reexec_arguments(["helper.py"]) == [*RUN, "helper.py"]  # an exec keeps the pid
+    monkeypatch.setattr(os, "getpid", os.getppid)
     assert startup.build_reexec_arguments(["helper.py"]) is None
     worker["LOCAL_RANK"] = "2"
     assert startup.build_reexec_arguments(["train.py"]) == [*RUN, "train.py"]
@@ -96,6 +101,7 @@ def test_workers_of_a_script_that_ran_without_the_hook_stay_like_it(worker, monk
         ("import hf_decentral\nhf_decentral.QuantizedAllReduce('int4')", False),
         ("import hf_decentral\nhf_decentral.CodedAllReduce('int4')", False),
         ("from hf_decentral import AccumAdam  # not DecentralizedPlugin", True),
+        ("import hf_decentral\nprint('no DecentralizedPlugin')", True),
         ("def decentralize(): ...", True),
     ],
 )
@@ -110,6 +116,7 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
     [
         ("mpirun_config:\r\n  decentral_topology: aer\r\n", True),
         ('{"mpirun_config": {"decentral_averaging": "int4"}}', True),
+        ("look_ahead: 0.5", True),
         ("algorithm: diloco", True),
         ("mpirun_config:\n  decentralized-topolgy : aer", True),  # for the reader, which reports it
         ("mpirun_config:\n  # decentral_topology: aer\n  decentral_comm_timeout: 5", False),
@@ -124,7 +131,7 @@ def test_files_that_name_a_way_to_synchronize(worker, text, named, encoding):
 
 def test_it_knows_the_switches_of_accelerate(tmp_path):
     switches = {flag for a in launch_command_parser()._actions if a.nargs == 0 for flag in a.option_strings}
-    for switch in switches:
+    for switch in (*switches, "--use_xpu"):  # the last is of accelerate 1.11
         assert (
             startup._find_config_file([switch, "--config_file", "a.yaml", "b.py"], tmp_path)
             == tmp_path / "a.yaml"
@@ -154,7 +161,7 @@ def test_nothing_of_ours_is_imported_elsewhere(tmp_path, variables):
     (tmp_path / "script.py").write_text(MODULES)
     words = [sys.executable, "script.py"]
     ended = subprocess.run(words, cwd=tmp_path, env=environment(**variables), capture_output=True, check=True)
-    assert json.loads(ended.stdout) == [] and not ended.stderr
+    assert json.loads(ended.stdout) == ["hf_decentral_startup"] and not ended.stderr
 
 
 def test_a_misplaced_setting_in_the_launch_file_is_an_error(tmp_path):

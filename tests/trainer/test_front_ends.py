@@ -20,8 +20,9 @@ pytestmark = pytest.mark.processes
 
 
 def recompiled_methods(folder):
-    """Do what axolotl does to the class that it finds under the name Trainer."""
-    for name in ("evaluation_loop", "_maybe_log_save_evaluate"):
+    """Do what axolotl and Unsloth do to the class that they find under the name Trainer."""
+    unsloth = ("get_batch_samples", "compute_loss", "training_step", "_inner_training_loop")
+    for name in ("evaluation_loop", "_maybe_log_save_evaluate", *unsloth):
         scope = dict(vars(transformers.trainer))
         exec(textwrap.dedent(inspect.getsource(getattr(DecentralizedTrainer, name))), scope)
         setattr(DecentralizedTrainer, name, scope[name])

@@ -1,0 +1,18 @@
+"""Run the start-up hook of hf-decentral in what may be a worker. HF_DECENTRAL_AUTORUN=0 turns the hook off.
+
+Every Python process of the environment imports this module, so it must stay small.
+"""
+
+import os
+
+
+def main() -> None:
+    """Execute hf_decentral/startup.py, without importing its package, if a launcher's variables are set."""
+    has_settings = "LOCAL_RANK" in os.environ and any(name.startswith("DECENTRAL_") for name in os.environ)
+    if has_settings or "ACCELERATE_MIXED_PRECISION" in os.environ or "HF_DECENTRAL_RUNNING" in os.environ:
+        from importlib.util import find_spec
+        from runpy import run_path
+
+        package = find_spec("hf_decentral")
+        if package and package.origin:
+            run_path(os.path.join(os.path.dirname(package.origin), "startup.py"), run_name="startup_hook")
