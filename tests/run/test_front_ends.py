@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, set_seed
 
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
@@ -19,6 +19,7 @@ def test_trl_sft(tmp_path):
     words.pre_tokenizer = pre_tokenizers.Whitespace()
     PreTrainedTokenizerFast(tokenizer_object=words, eos_token="end").save_pretrained(tmp_path / "model")
     config = GPT2Config(vocab_size=4, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    set_seed(0)
     GPT2LMHeadModel(config).save_pretrained(tmp_path / "model")
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "train.jsonl").write_text('{"text": "one two three"}\n' * 64)
