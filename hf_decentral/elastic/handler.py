@@ -81,7 +81,12 @@ class ElasticHandler(SyncHandler):
 
     @cached_property
     def _local_group(self) -> LocalProcessGroup:
-        return LocalProcessGroup(self.config.workers)
+        return LocalProcessGroup(self.config.workers, self.config.comm_timeout)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Gather a Python value from this host's processes. Collective."""
+        with self.translate_errors():
+            return self._local_group.gather(value)
 
     @property
     def writes_final_outputs(self) -> bool:

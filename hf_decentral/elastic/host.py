@@ -41,10 +41,16 @@ class LocalProcessGroup:
     collective.
     """
 
-    def __init__(self, processes: int) -> None:
+    def __init__(self, processes: int, comm_timeout: float) -> None:
         self.leads = processes == 1 or dist.get_rank() == 0
         # The first process has the deadlines. In NCCL, waiting through a recovery would trip the watchdog.
         self._group = dist.new_group(backend="gloo", timeout=timedelta(days=7)) if processes > 1 else None
+        deadline = max(timedelta(seconds=comm_timeout), dist.constants.default_pg_timeout)
+        self._values = dist.new_group(backend="gloo", timeout=deadline) if processes > 1 else None
+
+    def gather(self, value: T) -> list[T]:
+        """Gather a Python value from the host's processes over gloo, which stalls no GPU. Collective."""
+        return [value] if self._values is None else messages.gather(value, self._values)
 
     def run_on_first_process(self, work: Callable[[], T]) -> T:
         """Run ``work`` on the host's first process; all its processes return the result or raise the error.
