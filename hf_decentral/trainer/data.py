@@ -7,19 +7,20 @@ import os
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator
 from torch.utils.data import IterableDataset
 from transformers import TrainerState
-from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer import TRAINER_STATE_NAME, Trainer
 from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import DataError
+from hf_decentral.trainer.interface import PluginTrainer
 
 logger = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
         args.output_dir = folder
 
 
-def compare_data_between_machines(trainer: Any) -> None:
+def compare_data_between_machines(trainer: Trainer) -> None:
     """Warn if a machine has other training or evaluation data, or another tokenizer. Collective."""
     datasets, evaluated = {"the training data": trainer.train_dataset}, trainer.eval_dataset
     if isinstance(evaluated, dict):
@@ -58,7 +59,8 @@ def compare_data_between_machines(trainer: Any) -> None:
     else:
         datasets["the evaluation data"] = evaluated
     tokenizers = trainer.processing_class, trainer.data_collator
-    trainer.plugin.report.data.compare(datasets, tokenizers, trainer.plugin.handler.gather)
+    plugin = cast(PluginTrainer, trainer).plugin
+    plugin.report.data.compare(datasets, tokenizers, plugin.handler.gather)
 
 
 def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:

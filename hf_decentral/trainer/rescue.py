@@ -16,11 +16,11 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
-from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer import TRAINER_STATE_NAME, Trainer
 from transformers.trainer_callback import ExportableState
 
 from hf_decentral.checkpoint.folder import RESCUED, write_manifest
@@ -28,6 +28,7 @@ from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
 from hf_decentral.errors import PeerLost
 from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.transport.lost import is_connection_error
 
 Method = Callable[..., Any]
@@ -44,7 +45,8 @@ class LastStepRescuer:
         call: which of the script's ``train()`` calls this is, from 1.
     """
 
-    def __init__(self, trainer: Any, folder: RescueFolder, checkpoint: str | None, call: int) -> None:
+    def __init__(self, owner: Trainer, folder: RescueFolder, checkpoint: str | None, call: int) -> None:
+        trainer = cast(PluginTrainer, owner)
         self._trainer, self._folder, self._device = trainer, folder, trainer.args.device
         gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed()))
         self._run_id = gathered[0][0]
@@ -184,7 +186,7 @@ class LastStepRescuer:
         self._report(path=str(target), step=step, is_rescued=True)
 
 
-def _find_obstacle(trainer: Any) -> str:
+def _find_obstacle(trainer: PluginTrainer) -> str:
     """Return why no worker of this run can save alone, or an empty string."""
     if trainer.plugin.processes == 1:
         return "the run had only one worker"
@@ -224,7 +226,7 @@ def _get_random_state(device: torch.device) -> dict[str, Any]:
     return state
 
 
-def _write_stock_files(trainer: Any, folder: Path, tokens_seen: int) -> None:
+def _write_stock_files(trainer: PluginTrainer, folder: Path, tokens_seen: int) -> None:
     """Write the model, optimizer, scheduler, scaler and Trainer state, as the only process of a run would."""
     alone = copy.copy(trainer)  # the main thread may be using the original
     alone.args, alone._deferred_errors = copy.copy(trainer.args), None

@@ -1,0 +1,19 @@
+"""The type of a decentralized Trainer, for the modules that its class imports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.upstream import TrainerMixin
+
+
+class PluginTrainer(TrainerMixin):
+    """Declares what the mixins of ``DecentralizedTrainer`` add to a Trainer. Only for type checkers."""
+
+    plugin: DecentralizedPlugin
+    _is_plain_ddp: bool
+    _is_checkpoint_writer: bool
+    _deferred_errors: list[Exception] | None
+    _get_checkpoint_folder: Callable[[object], Path]
