@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -16,6 +15,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from hf_decentral.engine.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
+from hf_decentral.engine.steps import find_optimizer_step_frame, is_called_from, is_dummy_step
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
 
@@ -28,7 +28,6 @@ STATE_KEY = "hf_decentral"
 """The key under which ``state_dict()`` of a decentralized optimizer holds its gossip state."""
 
 _SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an optimizer
-_DISABLING = ("torch._compile", "torch._dynamo.eval_frame")  # the modules of _disable_dynamo's frames
 
 
 class CopySafeModuleHook:
@@ -123,9 +122,9 @@ class GossipHooks:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         caller = find_optimizer_step_frame()
-        if self._outermost is not None and _is_called_from(caller, self._outermost):
+        if self._outermost is not None and is_called_from(caller, self._outermost):
             return  # step() of a class that calls super().step(): one step, one round
-        if not optimizer.state and _is_dummy_checkpoint_init_step(caller):
+        if not optimizer.state and is_dummy_step():
             return
         if self._gossip.workers > 1 and (kwargs.get("closure") or any(a is not None for a in args[1:2])):
             raise ParameterError(
@@ -173,30 +172,3 @@ class GossipHooks:
 def install_hooks(gossip: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None) -> None:
     """Register the optimizer and model hooks that run gossip in every optimizer step."""
     gossip.bind_model(model, GossipHooks(gossip, model, skip_nonfinite_grads).remove)
-
-
-def find_optimizer_step_frame() -> FrameType:
-    """Return the stack frame of the ``optimizer.step()`` call that is running the current hook, so that
-    nested calls can be told apart.
-    """
-    frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_globals.get("__name__") in _DISABLING:
-        frame = frame.f_back
-    return frame
-
-
-def _is_dummy_checkpoint_init_step(frame: FrameType | None) -> bool:
-    """Return whether a stack frame belongs to the dummy optimizer step with which
-    torch.distributed.checkpoint creates optimizer state.
-    """
-    while frame is not None and frame.f_code.co_name != "_init_optim_state":
-        frame = frame.f_back
-    return frame is not None
-
-
-def _is_called_from(frame: FrameType, caller_frame: FrameType) -> bool:
-    """Return whether the stack frame ``caller_frame`` is a direct or indirect caller of ``frame``."""
-    below: FrameType | None = frame.f_back
-    while below is not None and below is not caller_frame:
-        below = below.f_back
-    return below is caller_frame

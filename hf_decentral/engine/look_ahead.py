@@ -11,8 +11,6 @@ moments. This module is loaded with a run's first optimizer.
 from __future__ import annotations
 
 import os
-import sys
-import traceback
 import weakref
 from collections.abc import Callable
 from functools import cache, partial
@@ -22,15 +20,17 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
-from torch.optim import LBFGS, Optimizer
+from torch.optim import LBFGS, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.engine.hooks import (
-    _is_called_from,
-    _is_dummy_checkpoint_init_step,
-    find_optimizer_step_frame,
-)
+from hf_decentral.engine.offsets import extrapolate, subtract_offsets
 from hf_decentral.engine.parameters import find_trained_models, get_params, is_dtensor, to_local
+from hf_decentral.engine.steps import (
+    can_load_state_entry,
+    find_optimizer_step_frame,
+    is_called_from,
+    is_dummy_step,
+)
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.log import print_status, warn_once
 
@@ -39,8 +39,10 @@ OFFSET = "look_ahead_offset"
 
 _ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAhead
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
-# The optimizers of these packages call a closure once, before they change a weight.
-_CALL_CLOSURE_FIRST = ("torch.", "transformers.", "hf_decentral.")
+# The optimizers of these packages call a closure once, before they change a weight, and constrain none.
+_KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.")
+# These gain in every seed of scripts/maintenance/look_ahead_gain.py. A subclass may take another step.
+_AHEAD_BY_DEFAULT = (AdamW,)
 _stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
 
 
@@ -71,12 +73,18 @@ class LookAhead:
         self._frame: FrameType | None = None
         self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
         self._taken: Tensor | None = None
+        self._resets, self._is_dummy_step = _MomentumResets(), False
         before = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
         after = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
         # Innermost, so that the user's hooks read and write the weights that the model keeps.
         vars(optimizer)["register_step_pre_hook"] = partial(_register_hook_before, before.id, self._optimizer)
         optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)  # type: ignore[attr-defined]
-        self._handles = [before, after]
+        self._handles = [
+            before,
+            after,
+            optimizer.register_state_dict_pre_hook(self._resets.apply_to_offsets),
+            optimizer.register_load_state_dict_post_hook(self._finish_loading),
+        ]
         vars(optimizer)[_ATTACHED] = self
 
     def remove(self) -> None:
@@ -97,7 +105,8 @@ class LookAhead:
         if not self._is_active(optimizer):
             self._cleaner.drop_offsets(optimizer)
             return None
-        if not optimizer.state and _may_load_checkpoint_without_offsets(frame):
+        self._is_dummy_step = not optimizer.state and is_dummy_step()
+        if self._is_dummy_step and not can_load_state_entry(OFFSET):
             return None
         self._cleaner.is_due = True
         self._frame = frame
@@ -106,15 +115,19 @@ class LookAhead:
         if reason := _find_unsupported_reason(optimizer, closure is not None):
             warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
             return None
-        _print_look_ahead_notice(self._share)
+        if not self._is_dummy_step:
+            _print_look_ahead_notice(self._share)
+            _warn_if_step_unknown(optimizer)
         call = None if closure is None else _evaluate_closure(closure, args, kwargs)
+        self._resets.apply_to_offsets(optimizer)
         stepped = dict.fromkeys(get_params(optimizer))  # a tied weight may be listed twice
         self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped if p.grad is not None}
+        self._zero_offsets_at_rate_zero(optimizer)
         # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
         found_inf = getattr(optimizer, "found_inf", None)
         self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
         for params, buffers in self._group_by_device_and_dtype():
-            _subtract_offsets_from_params(params, buffers, self._taken)
+            subtract_offsets(params, buffers, self._taken)
         return call
 
     @_disable_dynamo
@@ -122,15 +135,37 @@ class LookAhead:
         if find_optimizer_step_frame() is not self._frame:
             return
         for params, buffers in self._group_by_device_and_dtype():
-            _extrapolate_params(params, buffers, self._taken, self._share)
+            extrapolate(params, buffers, self._taken, self._share)
         for p, offset in self._buffers.items():
             optimizer.state[p][OFFSET] = offset
+            if self._is_dummy_step:
+                to_local(offset).fill_(-0.0)  # marks it as not loaded, and does no harm if it stays
+        self._resets.record(optimizer)
         self._frame, self._buffers = None, {}
         _stepping.discard(self)
 
+    def _zero_offsets_at_rate_zero(self, optimizer: Optimizer) -> None:
+        """Make the weights the iterate in groups whose learning rate is 0, so that they do not move."""
+        for group in optimizer.param_groups:
+            rate = group.get("lr")
+            on_device = isinstance(rate, Tensor) and not rate.is_cpu  # the host must not wait for it
+            if (on_device or rate == 0) and (stepped := [p for p in group["params"] if p in self._buffers]):
+                offsets = [to_local(self._buffers[p]) for p in stepped]
+                torch._foreach_mul_(offsets, torch.as_tensor(rate != 0).reshape(()).to(offsets[0]))
+
+    def _finish_loading(self, optimizer: Optimizer) -> None:
+        """Drop a dummy step's offsets if the checkpoint had none, since offsets turn the default on."""
+        self._resets.record(optimizer)
+        if self._is_dummy_step:
+            states = _list_states_with_offsets(optimizer)
+            offsets = (to_local(state[OFFSET]).real for state in states)
+            if all(not offset.any() and offset.signbit().all() for offset in offsets):
+                for state in states:
+                    del state[OFFSET]
+
     def _is_outer_optimizer_step(self, frame: FrameType, optimizer: Optimizer) -> bool:
         """Return whether a step on the same parameters runs inside this one's, as ``super().step()`` does."""
-        if self._frame is None or not _is_called_from(frame, self._frame):
+        if self._frame is None or not is_called_from(frame, self._frame):
             return False
         return not self._buffers or any(p in self._buffers for p in get_params(optimizer))
 
@@ -148,6 +183,33 @@ class _RunLookAhead(LookAhead):
     """A look-ahead that comes from a run's settings, and not from the script."""
 
 
+class _MomentumResets:
+    """Zeroes the offsets where a script has zeroed the momentum in place, as ReLoRA and pruning do.
+
+    A write to the weights is no such sign: to drop the offsets after every clamp would lengthen all steps.
+    """
+
+    def __init__(self) -> None:
+        self._seen: list[tuple[Tensor, weakref.ref[Tensor], int]] = []
+
+    def record(self, optimizer: Optimizer) -> None:
+        """Record autograd's count of the writes to each momentum."""
+        self._seen = []
+        for p, state in optimizer.state.items():
+            momentum = state.get("exp_avg", state.get("momentum_buffer")) if isinstance(state, dict) else None
+            is_plain = isinstance(momentum, Tensor) and (type(momentum) is Tensor or is_dtensor(momentum))
+            if momentum is not None and is_plain and not (momentum.is_inference() or momentum.is_sparse):
+                self._seen.append((p, weakref.ref(momentum), momentum._version))
+
+    def apply_to_offsets(self, optimizer: Optimizer) -> None:
+        """Copy the zeros of each momentum that was written to since the last step into its offset."""
+        for p, held, version in self._seen:
+            if (momentum := held()) is not None and momentum._version != version:
+                offset = optimizer.state.get(p, {}).get(OFFSET)
+                if offset is not None and offset.shape == momentum.shape:
+                    offset.mul_(momentum.ne(0).to(offset.device))
+
+
 class _OffsetCleaner:
     """Drops the offsets of an optimizer that has stopped looking ahead, or loaded them from a checkpoint.
 
@@ -158,11 +220,10 @@ class _OffsetCleaner:
 
     def drop_offsets(self, optimizer: Optimizer) -> None:
         """Drop the offsets once, but not in the dummy step that comes before loading a checkpoint."""
-        if self.is_due and not _is_dummy_checkpoint_init_step(sys._getframe()):
+        if self.is_due and not is_dummy_step():
             self.is_due = False
-            for state in optimizer.state.values():
-                if isinstance(state, dict):
-                    state.pop(OFFSET, None)
+            for state in _list_states_with_offsets(optimizer):
+                del state[OFFSET]
 
     @_disable_dynamo
     def __call__(self, optimizer: Optimizer, *_: Any) -> None:
@@ -204,7 +265,7 @@ def configure_look_ahead(
 def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _SyncHandlerProtocol) -> LookAhead:
     """Make an optimizer look ahead in the steps in which ``handler`` averages its gradients.
 
-    A format's default applies only where gradients are really quantized.
+    A format's default applies only where gradients are really quantized, and only to some optimizers.
 
     Raises:
         SettingsError: the run never averages gradients.
@@ -225,12 +286,24 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
                 given
                 or (
                     alive.quantizes_gradients_of(optimizer)
+                    and _looks_ahead_by_default(optimizer)
                     and not _is_stepping_in_no_sync(optimizer, alive.models)
                 )
             )
         return active
 
     return _RunLookAhead(optimizer, step_fraction, is_active)
+
+
+def _looks_ahead_by_default(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
+    if type(optimizer) in _AHEAD_BY_DEFAULT:
+        return True
+    return bool(_list_states_with_offsets(optimizer)) if optimizer.state else is_dummy_step()
+
+
+def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
+    return [state for state in optimizer.state.values() if isinstance(state, dict) and OFFSET in state]
 
 
 def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
@@ -271,34 +344,23 @@ def _print_look_ahead_notice(step_fraction: float) -> None:
         print_status(f"hf-decentral: the weights are kept {step_fraction:g} of a step ahead (look_ahead).")
 
 
+def _warn_if_step_unknown(optimizer: Optimizer) -> None:
+    if not type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES):
+        warn_once(
+            f"look_ahead moves the weights after {type(optimizer).__name__}.step(). If that method clamps or "
+            "normalizes them, do so after the step instead, or set look_ahead to 0."
+        )
+
+
 def _find_unsupported_reason(optimizer: Optimizer, has_closure: bool) -> str | None:
     """Return why an optimizer cannot look ahead, or None if it can."""
     if isinstance(optimizer, LBFGS):
         return "it evaluates the model at points of its own"
     if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
         return "a schedule-free optimizer takes its gradients at a point of its own"
-    if has_closure and not type(optimizer).step.__module__.startswith(_CALL_CLOSURE_FIRST):
+    if has_closure and not type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES):
         return "it may call the closure of step() at points of its own"
     return None
-
-
-def _may_load_checkpoint_without_offsets(frame: FrameType) -> bool:
-    """Return whether this is a dummy step of torch.distributed.checkpoint whose checkpoint may lack offsets.
-
-    That step creates the entries into which a checkpoint is loaded. Others are not loaded, but ``dcp.load``
-    raises for an entry that the checkpoint lacks. Only the callers know which checkpoint that is.
-    """
-    if not _is_dummy_checkpoint_init_step(frame):
-        return False
-    for caller, _ in traceback.walk_stack(frame):
-        if caller.f_code.co_name == "_load_optim_state_dict":  # torch's setter accepts missing entries
-            return False
-        if caller.f_code.co_name == "load_fsdp_optimizer" and "ckpt_dir" in caller.f_locals:  # Accelerate's
-            from torch.distributed.checkpoint.filesystem import FileSystemReader
-
-            keys = FileSystemReader(caller.f_locals["ckpt_dir"]).read_metadata().state_dict_metadata
-            return not any(key.endswith(OFFSET) for key in keys)
-    return True
 
 
 def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call:
@@ -316,46 +378,3 @@ def _pop_look_ahead_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
     if offset is None or offset.shape != p.shape or is_dtensor(offset) != is_dtensor(p):
         return torch.zeros_like(p.detach())
     return offset if (offset.device, offset.dtype) == (p.device, p.dtype) else offset.to(p.device, p.dtype)
-
-
-def _subtract_offsets_from_params(
-    params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None
-) -> None:
-    """Subtract the offsets in ``buffers`` from the parameters, and copy the result into ``buffers``.
-
-    ``is_step_taken`` is a boolean scalar on the device; if it is false, nothing changes.
-    """
-    if is_step_taken is None:
-        torch._foreach_sub_(params, buffers)
-        torch._foreach_copy_(buffers, params)
-        return
-    gates = [is_step_taken.to(params[0])] * len(params)
-    torch._foreach_addcmul_(params, buffers, gates, -1)
-    torch._foreach_lerp_(buffers, params, gates)
-
-
-def _extrapolate_params(
-    params: list[Tensor], buffers: list[Tensor], is_step_taken: Tensor | None, step_fraction: float
-) -> None:
-    """Extend the step from ``buffers`` to ``params`` by ``step_fraction``, and leave the offsets in
-    ``buffers``.
-
-    The point ahead is rounded first, so an offset is what was really added and bf16 weights do not drift.
-    """
-    if is_step_taken is None:
-        torch._foreach_lerp_(buffers, params, 1 + step_fraction)
-        torch._foreach_sub_(buffers, params)
-        _zero_nonfinite(buffers)
-        torch._foreach_add_(params, buffers)
-        return
-    gate = is_step_taken.to(params[0])
-    torch._foreach_lerp_(buffers, params, [gate * (1 + step_fraction)] * len(params))
-    torch._foreach_addcmul_(buffers, params, [gate] * len(params), -1)
-    _zero_nonfinite(buffers)
-    torch._foreach_addcmul_(params, buffers, [gate] * len(params))
-
-
-def _zero_nonfinite(offsets: list[Tensor]) -> None:
-    """Zero the offsets of infinite weights, such as a CRF's forbidden transitions, which would become NaN."""
-    for offset in offsets:
-        offset.nan_to_num_(0, 0, 0)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import cache
-from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -21,6 +20,7 @@ from accelerate.utils import (
     DynamoBackend,
     is_compiled_module,
 )
+from accelerate.utils.operations import ConvertOutputsToFp32
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
@@ -33,10 +33,10 @@ from hf_decentral.engine import consensus
 from hf_decentral.engine.all_reduce import suggest_bucket_mb
 from hf_decentral.engine.gradient_handler import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.hooks import find_optimizer_step_frame
 from hf_decentral.engine.initial_weights import replace_ddp_broadcast
 from hf_decentral.engine.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.engine.registry import find_gossip_handle
+from hf_decentral.engine.steps import find_optimizer_step_frame, is_nested_step
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.report import RunReport
@@ -150,6 +150,8 @@ class AcceleratorPatches:
         needs_wrapper = (wraps and handler.config.workers > 1) or (compiles and not is_compiled_module(model))
         if needs_wrapper and not evaluation_mode and not get_sharding_backend_name(accelerator):
             self._clear_already_prepared_flag(model)
+        if accelerator.native_amp and not getattr(model, "_is_accelerate_prepared", False):
+            _remove_autocast_wrapper(model)
         own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if wraps and not handler.uses_stock_all_reduce:
             accelerator.ddp_handler = build_ddp_kwargs(handler, own, model)
@@ -288,6 +290,12 @@ class AcceleratorPatches:
         )
 
 
+def _remove_autocast_wrapper(model: nn.Module) -> None:
+    """Undo the autocast of an earlier ``prepare``, unless the script has wrapped ``forward`` since."""
+    if isinstance(getattr(model.forward, "__wrapped__", None), ConvertOutputsToFp32):
+        model.forward = getattr(model, "_original_forward", model.forward)
+
+
 def send_only_differing_weights(accelerator: Accelerator) -> AbstractContextManager[None]:
     """Return a context in which ``accelerator.prepare`` sends no weights that all workers have."""
     if not accelerator.is_fsdp2:
@@ -347,19 +355,9 @@ def _get_optimizer_step_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatc
     @_disable_dynamo
     def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         for wrapping in list(wrappings):
-            if find_gossip_handle(optimizer) is None and not _is_nested_optimizer_step(
-                find_optimizer_step_frame()
-            ):
+            if find_gossip_handle(optimizer) is None and not is_nested_step(find_optimizer_step_frame()):
                 wrapping._register_unprepared_optimizer(optimizer)
 
     # Never removed: removal during garbage collection could happen while torch iterates over its hooks.
     register_optimizer_step_pre_hook(register_new_optimizer)
     return wrappings
-
-
-def _is_nested_optimizer_step(step_frame: FrameType) -> bool:
-    """Return whether the ``step()`` call with this stack frame runs inside another optimizer's ``step()``."""
-    below = step_frame.f_back
-    while below is not None and below.f_code is not step_frame.f_code:
-        below = below.f_back
-    return below is not None

@@ -10,11 +10,13 @@ from torch.optim import LBFGS, SGD, Adafactor, AdamW, Muon
 from transformers.optimization import Adafactor as TransformersAdafactor
 
 from hf_decentral import AccumAdamW
+from hf_decentral.engine import offsets
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.engine.look_ahead import OFFSET, LookAhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
+from tests.operations import Operations
 
 ROWS = torch.randn(16, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 
@@ -287,3 +289,61 @@ def test_optimizers_with_points_of_their_own_are_left_alone(kind, caplog):
 def test_a_share_out_of_range_is_refused():
     with pytest.raises(SettingsError, match=r"1\.5"):
         make(share=1.5)
+
+
+@pytest.mark.parametrize("rate", [0.0, torch.tensor(0.0)])
+def test_a_step_at_rate_0_moves_no_weight(rate):
+    model, optimizer = make()
+    train(model, optimizer, 3)
+    model[2].weight.data.zero_()
+    optimizer.param_groups[0]["lr"] = rate
+    assert torch.equal(weights(model), train(model, optimizer, 1))
+
+
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize(("name", "key"), [("AdamW", "exp_avg"), ("SGD with momentum", "momentum_buffer")])
+def test_a_reset_of_the_momentum_resets_the_offset(name, key, resumes):
+    def run(resets):
+        model, optimizer = make(name)
+        train(model, optimizer, 3)
+        backward(model)
+        p = model[2].weight
+        for tensor in (p.data, p.grad, optimizer.state[p][key]) if resets else ():
+            tensor[0] = 0
+        if resumes:
+            optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        optimizer.step()
+        return p
+
+    assert not run(True)[0].any() and torch.equal(run(True)[1], run(False)[1])
+
+
+def test_a_step_that_may_constrain_the_weights_is_pointed_out(caplog):
+    warn_once.cache_clear()
+    train(*make("subclass"), 1)
+    assert "Subclass.step()" in caplog.text
+
+
+@pytest.mark.parametrize(("taken", "kernels"), [(None, 8), (torch.ones((), dtype=bool, device="meta"), 17)])
+def test_kernels_do_not_grow_with_the_number_of_tensors(taken, kernels):
+    params, buffers = ([torch.empty(128, 128, device="meta") for _ in range(148)] for _ in range(2))
+    with Operations() as operations:
+        offsets.subtract_offsets(params, buffers, taken)
+        offsets.extrapolate(params, buffers, taken, 0.5)
+    assert operations.total == kernels
+    assert "_foreach_addcmul_" not in operations.counts  # with scalar tensors it loops
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("taken", [None, torch.tensor(True)])
+def test_packed_tensors_get_the_bits_of_single_ones(taken, dtype):
+    torch.manual_seed(0)
+    shapes = [(), (0,), (7, 5), (200, 100), (33,), (90, 101), (91, 99), (3,)]
+    params, buffers = ([torch.randn(shape).to(dtype).t() for shape in shapes] for _ in range(2))
+    iterates = [p - offset for p, offset in zip(params, buffers, strict=True)]
+    offsets.subtract_offsets(params, buffers, taken)
+    for p in params:
+        p.mul_(0.9)
+    offsets.extrapolate(params, buffers, taken, 0.5)
+    for x, p, offset in zip(iterates, params, buffers, strict=True):
+        assert torch.equal(offset, x.lerp(0.9 * x, 1.5) - 0.9 * x) and torch.equal(p, 0.9 * x + offset)

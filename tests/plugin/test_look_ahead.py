@@ -9,9 +9,11 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.checkpoint import state_dict as dcp
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral import DecentralizedPlugin
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine.look_ahead import OFFSET, LookAhead
 from hf_decentral.errors import MismatchError, SettingsError
@@ -61,6 +63,45 @@ def check_loops(rank):
         loops.Run("ring", look_ahead=0.5)
     with pytest.raises(MismatchError, match=r"0\.25"):
         loops.Run(**INT1, look_ahead=[None, 0.25][rank])
+
+
+class Clamping(torch.optim.AdamW):
+    def step(self, closure=None):
+        super().step(closure)
+        self.param_groups[0]["params"][0].data.clamp_(min=0)
+
+
+def prepare(kind, **settings):
+    accelerator, model = loops.accelerator(), nn.Linear(8, 8)
+    DecentralizedPlugin(**INT1 | settings).attach(accelerator)
+    model, optimizer = accelerator.prepare(model, kind(model.parameters(), lr=0.1))
+
+    def measure():
+        optimizer.zero_grad()
+        accelerator.backward(model(torch.randn(4, 8)).square().mean())
+        return measure_share(model, optimizer, optimizer.step)
+
+    return model, optimizer.optimizer, measure
+
+
+def check_defaults_by_optimizer():
+    for kind in (torch.optim.Adafactor, torch.optim.RMSprop, Clamping):
+        model, _, measure = prepare(kind)
+        assert [measure(), measure()] == [0, 0]
+    assert model.module.weight.min() == 0
+
+
+def check_distributed_checkpoints():
+    """Their dummy step creates offsets, which must not pass for those of a run that looked ahead."""
+    for share in (0, 0.5):
+        model, optimizer, measure = prepare(torch.optim.RMSprop, look_ahead=share)
+        assert measure() == share
+        saved = dcp.get_optimizer_state_dict(model, optimizer)
+        for broadcasts in (False, True):
+            model, optimizer, measure = prepare(torch.optim.RMSprop)
+            options = dcp.StateDictOptions(full_state_dict=True, broadcast_from_rank0=broadcasts)
+            dcp.set_optimizer_state_dict(model, optimizer, copy.deepcopy(saved), options=options)
+            assert [measure(), measure()] == [share] * 2
 
 
 def check_trainer(folder):
@@ -140,19 +181,21 @@ def check_unmodified_scripts():
 
     ScriptPatches(DecentralFlagExtractor(INT1, []))
     model = DistributedDataParallel(nn.Linear(4, 2))
-    assert measure(model, torch.optim.SGD(model.parameters(), 0.1)) == 0.5
+    assert measure(model, torch.optim.AdamW(model.parameters(), 0.1)) == 0.5
     model = DistributedDataParallel(nn.Linear(4, 2))
     model.register_comm_hook(None, allreduce_hook)
-    assert measure(model, torch.optim.SGD(model.parameters(), 0.1)) == 0
+    assert measure(model, torch.optim.AdamW(model.parameters(), 0.1)) == 0
     for variables, share in (({}, 0.5), ({"DECENTRAL_AVERAGING": "plain", "DECENTRAL_LOOK_AHEAD": "1"}, 1)):
         os.environ.update(variables)
         model = nn.Linear(4, 2)
-        prepared = loops.accelerator().prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+        prepared = loops.accelerator().prepare(model, torch.optim.AdamW(model.parameters(), 0.1))
         assert measure(*prepared) == share
 
 
 def check_all(rank, folder):
     check_loops(rank)
+    check_defaults_by_optimizer()
+    check_distributed_checkpoints()
     check_trainer(folder)
     check_second_training(folder)
     weights = check_lora_in_bf16(folder)

@@ -1,0 +1,90 @@
+"""Tell which call of ``optimizer.step()`` runs a step hook, and who made that call.
+
+torch's hooks do not say whether a step is nested in another, and none runs after a step that raised, so
+calls cannot be counted. The stack is read instead, and what is assumed about it is checked.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from types import FrameType
+
+import torch
+from torch.optim import Optimizer
+
+from hf_decentral.errors import CheckpointError, LaunchError
+
+_STEP = Optimizer.profile_hook_step(lambda: None).__code__  # calls the hooks before and after a step
+_DISABLING = ("torch._compile", "torch._dynamo.eval_frame")  # the modules of _disable_dynamo's frames
+_CHECKPOINTING = "torch.distributed.checkpoint.state_dict"
+_SETTERS = ("set_state_dict", "set_optimizer_state_dict")
+
+
+def find_optimizer_step_frame() -> FrameType:
+    """Return the stack frame of the ``optimizer.step()`` call that runs the calling hook.
+
+    Raises:
+        LaunchError: torch called the hook from another function, whose frame may not last for the step.
+    """
+    frame = next(own for own in _walk_stack(sys._getframe(2)) if _get_module(own) not in _DISABLING)
+    code = frame.f_code  # torch.compile may have copied it
+    is_step = (code.co_filename, code.co_name) == (_STEP.co_filename, _STEP.co_name)
+    if not is_step and _get_module(frame).startswith("torch."):
+        raise LaunchError(
+            f"torch {torch.__version__} calls an optimizer's hooks from {code.co_name}()",
+            "expected the wrapper of step(), as in torch 2.9 to 2.14",
+            "install one of these versions, and keep optimizer.step() out of torch.compile",
+        )
+    return frame
+
+
+def is_called_from(step: FrameType, outer: FrameType) -> bool:
+    """Return whether a step runs inside the step ``outer``."""
+    return outer in _walk_stack(step.f_back)
+
+
+def is_nested_step(step: FrameType) -> bool:
+    """Return whether a step runs inside that of any optimizer."""
+    return any(frame.f_code is step.f_code for frame in _walk_stack(step.f_back))
+
+
+def is_dummy_step() -> bool:
+    """Return whether torch.distributed.checkpoint takes this step, only to create the optimizer's state."""
+    return any(_get_module(frame) == _CHECKPOINTING for frame in _walk_stack(sys._getframe()))
+
+
+def can_load_state_entry(name: str) -> bool:
+    """Return whether the load that follows this dummy step is known to accept an entry of this name.
+
+    Only entries that the step creates are loaded, but ``dcp.load`` raises for one that the checkpoint lacks.
+
+    Raises:
+        CheckpointError: Accelerate does not show which checkpoint it loads.
+    """
+    for frame in _walk_stack(sys._getframe()):
+        module, function = _get_module(frame), frame.f_code.co_name
+        if module == _CHECKPOINTING and function in _SETTERS:  # they accept missing entries
+            return True
+        if module.startswith("accelerate.") and function == "load_fsdp_optimizer":
+            from torch.distributed.checkpoint.filesystem import FileSystemReader
+
+            if (folder := frame.f_locals.get("ckpt_dir")) is None:
+                raise CheckpointError(
+                    "this Accelerate's load_fsdp_optimizer() does not show which folder it reads",
+                    f"the folder tells whether the checkpoint has {name!r}",
+                    "install the Accelerate of constraints.txt",
+                )
+            keys = FileSystemReader(folder).read_metadata().state_dict_metadata
+            return any(key.endswith(name) for key in keys)
+    return False
+
+
+def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def _get_module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
