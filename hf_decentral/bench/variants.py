@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
 from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging
+from hf_decentral.engine.managed_ddp import manage_ddp
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
 
 if TYPE_CHECKING:
@@ -76,7 +77,8 @@ class VariantBuilderInputs:
         from torch.nn.parallel import DistributedDataParallel
 
         size = None if bucket_mb in ("", DEFAULT_BUCKET) else float(bucket_mb.removesuffix("mb"))
-        return DistributedDataParallel(self.model, bucket_cap_mb=size)
+        with manage_ddp():
+            return DistributedDataParallel(self.model, bucket_cap_mb=size)
 
 
 def _build_ddp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
@@ -99,7 +101,8 @@ def _build_quantized_ddp(gradient_format: str, inputs: VariantBuilderInputs) -> 
 
     from hf_decentral.engine.all_reduce import QuantizedAllReduce, suggest_bucket_mb
 
-    wrapped = DistributedDataParallel(inputs.model, bucket_cap_mb=suggest_bucket_mb(inputs.model))
+    with manage_ddp():
+        wrapped = DistributedDataParallel(inputs.model, bucket_cap_mb=suggest_bucket_mb(inputs.model))
     hosts = [worker // inputs.workers_per_host for worker in range(inputs.workers)]
     if len(set(hosts)) == 1:
         return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())

@@ -23,6 +23,7 @@ from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.engine.all_reduce import QuantizedAllReduce
+from hf_decentral.engine.managed_ddp import manage_ddp
 from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport.background import run_on_side_stream
 
@@ -98,7 +99,8 @@ def _measure_all_reduce_error(
     ``torch.compile`` was requested and fails.
     """
     model = _build_model(worker_context)
-    wrapped = DistributedDataParallel(model)
+    with manage_ddp():
+        wrapped = DistributedDataParallel(model)
     handler = QuantizedAllReduce(
         gradient_format, _group_workers_into_fake_hosts(worker_context) if multi_worker_hosts else None
     )

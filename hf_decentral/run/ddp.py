@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import sys
 import weakref
 from collections.abc import Callable, MutableMapping
 from dataclasses import replace
@@ -14,6 +13,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from accelerate import Accelerator
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -28,6 +28,7 @@ from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.engine.initial_weights import replace_ddp_broadcast
+from hf_decentral.engine.managed_ddp import IS_DDP_MANAGED, manage_ddp
 from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
@@ -36,8 +37,10 @@ from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.methods import Method, wrap_method
 
-# These wrap models for a plugin or a benchmark, which choose the hook themselves.
-_MANAGED = ("accelerate.", "hf_decentral.")
+
+def _prepare_accelerate_model(original: Method, *args: Any, **kwargs: Any) -> Any:
+    with manage_ddp():
+        return original(*args, **kwargs)
 
 
 def _warn_if_no_shared_filesystem() -> None:
@@ -83,6 +86,7 @@ class DDPPatches:
         )
         wrap_method(DistributedDataParallel, "__init__", self._init_ddp)
         wrap_method(DistributedDataParallel, "register_comm_hook", self._register_comm_hook)
+        wrap_method(Accelerator, "prepare_model", _prepare_accelerate_model)
         register_optimizer_step_pre_hook(self._register_optimizer)
 
     @property
@@ -93,8 +97,7 @@ class DDPPatches:
     def _init_ddp(
         self, original: Method, model: DistributedDataParallel, /, *args: Any, **kwargs: Any
     ) -> None:
-        caller = sys._getframe(2).f_globals.get("__name__", "")
-        if caller.startswith(_MANAGED) or not dist.is_initialized():
+        if IS_DDP_MANAGED.get() or not dist.is_initialized():
             original(model, *args, **kwargs)
             return
         call = inspect.signature(original).bind(model, *args, **kwargs)

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.engine import consensus
+from hf_decentral.log import warn_once
 from hf_decentral.transport import Transport
 
 Copy = list[tuple[Tensor, Tensor]]  # each tensor of a copy, with that of the model
@@ -103,7 +104,7 @@ def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) 
         layout for layout in (parameters, trained, state) if all(map(_is_dense_non_view_tensor, layout))
     ]
     lengths, kinds = {len(layout) for layout in layouts}, (list, dict, OrderedDict)
-    for item in gc.get_objects():
+    for item in _list_live_objects(model):
         if type(item) is type(model) and "_modules" in vars(item):
             tensors: list[Any] = list(item.parameters())
         elif type(item) in kinds and len(item) in lengths:
@@ -117,6 +118,17 @@ def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) 
         )
         if copy and not any(tensor.data_ptr() in taken for tensor, _ in copy):
             yield id(item), copy
+
+
+def _list_live_objects(model: nn.Module) -> list[Any]:
+    """Return the garbage collector's objects, and warn if even the model is not among them."""
+    objects = gc.get_objects()
+    if id(model) not in map(id, objects):
+        warn_once(
+            "Copies of the weights, such as an EMA, cannot be found, as happens after gc.freeze(). They "
+            "follow one worker's replica, unless you pass them as models to accelerator.prepare()."
+        )
+    return objects
 
 
 def _match_tensors_to_model_by_shape(tensors: list[Tensor], layouts: list[list[Any]]) -> Copy:

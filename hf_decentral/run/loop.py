@@ -7,7 +7,6 @@ are put on the model, which the script may copy, pickle or compile.
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -25,7 +24,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.run.followers import WeightCopyTracker
 from hf_decentral.run.passes import LoaderIteration
-from hf_decentral.run.rendezvous import AllRanksCallDetector, get_call_site_id
+from hf_decentral.run.rendezvous import AllRanksCallDetector
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
@@ -88,7 +87,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         if self._rendezvous is None:
             return True
         return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(
-            f"{call_name}/{get_call_site_id()}", self._total_optimizer_steps
+            call_name, self._total_optimizer_steps
         )
 
     def average_parameters(self) -> None:
@@ -144,7 +143,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             other_plugins: the plugins of the script's other Accelerators, whose models may train on these
                 batches.
         """
-        own = LoaderIteration.from_caller_frame(sys._getframe(1))
+        own = LoaderIteration.from_calling_generator()
         refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive
         begun = list(self._begin_loader_iteration(own, refs))
         try:

@@ -1,12 +1,19 @@
-"""Tell whether the end of a loader is the end of an epoch, when a script reads several loaders at once."""
+"""Tell whether the end of a loader is the end of an epoch, when a script reads several loaders at once.
+
+Only the bytecode tells a ``zip`` of two loaders from a ``next()`` in the middle of a step. Python does not
+promise its form, so the reading is checked on known loops.
+"""
 
 from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Sequence
+import sys
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import FrameType
+
+from hf_decentral.log import warn_once
 
 
 @dataclass(eq=False)
@@ -21,12 +28,12 @@ class LoaderIteration:
     loop: tuple[int, int] | None
 
     @classmethod
-    def from_caller_frame(cls, caller_frame: FrameType) -> LoaderIteration:
-        """Return a record of the DataLoader iteration that the stack frame ``caller_frame`` is starting."""
-        frame = caller_frame
+    def from_calling_generator(cls) -> LoaderIteration:
+        """Return a record of the iteration over the generator that calls this."""
+        frame = caller_frame = sys._getframe(2)
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:  # such as tqdm's
             frame = frame.f_back
-        in_loop = frame.f_code.co_code[_find_current_opcode_offset(frame)] == dis.opmap["FOR_ITER"]
+        in_loop = frame.f_code.co_code[_find_current_opcode_offset(frame)] == dis.opmap.get("FOR_ITER")
         return cls((id(caller_frame), caller_frame.f_lasti) if in_loop else None)
 
     def ends_epoch(self, active_iterations: Sequence[LoaderIteration]) -> bool:
@@ -35,11 +42,27 @@ class LoaderIteration:
         An iteration nested in another loader's ``for`` loop does not. ``active_iterations`` lists the
         iterations in progress, oldest first.
         """
+        if len(active_iterations) > 1 and not _can_recognize_loops():
+            warn_once(
+                f"On Python {sys.version.split()[0]} the end of an epoch over several loaders cannot be "
+                "recognized. Call accelerator.wait_for_everyone() after it: that averages the replicas."
+            )
+            return False
         if self.loop is None:
             return len(active_iterations) == 1
         return all(
             outer.loop in (None, self.loop) for outer in active_iterations[: active_iterations.index(self)]
         )
+
+
+def _can_recognize_loops() -> bool:
+    def read() -> Iterator[tuple[int, int] | None]:
+        yield LoaderIteration.from_calling_generator().loop
+
+    for first, second in zip(read(), read(), strict=True):
+        for inner in read():
+            return None not in (first, inner) and first == second != inner and next(read()) is None
+    return False
 
 
 def _find_current_opcode_offset(frame: FrameType) -> int:

@@ -31,7 +31,7 @@ from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.wrapping import send_only_differing_weights
 from hf_decentral.run.loop import GRACE_SECONDS
-from hf_decentral.run.rendezvous import AllRanksCallDetector, get_call_site_id
+from hf_decentral.run.rendezvous import AllRanksCallDetector
 
 Method = Callable[..., Any]
 _serial = count()
@@ -111,9 +111,7 @@ class PlainDDPLoopPatches:
         """Wait briefly for the other processes, and return whether all of them have reached the same call in
         the script.
         """
-        return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(
-            f"{call_name}/{get_call_site_id()}", 0
-        )
+        return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(call_name, 0)
 
     def _save_state(self, original: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.log import warn_once
 
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 
@@ -103,8 +104,27 @@ class AllRanksCallDetector:
                 self._store.set(f"{self._name}/position", json.dumps(position))
         self._position = position
 
-    def do_all_ranks_reach_call(self, call_site_id: str, step: int) -> bool:
-        """Return whether every process reaches this call site at this step within the grace period."""
+    def do_all_ranks_reach_call(self, call_name: str, step: int) -> bool:
+        """Return whether every process reaches this call site at this step within the grace period.
+
+        Only line numbers tell one process's own save from a save of all that follows it. They differ if the
+        hosts' code does, so the callers are also counted without them.
+        """
+        anywhere = f"{self._name}/{call_name}/anywhere/{step}/{self._position}"
+        self._calls[anywhere] += 1
+        anywhere += f"/{self._calls[anywhere]}"
+        self._store.add(anywhere, 1)
+        site = _get_call_site_id()
+        together = self._wait_at_call_site(f"{call_name}/{site}", step)
+        if not together and self._have_all_processes_arrived(anywhere):
+            warn_once(
+                "All workers save, load or evaluate, but not from the same lines of code or not in time, so "
+                f"each does it alone (here from the lines {site}). Make the call in one place, and use the "
+                "same script and library versions on all hosts."
+            )
+        return together
+
+    def _wait_at_call_site(self, call_site_id: str, step: int) -> bool:
         call = f"{self._name}/{call_site_id}/{step}"
         self._calls[call] += 1
         key, previous = f"{call}/{self._calls[call]}", self._previous.get(call_site_id)
@@ -133,6 +153,6 @@ class AllRanksCallDetector:
         return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
 
 
-def get_call_site_id() -> str:
+def _get_call_site_id() -> str:
     """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
     return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))
