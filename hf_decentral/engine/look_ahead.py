@@ -20,7 +20,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
-from torch.optim import LBFGS, AdamW, Optimizer
+from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.engine.offsets import extrapolate, subtract_offsets
@@ -42,7 +42,7 @@ _Call = tuple[tuple[Any, ...], dict[str, Any]]
 # The optimizers of these packages call a closure once, before they change a weight, and constrain none.
 _KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.")
 # These gain in every seed of scripts/maintenance/look_ahead_gain.py. A subclass may take another step.
-_AHEAD_BY_DEFAULT = (AdamW,)
+_AHEAD_BY_DEFAULT = (Adam, AdamW)
 _stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
 
 

@@ -28,8 +28,8 @@ def find_optimizer_step_frame() -> FrameType:
         LaunchError: torch called the hook from another function, whose frame may not last for the step.
     """
     frame = next(own for own in _walk_stack(sys._getframe(2)) if _get_module(own) not in _DISABLING)
-    code = frame.f_code  # torch.compile may have copied it
-    is_step = (code.co_filename, code.co_name) == (_STEP.co_filename, _STEP.co_name)
+    code = frame.f_code  # torch.compile may have copied it, and extended its name
+    is_step = code.co_filename == _STEP.co_filename and _STEP.co_name in code.co_name
     if not is_step and _get_module(frame).startswith("torch."):
         raise LaunchError(
             f"torch {torch.__version__} calls an optimizer's hooks from {code.co_name}()",

@@ -240,5 +240,5 @@ def _write_stock_files(trainer: PluginTrainer, folder: Path, tokens_seen: int) -
     for callback in (*trainer.callback_handler.callbacks, trainer.control):
         if isinstance(callback, ExportableState):
             exported.setdefault(type(callback).__name__, []).append(callback.state())
-    state.stateful_callbacks = {name: own if len(own) > 1 else own[0] for name, own in exported.items()}
+    state.stateful_callbacks = {name: own if len(own) > 1 else own[0] for name, own in exported.items()}  # type: ignore[assignment]
     state.save_to_json(str(folder / TRAINER_STATE_NAME))

@@ -24,7 +24,6 @@ OPTIMIZERS = {
     "adamw": partial(torch.optim.AdamW, lr=4e-3),
     "adafactor": partial(Adafactor, lr=4e-3, scale_parameter=False, relative_step=False),  # the Trainer's
     "adam": partial(torch.optim.Adam, lr=4e-3),
-    "sgd": partial(torch.optim.SGD, lr=0.3, momentum=0.9),
 }
 
 

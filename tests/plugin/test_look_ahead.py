@@ -85,6 +85,7 @@ def prepare(kind, **settings):
 
 
 def check_defaults_by_optimizer():
+    assert prepare(torch.optim.Adam)[2]() == 0.5
     for kind in (torch.optim.Adafactor, torch.optim.RMSprop, Clamping):
         model, _, measure = prepare(kind)
         assert [measure(), measure()] == [0, 0]
