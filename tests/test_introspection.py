@@ -29,13 +29,10 @@ INSPECTING = re.compile(
 REMAINING = {
     "engine/all_reduce.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
     "engine/steps.py": "_getframe _getframe _getframe f_locals",
-    "run/deferred.py": "_getframe",
     "run/followers.py": "get_objects",
     "run/passes.py": "_getframe co_code co_code",
     "run/rendezvous.py": "_getframe walk_stack",
     "simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
-    "trainer/loss_trial.py": "getsource",
-    "trainer/losses.py": "getsource",
 }
 
 
