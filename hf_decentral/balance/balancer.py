@@ -15,7 +15,8 @@ from hf_decentral.balance.agreement import RowAgreement, WorkerSpeedAndLabelCoun
 from hf_decentral.balance.collectives import (
     CollectiveWatch,
     PassInterrupted,
-    unmatched_collective_error,
+    explain_lost_worker,
+    refuse_collective,
     wait_until_all_interrupted,
 )
 from hf_decentral.balance.ddp import fill_skipped_gradients, forget_interrupted_pass
@@ -125,8 +126,8 @@ class BatchBalancer:
                 self._agreement.restrict(EQUAL_PASSES)
             if not (self._is_incomplete or self._is_interrupted):
                 break
-            for owner in (*self._handler.optimizers, *models):
-                owner.zero_grad()
+            for optimizer in self._handler.optimizers:
+                optimizer.zero_grad()
         self._agreement.finish_step(sizes)
 
     def _begin_passes(self, sizes: Sequence[int]) -> None:
@@ -154,7 +155,7 @@ class BatchBalancer:
                 return  # a loop may communicate under `if accelerator.sync_gradients:`
             seconds = max(self._step_seconds, time.monotonic() - self._step_began)
             if not (self._script.is_interruptible and wait_until_all_interrupted(seconds)):
-                raise unmatched_collective_error(name)
+                refuse_collective(name)
             self._is_interrupted = True
         self._communicates = True
         self._script.warn(f"the script communicates ({name}) inside a pass, not between steps")
@@ -215,11 +216,11 @@ class BatchBalancer:
             watch.stop()  # the plugin's own collectives follow
             loss, self._ran_backward = loss if batch.weight == 1 else loss * batch.weight, True
             if not batch.is_last:
-                with loss.register_hook(lambda _: watch.start()):
+                with loss.register_hook(lambda _: watch.start()):  # type: ignore[no-untyped-call]
                     backward(loss, **kwargs)
                 return
             is_ddp = self._has_ddp_passes and self._live_workers == self.workers
-            with nullcontext() if is_ddp else fill_skipped_gradients(loss, models):
+            with explain_lost_worker(), nullcontext() if is_ddp else fill_skipped_gradients(loss, models):
                 backward(loss, **kwargs)
             self._agreement.timer.stop()
             if self._handler.discard_gradients_if_worker_lost(self._live_workers):

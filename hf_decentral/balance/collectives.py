@@ -5,14 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
-from typing import ClassVar
+from typing import ClassVar, NoReturn
 
 import torch
 import torch.distributed as dist
 
-from hf_decentral.errors import ParameterError
+from hf_decentral.errors import ParameterError, PeerLost
 
 # The functions of torch.distributed end in these methods, under whichever name a script has imported them.
 _METHOD_PREFIXES = (
@@ -20,6 +20,7 @@ _METHOD_PREFIXES = (
     "monitored_barrier", "recv", "reduce", "scatter", "send",
 )  # fmt: skip
 _ARRIVALS_KEY = "hf_decentral/interrupted_passes"
+_REFUSED_KEY = "hf_decentral/refused_collective"
 _MIN_WAIT_SECONDS, _WAIT_STEPS, _POLL_SECONDS = 10.0, 5, 0.02
 
 
@@ -94,8 +95,28 @@ def wait_until_all_interrupted(step_seconds: float) -> bool:
     return True
 
 
-def unmatched_collective_error(name: str) -> ParameterError:
-    """Return the error for a collective that the other workers would not join."""
+def refuse_collective(name: str) -> NoReturn:
+    """Raise the error for a collective that the others would not join, and leave them a note of it."""
+    dist.distributed_c10d._get_default_store().set(_REFUSED_KEY, name)
+    raise _make_collective_error(name)
+
+
+@contextmanager
+def explain_lost_worker() -> Iterator[None]:
+    """Raise the other worker's error in place of PeerLost, if it has ended in :func:`refuse_collective`."""
+    try:
+        yield
+    except PeerLost as error:
+        name = ""
+        with suppress(RuntimeError, ValueError):  # the store ended with its host, or there is none
+            store = dist.distributed_c10d._get_default_store()
+            name = store.get(_REFUSED_KEY).decode() if store.check([_REFUSED_KEY]) else ""
+        if name:
+            raise _make_collective_error(name) from error
+        raise
+
+
+def _make_collective_error(name: str) -> ParameterError:
     return ParameterError(
         f"the script called a collective ({name}) in a pass that only balance=equal gives to all workers",
         "with unequal shares, workers run different passes and can communicate only between steps",

@@ -45,7 +45,8 @@ def fill_skipped_gradients(loss: Tensor, models: Sequence[nn.Module]) -> Iterato
         for params in expected:
             for param in params:
                 hooks.enter_context(param.register_hook(partial(record, id(param))))
-        hooks.enter_context(loss.register_hook(lambda _: Variable._execution_engine.queue_callback(fill)))
+        queue = Variable._execution_engine.queue_callback
+        hooks.enter_context(loss.register_hook(lambda _: queue(fill)))  # type: ignore[no-untyped-call]
         yield
 
 

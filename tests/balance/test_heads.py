@@ -137,6 +137,8 @@ def check_changed_losses(rank, folder):
     own_function.loss_function = lambda *_: None
     prompt = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
     assert find(stock) is find(torch.compile(stock, backend="eager")) is LossReduction.SUM
+    lora = peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear", fan_in_fan_out=True)
+    assert find(peft.get_peft_model(runs.model(), lora)) is LossReduction.SUM  # as in the example lora.py
     for model in (subclass, patched, hooked, own_function, peft.get_peft_model(prompted, prompt)):
         assert (find(model), find(model, "sum")) == (LossReduction.INDIVISIBLE, LossReduction.SUM)
     for name in ("compute_loss", "compute_loss_func", "label_smoother"):

@@ -46,7 +46,8 @@ class Faults(TrainerCallback):
 
 def train_in_a_loop(balanced, killed=False):
     accelerator = loops.accelerator(dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True))
-    plugin = DecentralizedPlugin("allreduce").attach(accelerator)
+    # Survivors take whole micro-batches here, and parts of them under the Trainer.
+    plugin = DecentralizedPlugin("allreduce", balance_loss="other").attach(accelerator)
     net = cases.MeanOverLabels()
     loader = DataLoader(cases.Rows(), batch_size=4, shuffle=True)
     loader = plugin.balance(loader) if balanced else accelerator.prepare(loader)

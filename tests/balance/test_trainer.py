@@ -8,7 +8,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.balance import collectives
-from hf_decentral.errors import ParameterError, PeerLost, SettingsError
+from hf_decentral.errors import ParameterError, SettingsError
 from tests import processes
 from tests.balance import cases
 from tests.balance.fallbacks import record_fallback_warnings
@@ -292,7 +292,7 @@ def gather_on_one_worker(rank, folder):
     collectives._MIN_WAIT_SECONDS = 0.1
     more = {"averaging": "int4", "hosts": "1,1"}
     trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, GathersInItsFourthCall, "3,1")
-    with pytest.raises(PeerLost if rank else ParameterError, match="balance=equal"):
+    with pytest.raises(ParameterError, match="balance=equal"):
         trainer.train()
 
 
