@@ -157,7 +157,7 @@ class ElasticRunReport(RunReport):
 
     def __init__(self, handler: ElasticHandler, *args: Any, **kwargs: Any) -> None:
         super().__init__(handler, *args, **kwargs)
-        self.data = handler.data = ElasticDataCheck(handler.elastic.slots)
+        self.data = handler.data = ElasticDataCheck(settings.slots or 1)
 
     def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
         if read_launch_info().attached:
