@@ -155,8 +155,8 @@ class ElasticRunReport(RunReport):
 
     data: ElasticDataCheck
 
-    def __init__(self, handler: ElasticHandler, *args: Any, **kwargs: Any) -> None:
-        super().__init__(handler, *args, **kwargs)
+    def __init__(self, handler: ElasticHandler, settings: Settings, *args: Any, **kwargs: Any) -> None:
+        super().__init__(handler, settings, *args, **kwargs)
         self.data = handler.data = ElasticDataCheck(settings.slots or 1)
 
     def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
