@@ -40,3 +40,9 @@ def should_use_cpu(backend: str | None = None) -> bool:
         warn_once(f"Training on CPUs: {shortage}")
         return True
     return False
+
+
+# Accelerate 1.11 calls a CPU worker's device "cpu:0", to which torch.load cannot map a checkpoint by itself.
+torch.serialization.register_package(
+    97, lambda storage: None, lambda storage, location: storage if location == "cpu:0" else None
+)
