@@ -74,6 +74,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if not self._is_plain_ddp:
             upstream.check_accelerate_prepares_model(self)
         silence_if_relayed(self.callback_handler.callbacks)
+        upstream.warn_if_loss_is_divided_twice(self)
         arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
         # On the instance: Unsloth and axolotl read the first three's source, and replace them in the class.
         # A subclass may replace the others with code that needs a model file.

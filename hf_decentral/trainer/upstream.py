@@ -11,6 +11,7 @@ import transformers
 from transformers import Trainer
 
 from hf_decentral.errors import LaunchError
+from hf_decentral.log import warn_once
 
 # The base of our mixins. Type checkers see a Trainer; at run time the concrete class chooses which one.
 if TYPE_CHECKING:
@@ -36,6 +37,16 @@ def check_overridden_methods_exist() -> None:
             f"the Trainer of transformers {transformers.__version__} has no {', '.join(missing)}",
             "expected these methods, through which hf_decentral keeps the workers synchronized",
             "install a newer hf-decentral, or the version of transformers in its constraints.txt",
+        )
+
+
+def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:
+    """Warn if Accelerate divides the loss by the accumulation steps after the Trainer has, as in 5.3."""
+    steps = trainer.accelerator.gradient_accumulation_steps
+    if steps > 1 and not trainer.is_deepspeed_enabled:
+        warn_once(
+            f"The Trainer of transformers {transformers.__version__} makes accumulated gradients {steps} times "
+            "too small, also without hf_decentral. That affects clipping and SGD; upgrade transformers."
         )
 
 

@@ -19,6 +19,7 @@ from tests.processes import run
 from tests.trainer import runs
 from tests.trainer.test_sharded_workers import trainer as sharded_trainer
 from tests.trainer.test_sharded_workers import weights
+from tests.versions import needs_fsdp_on_cpus
 
 SWITCH = "then(ring, 2, allreduce)"
 
@@ -129,7 +130,9 @@ def trained_twice(rank, folder, sharded):
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("sharded", [False, True], ids=["DDP", "FSDP2"])
+@pytest.mark.parametrize(
+    "sharded", [False, pytest.param(True, marks=needs_fsdp_on_cpus)], ids=["DDP", "FSDP2"]
+)
 def test_the_trainer_keeps_one_replica_and_resumes_exactly(tmp_path, sharded):
     results = run(4 if sharded else 2, trained_twice, str(tmp_path), sharded)
     assert all(torch.equal(own, results[0][0]) for both in results for own in both)

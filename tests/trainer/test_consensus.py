@@ -14,6 +14,7 @@ from transformers import TrainerCallback
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
 from tests.trainer.runs import Replicas, Rows, model, settings, weights
+from tests.versions import IS_OLD
 
 pytestmark = pytest.mark.processes
 
@@ -74,8 +75,8 @@ def _judged(rank: int, folder: str) -> tuple[Tensor, dict[str, Tensor]]:
 def test_all_that_judges_or_saves_sees_the_consensus(tmp_path: Path) -> None:
     results = run(3, _judged, str(tmp_path))
     mean = torch.stack([own for own, _ in results]).mean(0)
-    for own, places in results:
-        assert len(places) == 5
+    for rank, (own, places) in enumerate(results):
+        assert len(places) == 5 - (IS_OLD and rank > 0)  # which calls _save() only where it writes
         for place, seen in places.items():
             assert (own - mean).abs().max() > 1e-4
             torch.testing.assert_close(seen, mean, atol=1e-6, rtol=0, msg=f"{place} saw a replica")

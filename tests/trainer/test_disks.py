@@ -58,8 +58,8 @@ def resume_and_rotation(rank, mode):
     dist.barrier()
     with pytest.raises(CheckpointError):  # as a script that calls get_last_checkpoint() on each host
         trained(mode, f"{mode}/{max(os.listdir(mode))}", **how)
-    with pytest.raises(CheckpointError, match="Workers 0, 1 resume"):
-        trained(mode, f"{mode}/checkpoint-2" if rank < 2 else None, **how)
+    with pytest.raises(CheckpointError, match="Workers 2 resume"):
+        trained(mode, f"{mode}/checkpoint-2" if rank == 2 else None, **how)
     assert same(trained(mode, True, **how), whole)
     whole.save_model()
     dist.barrier()

@@ -17,7 +17,9 @@ from transformers import TrainerCallback
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, stock, trainer, weights
+from tests.versions import IS_OLD, needs_exact_losses
 
+CHECKPOINTING = "gradient_checkpointing" if IS_OLD else "activation_checkpointing"
 pytestmark = pytest.mark.processes
 
 
@@ -36,12 +38,12 @@ def _trained(rank: int, folder: str, changed: dict[str, Any]) -> tuple[Tensor, f
 
 FEATURES = {
     "reentrant": {
-        "activation_checkpointing": True,
-        "activation_checkpointing_kwargs": {"use_reentrant": True},
+        CHECKPOINTING: True,
+        f"{CHECKPOINTING}_kwargs": {"use_reentrant": True},
     },
     "not reentrant": {
-        "activation_checkpointing": True,
-        "activation_checkpointing_kwargs": {"use_reentrant": False},
+        CHECKPOINTING: True,
+        f"{CHECKPOINTING}_kwargs": {"use_reentrant": False},
     },
     "by length": {"train_sampling_strategy": "group_by_length"},
     "drop last": {"dataloader_drop_last": True, "per_device_eval_batch_size": 1},
@@ -142,6 +144,7 @@ def _one_window(rank: int, folder: str, kind: str) -> tuple[Tensor, Tensor]:
     return replicas.seen[0] - start, -1e-2 * gradient
 
 
+@needs_exact_losses
 def test_an_accumulated_window_is_one_batch_of_the_worker_s_own_tokens(tmp_path: Path) -> None:
     cases = {kind: (str(tmp_path), kind) for kind in ("the model's", "compute_loss", "compute_loss_func")}
     for kind, results in run_cases(2, _one_window, cases).items():

@@ -16,6 +16,7 @@ from hf_decentral.plugin import launch
 from hf_decentral.trainer.upstream import check_overridden_methods_exist
 from tests.processes import run
 from tests.trainer.runs import Rows, model, settings, shallow_trainer, trainer, weights
+from tests.versions import IS_OLD
 
 INT4 = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}
 
@@ -115,6 +116,8 @@ def earlier_optimizer(folder):
 
 
 def sharded_by_transformers(folder):
+    if IS_OLD:  # it has no such loading
+        return
     net = model()
     net._is_distributed_loading_by_transformers = True
     with pytest.raises(LaunchError, match="distributed_config"):

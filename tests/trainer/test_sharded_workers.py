@@ -19,8 +19,9 @@ from tests.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
+from tests.versions import needs_fsdp_on_cpus
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
 
 
 def build_model() -> torch.nn.Module:

@@ -23,6 +23,7 @@ from hf_decentral.trainer.atomic_save import AtomicSaveMixin
 from hf_decentral.trainer.lockstep import _AGREED_AT, _FLAGS, SyncedCallbackHandler
 from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from tests.versions import IS_OLD
 
 PARAMETERS: dict[Callable[..., Any], list[str]] = {
     Trainer.create_accelerator_and_postprocess: ["self"],
@@ -145,6 +146,8 @@ def test_parameters_are_those_that_were_read(function: Callable[..., Any], expec
 
 @pytest.mark.parametrize(("thing", "expected"), MENTIONS.items(), ids=map(named, MENTIONS))
 def test_sources_say_what_was_read(thing: Any, expected: tuple[str, ...]) -> None:
+    if IS_OLD and thing in (Trainer._save, PreTrainedModel.save_pretrained):
+        pytest.skip("the Trainer 5.3 chooses the writer before it calls these")
     source = " ".join(inspect.getsource(thing).split())
     for words in expected:
         assert words in source, f"{named(thing)} no longer says {words!r}"

@@ -15,6 +15,7 @@ from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.trainer import DecentralizedTrainer
 from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, stock, trainer, weights
+from tests.versions import needs_exact_losses
 
 pytestmark = pytest.mark.processes
 
@@ -123,6 +124,7 @@ def _evaluated(rank: int, folder: str) -> dict[str, Any]:
     return {"seen": replicas.seen, "logs": result.state.log_history}
 
 
+@needs_exact_losses
 def test_evaluation_and_checkpoints_in_training_hold_the_consensus(tmp_path: Path) -> None:
     results = run(3, _evaluated, str(tmp_path))
     saved = load_file(tmp_path / "checkpoint-3" / "model.safetensors")

@@ -14,6 +14,7 @@ from transformers import TrainerCallback
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
 from tests.trainer.runs import Replicas, Rows, model, settings, weights
+from tests.versions import needs_exact_losses
 
 pytestmark = pytest.mark.processes
 
@@ -61,6 +62,7 @@ def _gradient(at: Tensor, rows: list[Any]) -> Tensor:
     return torch.cat([p.grad.flatten() for p in net.parameters() if p.grad is not None])
 
 
+@needs_exact_losses
 def test_the_last_window_is_one_batch_of_what_is_left(tmp_path: Path) -> None:
     """7 micro-batches: windows of 4 and of 3, one round for each, and the rate of the schedule in both."""
     results = run(2, _trained, str(tmp_path), [14, 14])
@@ -73,6 +75,7 @@ def test_the_last_window_is_one_batch_of_what_is_left(tmp_path: Path) -> None:
         torch.testing.assert_close(item["seen"][1], by_hand, atol=1e-6, rtol=0)
 
 
+@needs_exact_losses
 def test_workers_of_unequal_length_fill_the_same_windows(tmp_path: Path) -> None:
     """5, 7 and 12 micro-batches: all take two steps, the second from one micro-batch."""
     results = run(3, _trained, str(tmp_path), [10, 14, 24])
