@@ -147,6 +147,7 @@ def measure_start(options: argparse.Namespace) -> dict[str, float]:
                 )
 
         flags = f"--max_steps={options.steps} --per_device_train_batch_size={options.batch_size}"
+        pair.train([], "--max_steps=1 --block_size=8")  # so that both find the libraries in the page cache
         runs = {
             "alone": pair.train([], flags),
             "tunnelled": pair.train(pair.make_launch(), flags, count_bytes),
@@ -162,11 +163,15 @@ def measure_step(options: argparse.Namespace) -> dict[str, float]:
     figures = {}
     flags = "--max_steps=9 --lora_rank=128 --block_size=8 --per_device_train_batch_size=1"
     for link in options.step_links:
-        with open_pair(options, link, options.round_trip) as pair:
+        # Without netem, delayed frames pass through this process, which cannot carry a fast link.
+        round_trip = 0.0 if link.endswith("gbit") else options.round_trip
+        with open_pair(options, link, round_trip) as pair:
             pair.allow("accept")
             for name, route in (("direct", "--no-tunnel"), ("tunnelled", "--tunnel")):
                 launch = pair.make_launch(route, "--averaging=plain", "--balance=equal")
-                figures[f"{name} at {link}: step, s"] = pair.train(launch, flags).step_seconds
+                figures[f"{name} at {link}, {1000 * round_trip:g} ms: step, s"] = pair.train(
+                    launch, flags
+                ).step_seconds
     return figures
 
 
@@ -205,12 +210,14 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--link", default="50mbit", help="for start and outage")
-    parser.add_argument("--step_links", nargs="+", default=["100mbit", "1gbit"])
+    parser.add_argument(
+        "--step_links", nargs="+", default=["100mbit", "1gbit"], help="those in gbit get no latency"
+    )
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
-    parser.add_argument("--steps", type=int, default=20, help=f"for start; more than {WARMUP}")
+    parser.add_argument("--steps", type=int, default=10, help=f"for start; more than {WARMUP}")
     parser.add_argument("--batch_size", type=int, default=4, help="for start")
     parser.add_argument("--outage_seconds", type=float, default=120)
-    parser.add_argument("--outage_steps", type=int, default=200)
+    parser.add_argument("--outage_steps", type=int, default=120)
     parser.add_argument("--verbose", action="store_true", help="show the runs' output, with times")
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()

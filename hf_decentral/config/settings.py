@@ -137,7 +137,8 @@ class Settings:
         parse=parse_batch_balance_setting,
     )
     look_ahead: float | None = option(
-        "Share of a step by which weights lead the optimizer under All-Reduce. Default: 0.5 below 4 bits.",
+        "Share of a step by which weights lead the optimizer under All-Reduce. Default: 0.5 below 4 bits "
+        "with Adam or AdamW.",
         parse=parse_share,
     )
     balance_loss: str | None = option(

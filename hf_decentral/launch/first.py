@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, closing
 from dataclasses import replace
 
@@ -43,14 +44,14 @@ class FirstLauncher(MachineLauncher):
         self._resources = ExitStack()
         self._advised: set[str] = set()
 
-    def run(self) -> int:
+    def run(self, reason_to_tunnel: Future[str]) -> int:
         """Wait for the other machines, train, and return the exit status."""
         options = self._options
         if options.elastic:
             lighthouse.require_torchft()
         with self._resources as resources:
             with self._signals.exit_at_once():
-                targets = self._choose_route()
+                targets = self._choose_route(reason_to_tunnel)
                 listener, training = map(resources.enter_context, self._open_listeners())
             local, port = (
                 (LOOPBACK if self._tunnel else options.address or LOOPBACK),
@@ -73,19 +74,14 @@ class FirstLauncher(MachineLauncher):
                 self._print_cures_for_failures(session)
                 return status
 
-    def _choose_route(self) -> list[SshTarget]:
+    def _choose_route(self, reason_to_tunnel: Future[str]) -> list[SshTarget]:
         """Open the tunnel if the run needs it, and return the machines of ``--ssh``."""
         options = self._options
         parsed = parse_ssh_targets(options.ssh_command, options.ssh)
         direct = [replace(target, silence_seconds=self._silence) for target in parsed]
         if direct:
             print_message(f"Starting {', '.join(map(str, direct))} through ssh.")
-        if not direct or options.no_tunnel or options.num_machines > len(direct) + 1:
-            return direct
-        reason = (
-            "--tunnel was given" if options.tunnel else route.find_reason_to_tunnel(direct, self._addresses)
-        )
-        if not reason:
+        if not (reason := reason_to_tunnel.result()):
             return direct
         tunnelled = [replace(target, role=replace(target.role, tunnelled=True)) for target in direct]
         tunnel = self._resources.enter_context(closing(Tunnel()))

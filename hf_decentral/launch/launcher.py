@@ -9,7 +9,7 @@ import sys
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launch import addresses, config_file, devices, nccl, settings
+from hf_decentral.launch import addresses, config_file, devices, nccl, route, settings
 from hf_decentral.launch.dry_run import format_torchrun_commands
 from hf_decentral.launch.elastic import FirstMachineLost
 from hf_decentral.launch.first import FirstLauncher
@@ -19,7 +19,7 @@ from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.signals import StopSignalRecorder
-from hf_decentral.launch.ssh import SshRole, parse_ssh_targets
+from hf_decentral.launch.ssh import SshRole
 from hf_decentral.launch.store import import_torch_quietly
 from hf_decentral.launch.versions import compute_text_checksum
 
@@ -38,12 +38,12 @@ def launch(options: LaunchOptions) -> int:
     # Validate the input before importing torch, which takes seconds.
     program = build_script_description(options)
     endpoints = addresses.parse_endpoints(options.join) if options.join else []
-    parse_ssh_targets(options.ssh_command, options.ssh)
     addresses.get_socket_ifname_address()
     for flag in options.misplaced_launcher_flags:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )
+    reason_to_tunnel = route.start_choosing_route(options)
     import_torch_quietly()
     # A machine that joins takes the file's settings from the first one, whose flags may override them.
     named = settings.merge_settings_sources(options.settings, "" if options.join else options.config_file)
@@ -55,7 +55,7 @@ def launch(options: LaunchOptions) -> int:
     machine = _describe_machine(options, replace(program, settings=named))
     with StopSignalRecorder() as signals:
         if not endpoints:
-            return FirstLauncher(options, machine, signals).run()
+            return FirstLauncher(options, machine, signals).run(reason_to_tunnel)
         again = False
         while True:
             try:

@@ -72,6 +72,11 @@ class LaunchOptions:
         return self.machines or len(self.ssh) + 1
 
     @property
+    def starts_all_machines(self) -> bool:
+        """Whether there are other machines, and ``--ssh`` names them all."""
+        return bool(self.ssh) and self.num_machines == len(self.ssh) + 1
+
+    @property
     def listen_port(self) -> int:
         """The first machine's port; 0 takes a free one."""
         return PORT if self.port is None else self.port
@@ -88,7 +93,7 @@ class LaunchOptions:
         conflicts = [
             f"with {_format_flag(n)}" for n in ("no_tunnel", "address", "dry_run") if getattr(self, n)
         ]
-        if not self.ssh or self.num_machines > len(self.ssh) + 1:
+        if not self.starts_all_machines:
             conflicts.append("without all other machines in --ssh")
         if self.tunnel and conflicts:
             raise SettingsError(

@@ -6,14 +6,21 @@ import ipaddress
 import json
 import secrets
 import subprocess
+import threading
 from collections.abc import Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from hf_decentral.launch import SSH_TASK_FLAG, ssh_tasks
-from hf_decentral.launch.addresses import choose_training_address, find_prefix_length
+from hf_decentral.launch.addresses import (
+    choose_training_address,
+    find_prefix_length,
+    list_reachable_addresses,
+)
+from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.probe import ProbeServer, ProbeTarget, probe_links
-from hf_decentral.launch.ssh import SshTarget, end_client, read_marked_line
+from hf_decentral.launch.ssh import SshTarget, end_client, parse_ssh_targets, read_marked_line
 
 UNREACHABLE, PUBLIC = "the machines cannot connect directly", "the machines meet on public addresses"
 
@@ -24,7 +31,26 @@ def crosses_public_network(own: str, other: str) -> bool:
     return there not in here.network and (here.ip.is_global or there.is_global)
 
 
-def find_reason_to_tunnel(targets: Sequence[SshTarget], addresses: Sequence[str]) -> str:
+def start_choosing_route(options: LaunchOptions) -> Future[str]:
+    """Return the future reason to use the tunnel, or "". The test mostly waits, so it runs in a thread."""
+    reason: Future[str] = Future()
+    targets = parse_ssh_targets(options.ssh_command, options.ssh)
+
+    def choose() -> None:
+        try:
+            addresses = [options.address] if options.address else list_reachable_addresses()
+            reason.set_result(_find_reason_to_tunnel(targets, addresses))
+        except Exception as error:
+            reason.set_exception(error)
+
+    if options.tunnel or options.no_tunnel or options.dry_run or not options.starts_all_machines:
+        reason.set_result("--tunnel was given" if options.tunnel else "")
+    else:
+        threading.Thread(target=choose, daemon=True).start()
+    return reason
+
+
+def _find_reason_to_tunnel(targets: Sequence[SshTarget], addresses: Sequence[str]) -> str:
     """Connect each machine to each other one, and return why they need the tunnel, or "".
 
     A machine that cannot run the test gives no reason: starting its launcher shows what is wrong there.

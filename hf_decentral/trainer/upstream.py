@@ -45,8 +45,8 @@ def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:
     steps = trainer.accelerator.gradient_accumulation_steps
     if steps > 1 and not trainer.is_deepspeed_enabled:
         warn_once(
-            f"The Trainer of transformers {transformers.__version__} makes accumulated gradients {steps} times "
-            "too small, also without hf_decentral. That affects clipping and SGD; upgrade transformers."
+            f"The Trainer of transformers {transformers.__version__} makes accumulated gradients {steps} "
+            "times too small, also without hf_decentral. That affects clipping and SGD; upgrade transformers."
         )
 
 
