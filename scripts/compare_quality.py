@@ -41,7 +41,7 @@ from tqdm import tqdm
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.formats import QUANTIZED, resolve_look_ahead_setting
+from hf_decentral.codecs.formats import build_format, is_quantized, resolve_look_ahead_setting
 from hf_decentral.codecs.tiles import compute_bits_per_element
 from hf_decentral.config.strategy import split_topology_and_switch_step
 from hf_decentral.engine import averaged, decentralize, gossip
@@ -282,9 +282,9 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
 def count_gradient_bits(run: Run, named: dict[str, Tensor], low_rank: dict[int, Any]) -> float | None:
     """Return the bits per parameter that a compressed All-Reduce step sends, overhead included."""
     shapes = {name: p.shape[1:] for name, p in named.items()}
-    if run.gradients in QUANTIZED:
+    if is_quantized(run.gradients):
         return compute_bits_per_element(
-            dict(reversed(shapes.items())), run.workers, QUANTIZED[run.gradients], on_cpu=True
+            dict(reversed(shapes.items())), run.workers, build_format(run.gradients), on_cpu=True
         )
     if not low_rank:
         return None

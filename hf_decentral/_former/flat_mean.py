@@ -6,6 +6,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hf_decentral.codecs.blockwise import BLOCK
+from hf_decentral.codecs.formats import build_format
+from hf_decentral.codecs.tiles import Shapes, compute_bits_per_element
 from hf_decentral.engine.reduction import SimulatedAllReduce
 
 
@@ -22,3 +24,8 @@ def mean_in_codes(code: str, gradients: Tensor, lost: Tensor) -> Tensor:
     for residual, worker in zip(lost, simulated.workers, strict=True):
         residual.copy_(worker.copy_residuals()[""][:numbers])
     return total[0].flatten()[:numbers]
+
+
+def bits_per_number(shapes: Shapes, workers: int, bits: int, on_cpu: bool = False) -> float:
+    """Return the bits sent per gradient element, for a format that is given by its bits."""
+    return compute_bits_per_element(shapes, workers, build_format(f"int{bits}"), on_cpu)

@@ -84,6 +84,7 @@ NAMES: dict[str, str] = {
     "codecs.TopK": "codecs.sparse.TopK",
     "codecs.quantizer.BITS": "codecs.formats.QUANTIZED",
     "codecs.rank_of": "_former.removed.rank_of",
+    "codecs.tiles.bits_per_number": "_former.flat_mean.bits_per_number",
     "engine.all_reduce.CODES": "codecs.formats.QUANTIZED",
     "engine.all_reduce.mean_in_codes": "_former.flat_mean.mean_in_codes",
     "engine.all_reduce.piece": "codecs.tiles.choose_chunk_size",

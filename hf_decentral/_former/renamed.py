@@ -28,7 +28,6 @@ RENAMED: dict[str, dict[str, str]] = {
     "checkpoint.folder": {"is_complete": "is_checkpoint_complete"},
     "codecs": {"Row": "CodecEntry"},
     "codecs.quantizer:Quantizer": {"fuse": "compile_kernels", "scales": "view_scales"},
-    "codecs.tiles": {"bits_per_number": "compute_bits_per_element"},
     "config.settings": {"read_flags": "get_settings_from_flags"},
     "engine.all_reduce": {"CodedAllReduce": "QuantizedAllReduce"},
     "engine.all_reduce:QuantizedAllReduce": {"follow": "prepare_ddp_model"},

@@ -5,9 +5,14 @@ Settings, handlers, the planner, benchmarks and experiments all read this table.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
 
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.names import import_object, parse_call_expression
+
+if TYPE_CHECKING:
+    from hf_decentral.codecs.tiles import TileFormat
 
 PLAIN = "plain"
 
@@ -32,31 +37,40 @@ class GradientFormat(NamedTuple):
 
     Attributes:
         step_ratio: the steps needed to reach a loss, relative to uncompressed All-Reduce.
-        bits: the bits per quantized element; None for formats that torch's own DDP hooks send.
+        bits: the nominal bits per element; None for formats that torch's own DDP hooks send.
         gossip_fallback: the format to use instead while a run still gossips, before it switches to
             All-Reduce; None if gossip supports this format.
         passes: the number of memory passes over the gradients for encoding and for decoding, from which the
             planner estimates their time.
         tolerance: the largest relative error that the ``doctor`` command accepts.
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
+        home: the dotted path of the function that returns a quantized format's ``TileFormat``.
+        arguments: the names of that function's optional arguments, which are positive integers.
     """
 
     step_ratio: RelativeStepsToConverge
-    bits: int | None = None
+    bits: float | None = None
     gossip_fallback: str | None = None
     passes: tuple[int, int] = (6, 3)
     tolerance: float = 0.15
     look_ahead: float = 0.0
+    home: str = ""
+    arguments: tuple[str, ...] = ()
 
 
 FORMATS = {
     PLAIN: GradientFormat(RelativeStepsToConverge(1.0, "1", "the unit; bf16 is taken to lose nothing")),
     "bf16": GradientFormat(RelativeStepsToConverge(1.0, "1", "as plain")),
     "int8": GradientFormat(
-        RelativeStepsToConverge(1.0, "1 to 1.03", "taken to be no worse than int4"), 8, tolerance=0.01
+        RelativeStepsToConverge(1.0, "1 to 1.03", "taken to be no worse than int4"),
+        8,
+        tolerance=0.01,
+        home=".codecs.quantizer.int8",
     ),
     "int4": GradientFormat(
-        RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"), 4
+        RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"),
+        4,
+        home=".codecs.quantizer.int4",
     ),
     "int2": GradientFormat(
         RelativeStepsToConverge(1.0, "1 to 1.06", "level with look-ahead, one seed, 4,096 tokens a step"),
@@ -64,6 +78,7 @@ FORMATS = {
         "int4",
         (39, 9),
         look_ahead=0.5,
+        home=".codecs.low_bit_format.int2",
     ),
     "int1": GradientFormat(
         RelativeStepsToConverge(1.0, "1 to 1.15", "level with look-ahead, 512 to 16,384 tokens a step"),
@@ -71,6 +86,7 @@ FORMATS = {
         "int4",
         (31, 9),
         look_ahead=0.5,
+        home=".codecs.low_bit_format.int1",
     ),
 }
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
@@ -78,6 +94,54 @@ QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
 
 GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallback)
 """The formats that gossip lacks, finest first."""
+
+
+def strip_arguments(averaging: str) -> str:
+    """Return the name of a format or method without the arguments in parentheses."""
+    return averaging.partition("(")[0].strip() if ";" not in averaging else averaging
+
+
+def is_quantized(averaging: str | None) -> bool:
+    """Return whether ``averaging`` names a quantized gradient format."""
+    return averaging is not None and strip_arguments(averaging) in QUANTIZED
+
+
+def is_gradient_only(averaging: str) -> bool:
+    """Return whether ``averaging`` names a gradient format that gossip lacks."""
+    return strip_arguments(averaging) in GRADIENT_ONLY
+
+
+def is_gradient_format(averaging: str) -> bool:
+    """Return whether All-Reduce has this format. Gossip's ``int4(0.5)`` is none."""
+    return averaging in FORMATS or bool(_get_row(averaging).arguments)
+
+
+def _get_row(averaging: str) -> GradientFormat:
+    return FORMATS.get(strip_arguments(averaging), FORMATS[PLAIN])
+
+
+def _parse_arguments(averaging: str) -> tuple[int, ...]:
+    name, names = strip_arguments(averaging), _get_row(averaging).arguments
+    with suppress(ValueError, TypeError):
+        given = parse_call_expression(averaging).arguments or ()
+        if len(given) <= len(names) and all(type(number) is int and number > 0 for number in given):
+            return given
+    expected = f"{name} or {name}({', '.join(names)}) with whole numbers, 1 or more" if names else name
+    raise out_of_range_error("averaging", averaging, expected, "correct the arguments, or leave them out")
+
+
+def normalize_format_name(averaging: str) -> str:
+    """Return a format in its canonical spelling; raise a :class:`SettingsError` for bad arguments."""
+    arguments = ", ".join(map(str, _parse_arguments(averaging)))
+    return strip_arguments(averaging) + (arguments and f"({arguments})")
+
+
+def build_format(averaging: str) -> TileFormat:
+    """Return the quantized format of this name; raise a :class:`SettingsError` if there is none."""
+    if not isinstance(averaging, str) or not is_quantized(averaging):
+        raise unknown_name_error("averaging for All-Reduce", averaging, QUANTIZED)
+    built: TileFormat = import_object(_get_row(averaging).home)(*_parse_arguments(averaging))
+    return built
 
 
 def get_gradient_format_title(name: str) -> str:
@@ -97,12 +161,12 @@ def count_hops_between_hosts(hosts: int) -> int:
 
 def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> float:
     """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
-    return FORMATS.get(averaging, FORMATS[PLAIN]).look_ahead if explicit_value is None else explicit_value
+    return _get_row(averaging).look_ahead if explicit_value is None else explicit_value
 
 
 def check_all_reduce_averaging(averaging: str) -> None:
     """Raise a :class:`SettingsError` unless ``averaging`` names a format that All-Reduce supports."""
-    if averaging not in FORMATS:
+    if not is_gradient_format(averaging):
         raise SettingsError(
             f"averaging={averaging!r} was given with topology='allreduce'",
             f"All-Reduce sends gradients in one of these formats: {', '.join(FORMATS)}",
@@ -114,7 +178,7 @@ def check_gossip_averaging(averaging: str, error_context: str = "for gossip") ->
     """Raise a :class:`SettingsError` if ``averaging`` names a format that only All-Reduce supports, such as
     ``int1``.
     """
-    if averaging in GRADIENT_ONLY:
+    if is_gradient_only(averaging):
         raise SettingsError(
             f"averaging={averaging!r} was given {error_context}",
             "it quantizes the gradients of a whole model for All-Reduce, and gossip sends weights",
@@ -127,4 +191,4 @@ def get_gossip_compatible_averaging(averaging: str) -> str:
     """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
     its fallback if only All-Reduce supports it (``int4`` for ``int1``).
     """
-    return (averaging in FORMATS and FORMATS[averaging].gossip_fallback) or averaging
+    return _get_row(averaging).gossip_fallback or averaging

@@ -9,10 +9,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Protocol
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+
+from hf_decentral.codecs.tiles import (
+    SCALE_BITS,
+    GradientChunk,
+    GradientRowRange,
+    TileFormat,
+    TileQuantizer,
+    find_best_tiling,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -22,6 +31,7 @@ _SMALLEST_ROW, _SMALLEST_COLUMN = 1e-25, 1e-12  # scales; their product is still
 # A residual is at most half a quantization step. If it exceeds this many steps of the next gradient, that has
 # fallen to less than a fifth: there was a spike, and feeding its residual back would undo the clipping.
 _STALE_STEPS = 2.5
+_LARGEST_TILE = 1 << 17  # elements; in larger tiles an outlier would coarsen more of its neighbours
 _SILENT = 2.0**60  # a scale with which everything rounds to zero
 
 
@@ -178,34 +188,30 @@ class Quantizer:
             raise ArithmeticError("the compiled kernels disagree with eager torch")
 
 
-class TileQuantizer(Protocol):
-    """The interface for quantizing batches of gradient sub-matrices (tiles) with error feedback."""
+@dataclass(frozen=True)
+class IntegerFormat(TileFormat):
+    """Integers of 8 or 4 bits, with a scale for each row and column of a tile."""
 
-    def encode(self, tiles: Tensor, residual: Tensor, *state: Any, **options: Any) -> Tensor:
-        """Quantize ``tiles + residual`` into a message of bytes, and store the new quantization error in
-        ``residual``.
-        """
+    bits: int
 
-    def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
-        """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
+    def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
+        """Choose the tile shape that sends the fewest bytes."""
+        return find_best_tiling(parts, workers, self, unit=2, largest=_LARGEST_TILE)
 
-    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
-        """Return the mean of the tiles in two messages, bitwise equal on every device."""
+    def count_tile_bits(self, height: int, width: int) -> int:
+        """Count the integers and the scales."""
+        return self.bits * height * width + SCALE_BITS * (height + width)
 
-    def view_scales(self, message: Tensor) -> Tensor:
-        """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held
-        such a value.
-        """
+    def make_quantizer(self, height: int, width: int, device: torch.device) -> TileQuantizer:
+        """Return a :class:`Quantizer`."""
+        return Quantizer(self.bits, height, width)
 
 
-def make_quantizer(bits: int, rank: int, height: int, width: int, device: torch.device) -> TileQuantizer:
-    """Return a quantizer to ``bits`` bits for gradient sub-matrices (tiles) of shape ``[height, width]``; it
-    adds low-rank factors if ``rank`` is above 0.
+def int4() -> IntegerFormat:
+    """Return the format ``int4``."""
+    return IntegerFormat(4)
 
-    With a ``rank`` above 0, its ``encode`` also takes the tiles' norms.
-    """
-    if rank:
-        from hf_decentral.codecs.low_bit import LowBitQuantizer  # only int1 and int2 need it
 
-        return LowBitQuantizer(bits, rank, height, width, device)
-    return Quantizer(bits, height, width)
+def int8() -> IntegerFormat:
+    """Return the format ``int8``."""
+    return IntegerFormat(8)

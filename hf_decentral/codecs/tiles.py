@@ -8,12 +8,13 @@ follows from the shapes alone, not from DistributedDataParallel's buckets, which
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import product
-from typing import NamedTuple
+from typing import Any, ClassVar, NamedTuple, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -24,16 +25,9 @@ Shapes = Mapping[str, Sequence[int]]
 SMALLEST_MATRIX = 1024  # elements; smaller tensors, and vectors, are not quantized
 SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
-_SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
+SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
 _LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
-_LARGEST_TILE = 1 << 17  # elements; in larger tiles an outlier would coarsen more of its neighbours
 _WIDE = 64  # matrices with at least this many rows and columns can share a tile shape with little padding
-# Below 4 bits:
-_FACTOR_BITS = 8
-_LARGEST_FACTORIZED = 1 << 20  # elements of a tile; factors weigh less in large ones
-_LOWEST_RANK, _HIGHEST_RANK = 4, 32
-_OVERHEAD = 0.55  # bits per element for factors, scales and padding, which set the rank
-_WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
 
 
 class GradientRowRange(NamedTuple):
@@ -45,6 +39,94 @@ class GradientRowRange(NamedTuple):
     width: int
 
 
+class TileQuantizer(Protocol):
+    """The interface for quantizing batches of gradient sub-matrices (tiles) with error feedback."""
+
+    def encode(self, tiles: Tensor, residual: Tensor, *state: Any, **options: Any) -> Tensor:
+        """Quantize ``tiles + residual`` into a message of bytes, and store the new quantization error in
+        ``residual``.
+        """
+
+    def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
+        """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
+
+    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
+        """Return the mean of the tiles in two messages, bitwise equal on every device."""
+
+    def view_scales(self, message: Tensor) -> Tensor:
+        """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held
+        such a value.
+        """
+
+
+@runtime_checkable
+class CompilableQuantizer(Protocol):
+    """A quantizer whose kernels can be compiled before training."""
+
+    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
+        """Compile for batches of each size in ``counts``, and return whether that worked."""
+
+
+class FinishedStep(NamedTuple):
+    """What a worker knows after a step's mean, for choosing a format by measurement.
+
+    Attributes:
+        waited_seconds: how long this worker waited for that mean.
+        hosts: the number of hosts.
+        device: the gradients' device.
+        count_bits: returns the message bits of this process's gradients in a format.
+        gather: joins all workers' tensors ``[1, n]``, which cross the gradients' link. Collective.
+    """
+
+    waited_seconds: float
+    hosts: int
+    device: torch.device
+    count_bits: Callable[[TileFormat], int]
+    gather: Callable[[Tensor], Tensor]
+
+
+class TileFormat(ABC):
+    """A quantized gradient format. A subclass is a frozen dataclass, named by a row in ``formats.FORMATS``.
+
+    Attributes:
+        keeps_zeros: whether an element that is always zero is decoded as zero.
+        needs_float64: whether the quantizer computes in float64.
+        takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
+    """
+
+    keeps_zeros: ClassVar[bool] = True
+    needs_float64: ClassVar[bool] = False
+    takes_turn: ClassVar[bool] = False
+
+    @abstractmethod
+    def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
+        """Return the chunk that sends these matrices. It may have another format, if that suits them."""
+
+    @abstractmethod
+    def count_tile_bits(self, height: int, width: int) -> int:
+        """Return the size of one tile's message, which is the same in every step."""
+
+    @abstractmethod
+    def make_quantizer(self, height: int, width: int, device: torch.device) -> TileQuantizer:
+        """Return a quantizer for tiles of this shape. It is stateless, since chunks and threads share it."""
+
+    def scale_chunk_size(self, size: int) -> int:
+        """Return this format's elements per chunk, given the usual number."""
+        return size
+
+    def make_state(self, residual: Tensor) -> dict[str, Tensor]:
+        """Return the initial tensors ``[N, ...]`` that ``encode`` takes by name and updates, for ``N`` tiles
+        with this residual. They are saved in checkpoints, and zeroed after an overflow.
+        """
+        return {}
+
+    def make_chooser(self) -> Callable[[FinishedStep], str | None] | None:
+        """Return None, or a function that is called after each step until it names the format to change to.
+        It must return the same on all workers.
+        """
+        return None
+
+
 @dataclass(frozen=True)
 class GradientChunk:
     """A group of gradients that is quantized and sent as one tensor of equally shaped sub-matrices
@@ -53,24 +135,21 @@ class GradientChunk:
     Attributes:
         parts: the row ranges of gradients that it holds.
         shape: ``(tiles, height, width)``, padded with zeros; the tiles divide evenly among the workers.
-        bits: the bits per quantized element; None for a chunk of vectors and small tensors, which is sent
+        format: how its tiles are quantized; None for a chunk of vectors and small tensors, which is sent
             unquantized in tiles of one element.
-        rank: the rank of the low-rank factors that are sent with each tile when ``bits`` is 1 or 2.
     """
 
     parts: tuple[GradientRowRange, ...]
     shape: tuple[int, int, int]
-    bits: int | None
-    rank: int = 0
+    format: TileFormat | None
 
     @property
     def message_bits(self) -> int:
         """The size in bits of this chunk's quantized message, including scales and low-rank factors."""
         count, height, width = self.shape
-        if self.bits is None:
+        if self.format is None:
             return count * torch.finfo(torch.float32).bits
-        factors = _FACTOR_BITS * (self.rank + 1) if self.rank else 0  # with their exponents
-        return count * (self.bits * height * width + (SCALE_BITS + factors) * (height + width))
+        return count * self.format.count_tile_bits(height, width)
 
     def iter_row_ranges_with_tiles(self) -> Iterator[tuple[GradientRowRange, slice]]:
         """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
@@ -107,7 +186,7 @@ class GradientChunk:
         _, height, width = self.shape
         for part, span in self.iter_row_ranges_with_tiles():
             matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
-            if self.bits is None:
+            if self.format is None:
                 yield tiles[span].view_as(matrix), matrix
                 continue
             grid = tiles[span].view(-1, _ceil_div(part.width, width), height, width).transpose(1, 2)
@@ -143,13 +222,11 @@ def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
     """Return how many gradient elements to quantize and send at a time, for a model with ``numel``
     of them.
     """
-    return min(
-        max(_SMALLEST_CHUNK, numel // _CHUNKS_PER_MODEL), _LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK
-    )
+    return min(max(SMALLEST_CHUNK, numel // _CHUNKS_PER_MODEL), _LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK)
 
 
 def split_gradients_into_chunks(
-    shapes: Shapes, size: int, workers: int, bits: int | None
+    shapes: Shapes, size: int, workers: int, fmt: TileFormat | None
 ) -> list[GradientChunk]:
     """Group a model's gradients into chunks of about ``size`` elements that are sent together. Each is cut
     into sub-matrices (tiles) of the shape that sends the fewest bytes.
@@ -160,14 +237,13 @@ def split_gradients_into_chunks(
             instead.
         size: the target number of elements per chunk; see :func:`choose_chunk_size`.
         workers: the number of workers among which a chunk's tiles are divided.
-        bits: the bits per quantized element, or None for no quantization. Thin matrices get at least 4.
+        fmt: the format of the matrices, or None for no quantization.
     """
-    if bits and bits < 4:  # a chunk takes twice the operations there, and a third of the bytes
-        size = max(size * 4 // 3, 2 * min(size, _SMALLEST_CHUNK))
+    size = fmt.scale_chunk_size(size) if fmt else size
     kinds: dict[tuple[int, ...], list[GradientRowRange]] = defaultdict(list)
     for name, shape in shapes.items():
         sides, numel = [side for side in shape if side != 1], math.prod(shape)
-        if bits and len(sides) > 1 and numel >= SMALLEST_MATRIX:
+        if fmt and len(sides) > 1 and numel >= SMALLEST_MATRIX:
             width = sides[-1] if sides[-1] >= _WIDE else numel // sides[0]
             matrix = numel // width, width
             kinds[tuple(min(side, _WIDE).bit_length() for side in matrix)].append(
@@ -176,18 +252,18 @@ def split_gradients_into_chunks(
         elif numel:
             kinds[()].append(GradientRowRange(name, 0, numel, 1))
     return [
-        _build_chunk(parts, workers, bits if kind else None)
+        _build_chunk(parts, workers, fmt if kind else None)
         for kind, matrices in kinds.items()
         for parts in _group_row_ranges_by_size(matrices, size)
     ]
 
 
-def compute_bits_per_element(shapes: Shapes, workers: int, bits: int, on_cpu: bool = False) -> float:
+def compute_bits_per_element(shapes: Shapes, workers: int, fmt: TileFormat, on_cpu: bool = False) -> float:
     """Return the average bits that quantized All-Reduce sends per gradient element, including scales,
     low-rank factors, padding and unquantized vectors.
     """
     numel = sum(map(math.prod, shapes.values()))
-    chunks = split_gradients_into_chunks(shapes, choose_chunk_size(numel, on_cpu), workers, bits)
+    chunks = split_gradients_into_chunks(shapes, choose_chunk_size(numel, on_cpu), workers, fmt)
     return sum(chunk.message_bits for chunk in chunks) / numel
 
 
@@ -213,37 +289,28 @@ def _group_row_ranges_by_size(
 
 
 @lru_cache(maxsize=1024)
-def _build_chunk(row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int | None) -> GradientChunk:
-    """Return the :class:`GradientChunk` that sends these gradient row ranges, choosing its tile shape and
-    rank. If 1 or 2 bits were asked for but would save few bytes over 4 bits, it uses 4.
-    """
-    numel = sum(part.height * part.width for part in row_ranges)
-    if bits is None:
-        return GradientChunk(row_ranges, (_ceil_div(numel, workers) * workers, 1, 1), None)
-    plain = _build_chunk_with_best_tiling(row_ranges, workers, max(bits, 4), rank=0)
-    if bits >= 4:
-        return plain
-    chunk = _build_chunk_with_best_tiling(row_ranges, workers, bits, _LOWEST_RANK)
-    if chunk.message_bits > _WORTHWHILE * plain.message_bits:
-        return plain
-    ranked = (replace(chunk, rank=rank) for rank in range(_HIGHEST_RANK, _LOWEST_RANK, -1))
-    return next((higher for higher in ranked if higher.message_bits <= (bits + _OVERHEAD) * numel), chunk)
+def _build_chunk(parts: tuple[GradientRowRange, ...], workers: int, fmt: TileFormat | None) -> GradientChunk:
+    if fmt is not None:
+        return fmt.plan_chunk(parts, workers)
+    numel = sum(part.height * part.width for part in parts)
+    return GradientChunk(parts, (_ceil_div(numel, workers) * workers, 1, 1), None)
 
 
-def _build_chunk_with_best_tiling(
-    row_ranges: tuple[GradientRowRange, ...], workers: int, bits: int, rank: int
+def find_best_tiling(
+    row_ranges: tuple[GradientRowRange, ...], workers: int, fmt: TileFormat, unit: int, largest: int
 ) -> GradientChunk:
-    """Return a :class:`GradientChunk` of these gradient row ranges, cut into sub-matrices (tiles) of the
-    shape that sends the fewest bytes.
+    """Return a chunk of these row ranges, in tiles of the shape that sends the fewest bytes.
+
+    Args:
+        unit: a tile's sides are multiples of it, so that a message is a whole number of bf16 values.
+        largest: the most elements in a tile.
     """
     matrices = Counter((part.height, part.width) for part in row_ranges)
 
     def make_chunk(height: int, width: int) -> GradientChunk:
         tiles = sum(times * _ceil_div(m, height) * _ceil_div(n, width) for (m, n), times in matrices.items())
-        return GradientChunk(row_ranges, (_ceil_div(tiles, workers) * workers, height, width), bits, rank)
+        return GradientChunk(row_ranges, (_ceil_div(tiles, workers) * workers, height, width), fmt)
 
-    # Sides are multiples of a unit, so that a message is a whole number of bf16 values.
-    unit, largest = (4, _LARGEST_FACTORIZED) if rank else (2, _LARGEST_TILE)
     heights, widths = (_list_candidate_tile_lengths(lengths, unit) for lengths in zip(*matrices, strict=True))
     chunks = (make_chunk(h, w) for h, w in product(heights, widths) if h * w <= largest)
     return min(chunks, key=lambda candidate: candidate.message_bits)

@@ -11,10 +11,10 @@ from typing import Any
 
 from hf_decentral.averaging.rules import parse_per_parameter_rules
 from hf_decentral.codecs.formats import (
-    FORMATS,
-    GRADIENT_ONLY,
     check_all_reduce_averaging,
     check_gossip_averaging,
+    is_gradient_format,
+    is_gradient_only,
 )
 from hf_decentral.config.settings import Settings, import_algorithms_module
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, SyncStrategy, is_auto_topology
@@ -38,7 +38,7 @@ def resolve_interdependent_settings(
     _merge_workers_per_host_into_hosts(values, sources, precedence)
     _resolve_auto_topology_conflicts(values, sources, precedence)
     is_overridden = values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]
-    if is_overridden and (is_gossip_averaging or values["averaging"] not in FORMATS):
+    if is_overridden and (is_gossip_averaging or not is_gradient_format(values["averaging"])):
         _drop("averaging", values, sources, "it was given for gossip, and this run uses plain All-Reduce")
     _resolve_averaging_conflicts(values, sources)
     if values["topology"] == ALLREDUCE:
@@ -155,7 +155,7 @@ def _resolve_auto_topology_conflicts(
 def _resolve_averaging_conflicts(values: dict[str, Any], sources: dict[str, str]) -> None:
     if SyncStrategy.parse(values["topology"], values["averaging"]).gradient_format is not None:
         check_all_reduce_averaging(values["averaging"])
-    elif values["averaging"] in GRADIENT_ONLY:
+    elif is_gradient_only(values["averaging"]):
         _switch_to_all_reduce_or_raise(values, sources)
 
 

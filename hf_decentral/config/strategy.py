@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from hf_decentral.codecs.formats import QUANTIZED, get_gossip_compatible_averaging
+from hf_decentral.codecs.formats import get_gossip_compatible_averaging, is_quantized
 
 ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""
@@ -50,7 +50,7 @@ class SyncStrategy:
     @property
     def quantizes_gradients(self) -> bool:
         """Whether gradients are quantized between hosts."""
-        return self.gradient_format in QUANTIZED
+        return is_quantized(self.gradient_format)
 
     @property
     def has_auto_topology(self) -> bool:

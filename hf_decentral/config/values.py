@@ -7,7 +7,12 @@ from typing import Any
 
 from hf_decentral import averaging, topology
 from hf_decentral.averaging.rules import parse_per_parameter_rules
-from hf_decentral.codecs.formats import GRADIENT_ONLY, check_gossip_averaging
+from hf_decentral.codecs.formats import (
+    GRADIENT_ONLY,
+    check_gossip_averaging,
+    is_gradient_only,
+    normalize_format_name,
+)
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, split_topology_and_switch_step
 from hf_decentral.errors import out_of_range_error, unknown_name_error
 
@@ -85,8 +90,8 @@ def parse_averaging(name: str, value: Any) -> str:
     Parameter names in the rules keep their case.
     """
     method, rules = parse_per_parameter_rules(str(value))
-    if method in GRADIENT_ONLY and not rules:
-        return method
+    if is_gradient_only(method) and not rules:
+        return normalize_format_name(method)
     if (base := method.partition("(")[0].strip()) not in (known := [*averaging.TABLE, *GRADIENT_ONLY]):
         raise unknown_name_error("averaging", base, known)
     for each in (method, *(rule.averaging for rule in rules)):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.formats import build_format, is_quantized
 from hf_decentral.elastic.group import (
     HostGroup,
     Job,
@@ -58,18 +58,16 @@ class GradientAverager:
         self.stale, self._flat = False, flat
         self._reduction: QuantizedReducer | None = None
         self._chunks: list[tuple[list[str], Callable[[], Steps]]] = []  # the gradients in each, and its steps
-        if averaging in QUANTIZED and group.size > 1:
-            self._plan_quantized_chunks(
-                QUANTIZED[averaging], flat.device, fuse and len(flat) >= MIN_ELEMENTS_TO_COMPILE
-            )
+        if is_quantized(averaging) and group.size > 1:
+            self._plan_quantized_chunks(averaging, flat.device, fuse and len(flat) >= MIN_ELEMENTS_TO_COMPILE)
         else:
             self._plan_unquantized_chunks(flat, sizes, torch.bfloat16 if averaging == "bf16" else flat.dtype)
         self._reset_pending_gradients()
 
-    def _plan_quantized_chunks(self, bits: int, device: torch.device, compile_kernels: bool) -> None:
+    def _plan_quantized_chunks(self, averaging: str, device: torch.device, compile_kernels: bool) -> None:
         shapes = {name: list(p.shape) or [1] for name, p in self._params.items()}
         reduction = self._reduction = QuantizedReducer(
-            shapes, bits, WorkerPosition(self.group.rank, self.group.size), device
+            shapes, build_format(averaging), WorkerPosition(self.group.rank, self.group.size), device
         )
         if compile_kernels:
             reduction.compile_quantizers()
@@ -173,7 +171,7 @@ class GradientAverager:
         one.
         """
         if self._reduction is not None:
-            self._reduction.reset_residuals_on_overflow(self._reduction.checksum)
+            self._reduction.finish_step(self._reduction.checksum)
         names = [name for name, used in zip(self.means, self.used, strict=True) if used]
         for name in names:
             get_or_create_grad(self._params[name]).copy_(self.means[name].view_as(self._params[name]))

@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.codecs.formats import QUANTIZED, resolve_look_ahead_setting
+from hf_decentral.codecs.formats import is_quantized, resolve_look_ahead_setting
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
@@ -97,7 +97,7 @@ class ElasticHandler(SyncHandler):
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
         """Return whether gradients are quantized between hosts, however many of them are live."""
-        return self.config.averaging in QUANTIZED and self.elastic.slots > 1
+        return is_quantized(self.config.averaging) and self.elastic.slots > 1
 
     def iterate_steps(
         self, start: int, total: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]

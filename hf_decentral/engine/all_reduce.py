@@ -29,11 +29,12 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.codecs.formats import build_format
 from hf_decentral.codecs.tiles import GradientChunk, Shapes, choose_chunk_size
 from hf_decentral.engine.checks import check_parameters
 from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_group
 from hf_decentral.engine.parameters import is_dtensor, to_local
-from hf_decentral.engine.reduction import QuantizedReducer, get_bits_per_element
+from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
@@ -97,7 +98,7 @@ class QuantizedAllReduce:
         timeout: timedelta | None = None,
         mesh: DeviceMesh | None = None,
     ) -> None:
-        self._bits = get_bits_per_element(code)
+        self._format = build_format(code)
         layout = ShardLayout.from_mesh(mesh)
         _check_hosts_has_entry_per_worker(hosts, len(layout.ranks_by_worker))
         self._shard_group = next(worker for worker in layout.ranks_by_worker if dist.get_rank() in worker)
@@ -285,7 +286,7 @@ class QuantizedAllReduce:
     def _finish_ddp_backward(self, device_like: Tensor) -> None:
         # Wait inside the hook, since an error in a future would reach the user as a failed cast.
         self._pipeline.wait()
-        self._reductions[""].reset_residuals_on_overflow(self._reductions[""].checksum)
+        self._reductions[""].finish_step(self._reductions[""].checksum)
         if self._gradients.keys() != self._reductions[""].sizes.keys():
             # Parameters were frozen or unfrozen between wrapping and attaching. Averaging twice does no harm.
             self._build_gradient_reduction(
@@ -343,7 +344,7 @@ class QuantizedAllReduce:
             own = torch.stack([reduction.checksum for reduction in self._reductions.values()]).sum(0)
             checksums = self._pipeline.gather_in_shard_group(own)
             for reduction in self._reductions.values():
-                reduction.reset_residuals_on_overflow(checksums)
+                reduction.finish_step(checksums)
 
     def _build_gradient_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
         """Create the :class:`QuantizedReducer` that averages a module's gradients of the given shapes,
@@ -355,7 +356,7 @@ class QuantizedAllReduce:
                 self._stored_residuals[name] = residual + self._stored_residuals.get(
                     name, torch.zeros(())
                 ).to(residual)
-        reduction = QuantizedReducer(shapes, self._bits, self._pipeline.position, device, self._numel)
+        reduction = QuantizedReducer(shapes, self._format, self._pipeline.position, device, self._numel)
         if self._numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
             reduction.compile_quantizers()
         if shapes.keys() & self._stored_residuals.keys():

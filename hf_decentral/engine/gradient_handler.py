@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.engine import replicas
 from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_gradient_future
 from hf_decentral.engine.ddp import call_after_ddp_backward, time_ddp_all_reduce_wait, wrap_ddp_pre_forward
@@ -163,7 +163,7 @@ class AllReduceHandler(SyncHandler):
 
     def _should_quantize(self) -> bool:
         hosts = self.find_worker_hosts()
-        return self.config.averaging in QUANTIZED and may_span_multiple_hosts(hosts)
+        return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
         destroy_unused_groups(self.gather)

@@ -22,6 +22,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+import re
 from collections.abc import Iterable, Mapping
 from functools import cache
 
@@ -29,10 +30,9 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs import tiles as tiling
-from hf_decentral.codecs.formats import QUANTIZED, count_hops_between_hosts
-from hf_decentral.codecs.quantizer import Quantizer, TileQuantizer, make_quantizer
-from hf_decentral.codecs.tiles import GradientChunk, Shapes
-from hf_decentral.errors import CheckpointError, SettingsError, unknown_name_error
+from hf_decentral.codecs.formats import build_format, count_hops_between_hosts
+from hf_decentral.codecs.tiles import CompilableQuantizer, GradientChunk, Shapes, TileFormat, TileQuantizer
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.transport.collectives import (
     CollectiveKind,
     CollectiveRequest,
@@ -42,8 +42,6 @@ from hf_decentral.transport.collectives import (
 )
 
 logger = logging.getLogger(__name__)
-# Shared by all chunks of one shape, so that it is compiled and checked once.
-_get_quantizer, _compile_quantizer = cache(make_quantizer), cache(Quantizer.compile_kernels)
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
 
 
@@ -53,13 +51,16 @@ def _log_compilation_notice() -> None:
         logger.warning("Compiling the quantizer. That can take a minute, and less once torch has cached it.")
 
 
-def get_bits_per_element(format_name: str) -> int:
-    """Return the bits per element of a quantized gradient format, such as 4 for ``"int4"``; raise a
-    :class:`SettingsError` for an unknown name.
-    """
-    if format_name not in QUANTIZED:
-        raise unknown_name_error("averaging for All-Reduce", format_name, QUANTIZED)
-    return QUANTIZED[format_name]
+@cache  # shared by all chunks of one shape, so that it is compiled and checked once
+def _get_quantizer(fmt: TileFormat, height: int, width: int, device: torch.device) -> TileQuantizer:
+    return fmt.make_quantizer(height, width, device)
+
+
+@cache
+def _compile_quantizer(
+    quantizer: CompilableQuantizer, counts: tuple[int, ...], device: torch.device, for_means: bool
+) -> bool:
+    return quantizer.compile_kernels(counts, device, for_means)
 
 
 class QuantizedReducer:
@@ -68,7 +69,7 @@ class QuantizedReducer:
 
     Args:
         shapes: the gradients' shapes, by name.
-        bits: bits per quantized element.
+        fmt: the format of the matrices; None sends them in float32.
         position: this worker's host, and its place in that host.
         device: the gradients' device.
         numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
@@ -77,34 +78,35 @@ class QuantizedReducer:
     Attributes:
         chunks: the pieces into which the gradients are split; each is sent as one message.
         sizes: the number of elements of each gradient.
+        turn: the number of finished steps.
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
-            :meth:`reset_residuals_on_overflow`.
+            :meth:`finish_step`.
     """
 
     def __init__(
         self,
         shapes: Shapes,
-        bits: int,
+        fmt: TileFormat | None,
         position: WorkerPosition,
         device: torch.device,
         numbers: int | None = None,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
-        if bits < 4 and position.hosts > 1 and device.type == "mps":
+        if fmt and fmt.needs_float64 and position.hosts > 1 and device.type == "mps":
             raise SettingsError(
-                f"averaging='int{bits}' was chosen for gradients on {device}",
-                "int1 and int2 compute in float64, which Apple's GPUs lack",
+                f"a format below 4 bits, such as int1, was chosen for gradients on {device}",
+                "these formats compute in float64, which Apple's GPUs lack",
                 "choose averaging='int4', or train on the CPU",
             )
         self._position, self._workers = position, position.hosts * position.workers_per_host
         self._one_hop = count_hops_between_hosts(position.hosts) == 1
         size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
         self.chunks = tiling.split_gradients_into_chunks(
-            shapes, size, self._workers, bits if position.hosts > 1 else None
+            shapes, size, self._workers, fmt if position.hosts > 1 else None
         )
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
-            p: _get_quantizer(p.bits, p.rank, *p.shape[1:], device) for p in self.chunks if p.bits
+            p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
         }
         # [hosts, tiles, height, width]. Where shards are scattered, the own one and the last one swap places,
         # so that all shards that are sent away form one tensor.
@@ -112,9 +114,16 @@ class QuantizedReducer:
             p: self.checksum.new_zeros(position.hosts, p.shape[0] // self._workers, *p.shape[1:])
             for p in self._quantizers
         }
-        # The norm of each tile's last gradient, to recognize spikes below 4 bits.
-        self._norms = {p: r.new_zeros(*r.shape[:2], 1, 1) for p, r in self._residuals.items() if p.rank}
-        self._unchecked = {part.name for p in self.chunks if p.rank for part in p.parts}
+        self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
+        self._unchecked = {
+            part.name for p in self.chunks if p.format and not p.format.keeps_zeros for part in p.parts
+        }
+        self.turn = 0
+
+    def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
+        residual = self._residuals[chunk]
+        state = chunk.format.make_state(residual.flatten(0, 1)) if chunk.format else {}
+        return {kind: torch.unflatten(x.contiguous(), 0, residual.shape[:2]) for kind, x in state.items()}
 
     def warn_if_gradient_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
         """Warn once if a backward hook seems to mask a parameter's gradient, as for pruning, since
@@ -128,7 +137,7 @@ class QuantizedReducer:
         if int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines:
             self._unchecked.clear()
             logger.warning(
-                "%r has a hook and gradients that are zero. If that is a mask, int1 and int2 do not keep it: "
+                "%r has a hook and gradients that are zero. If that is a mask, it is lost below 4 bits: "
                 "mask the gradients after backward, or use int4.",
                 name,
             )
@@ -140,7 +149,7 @@ class QuantizedReducer:
         fused = True
         for chunk, quantizer in self._quantizers.items():
             hosts, shard = self._residuals[chunk].shape[:2]
-            if isinstance(quantizer, Quantizer):
+            if isinstance(quantizer, CompilableQuantizer):
                 _log_compilation_notice()
                 counts = (hosts * shard,) if self._one_hop else ((hosts - 1) * shard, shard)
                 fused &= _compile_quantizer(
@@ -213,33 +222,32 @@ class QuantizedReducer:
         return self._quantize_with_residuals(chunk, others.add_(own_shard), slice(-1, None))
 
     def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
-        state = [
-            kept[chunk][shards].flatten(0, 1) for kept in (self._residuals, self._norms) if chunk in kept
-        ]
-        return self._quantizers[chunk].encode(tiles, *state)
+        state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items()}
+        turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
+        return self._quantizers[chunk].encode(
+            tiles, self._residuals[chunk][shards].flatten(0, 1), **state, **turn
+        )
 
-    def reset_residuals_on_overflow(self, checksums: Tensor) -> None:
+    def finish_step(self, checksums: Tensor) -> None:
         """Finish a step's reduction: zero the error-feedback residuals if any of ``checksums`` (sums over the
         averaged gradients) is not finite, since the optimizer skips such a step.
         """
         overflow = ~checksums.sum().isfinite()
         if not overflow.is_cpu or overflow:  # asking an accelerator would stall the host
-            for kept in (*self._residuals.values(), *self._norms.values()):
-                kept.masked_fill_(overflow, 0.0)
+            for chunk, residual in self._residuals.items():
+                for kept in (residual, *self._states[chunk].values()):
+                    kept.masked_fill_(overflow, 0.0)
         self.checksum.zero_()
+        self.turn += 1
 
     def copy_residuals(self) -> dict[str, Tensor]:
-        """Return a flat copy of each gradient's error-feedback residual by name. Below 4 bits it also has the
-        last gradient norm of each tile (a block that is quantized together).
-        """
+        """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
         flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
             chunk.unpack_from_tiles(self._zero_pad_to_full_chunk(residual), flat)
-        for chunk, norms in self._norms.items():
-            flat |= {
-                key: x.clone()
-                for key, x in _split_norms_by_parameter(chunk, self._zero_pad_to_full_chunk(norms)).items()
-            }
+            for kind, own in self._states[chunk].items():
+                parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(own))
+                flat |= {key: x.clone() for key, x in parts.items()}
         return flat
 
     def load_residuals(self, residuals: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -265,28 +273,26 @@ class QuantizedReducer:
             residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
             tiles[self._position.local] = 0.0
             chunk.unpack_from_tiles(tiles, flat)
-        self._load_quantization_block_norms(residuals)
+        self._load_states(residuals)
         rest = {
             key: flat.get(key, x)
             for key, x in residuals.items()
-            if get_param_name_from_norms_key(key) not in flat
+            if get_param_name_from_state_key(key) not in flat
         }
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
-    def _load_quantization_block_norms(self, saved_norms: Mapping[str, Tensor]) -> None:
-        """Restore the saved gradient norm of each tile (a block that is quantized together). Where the
-        checkpoint was tiled differently, use the norm of the tile's residual instead.
-        """
-        for chunk, own in self._norms.items():
-            estimate = torch.linalg.vector_norm(self._residuals[chunk], dim=(2, 3), keepdim=True)
-            norms = self._zero_pad_to_full_chunk(estimate)
-            for key, part in _split_norms_by_parameter(chunk, norms).items():
-                if key in saved_norms:
-                    part.copy_(saved_norms[key])
-            own.copy_(self._swap_own_and_last_shard(norms[self._position.local]))
+    def _load_states(self, saved: Mapping[str, Tensor]) -> None:
+        """Restore the format's state of each tile. It starts afresh where the saved tiles were different."""
+        for chunk, state in self._states.items():
+            for kind, initial in self._make_state(chunk).items():
+                whole = self._zero_pad_to_full_chunk(initial)
+                for key, part in _split_state_by_parameter(chunk, kind, whole).items():
+                    if key in saved and saved[key].shape == part.shape:
+                        part.copy_(saved[key])
+                state[kind].copy_(self._swap_own_and_last_shard(whole[self._position.local]))
 
     def _zero_pad_to_full_chunk(self, local_state: Tensor) -> Tensor:
-        """Expand this worker's quantization state (residuals or norms) to the layout of a whole gradient
+        """Expand this worker's quantization state to the layout of a whole gradient
         chunk, with zeros for what the host's other workers hold.
         """
         tiles = local_state.new_zeros(self._position.workers_per_host, *local_state.shape)
@@ -301,23 +307,23 @@ class QuantizedReducer:
         return shards[order]
 
 
-def _split_norms_by_parameter(chunk: GradientChunk, norms: Tensor) -> dict[str, Tensor]:
-    """Return a gradient chunk's norms, one per quantization block, as views by checkpoint key.
+def _split_state_by_parameter(chunk: GradientChunk, kind: str, state: Tensor) -> dict[str, Tensor]:
+    """Return one kind of state of a chunk's tiles, as flat views by checkpoint key.
 
     Each slice of a parameter gets one key. It includes the slice's position in the chunk, since that can
     change between steps under FSDP2.
     """
+    by_tile = state.view(chunk.shape[0], -1)
     return {
-        f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:norms": norms.view(-1)[span]
+        f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:{kind}": by_tile[span].view(-1)
         for part, span in chunk.iter_row_ranges_with_tiles()
     }
 
 
-def get_param_name_from_norms_key(key: str) -> str | None:
-    """Return the parameter name from a checkpoint key of saved gradient norms (``name:...:norms``); None for
-    any other key.
-    """
-    return key.rsplit(":", 2)[0] if key.endswith(":norms") else None
+def get_param_name_from_state_key(key: str) -> str | None:
+    """Return the parameter's name in a checkpoint key of a format's state; None for any other key."""
+    match = re.fullmatch(r"(.*):\d[^:]*:\w+", key)
+    return match[1] if match else None
 
 
 def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
@@ -340,7 +346,7 @@ class SimulatedAllReduce:
         named = list(parameters)[::-1]
         shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
         self.workers = [
-            QuantizedReducer(shapes, get_bits_per_element(code), WorkerPosition(w, len(like)), like.device)
+            QuantizedReducer(shapes, build_format(code), WorkerPosition(w, len(like)), like.device)
             for w in range(len(like))
         ]
 
@@ -356,4 +362,4 @@ class SimulatedAllReduce:
                 ]
             )
         for worker in self.workers:
-            worker.reset_residuals_on_overflow(worker.checksum)
+            worker.finish_step(worker.checksum)

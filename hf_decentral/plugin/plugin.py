@@ -27,7 +27,7 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED, resolve_look_ahead_setting
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED, is_quantized, resolve_look_ahead_setting
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
@@ -216,7 +216,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 "expected a fixed topology, without auto or a switch to allreduce",
                 "name one, such as 'aer'; `hf-decentral plan` compares them",
             )
-        if self._handler.reduces_gradients and self.averaging not in (PLAIN, *QUANTIZED):
+        if self._handler.reduces_gradients and self.averaging != PLAIN and not is_quantized(self.averaging):
             raise SettingsError(
                 f"averaging={self.averaging!r} was given for All-Reduce between sharded workers",
                 f"expected {', '.join(map(repr, QUANTIZED))}, or 'plain'",

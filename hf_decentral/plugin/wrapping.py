@@ -28,7 +28,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.engine import consensus
 from hf_decentral.engine.all_reduce import suggest_bucket_mb
 from hf_decentral.engine.gradient_handler import AllReduceHandler, may_span_multiple_hosts
@@ -316,7 +316,7 @@ def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | 
         return None
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
     # torch.compile needs 1 MB.
-    floor = 0 if between_hosts and config.averaging in QUANTIZED else 1
+    floor = 0 if between_hosts and is_quantized(config.averaging) else 1
     return max(floor, min(config.bucket_mb, suggest_bucket_mb(model)))
 
 

@@ -14,9 +14,13 @@ from torch import Tensor
 
 from hf_decentral import averaging
 from hf_decentral.averaging import ResumeOnMainThread, State
-from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.codecs.quantizer import make_quantizer
-from hf_decentral.codecs.tiles import GradientChunk, choose_chunk_size, split_gradients_into_chunks
+from hf_decentral.codecs.formats import QUANTIZED, build_format
+from hf_decentral.codecs.tiles import (
+    GradientChunk,
+    TileFormat,
+    choose_chunk_size,
+    split_gradients_into_chunks,
+)
 from hf_decentral.rounds import Round
 from hf_decentral.timing.measured import CompressionCost, Shapes
 from hf_decentral.transport.combine import WeightedSumCalculator, sum_decoded_messages
@@ -170,7 +174,7 @@ def guess_transformer_shapes(parameters: float) -> Shapes:
 def _plan_gradient_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[GradientChunk]:
     named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
     return split_gradients_into_chunks(
-        named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, QUANTIZED[fmt]
+        named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, build_format(fmt)
     )
 
 
@@ -203,7 +207,9 @@ def measure_quantizer_costs(
     for fmt in QUANTIZED:
         barrier()
         payload = compute_quantized_bytes_per_element(shapes, fmt, workers, on_cpu) / dtype.itemsize
-        sizes = {p: math.prod(p.shape) for p in _plan_gradient_chunks(shapes, fmt, workers, on_cpu) if p.bits}
+        sizes = {
+            p: math.prod(p.shape) for p in _plan_gradient_chunks(shapes, fmt, workers, on_cpu) if p.format
+        }
         codings[fmt] = CompressionCost(payload)
         if sizes:
             largest = max(sizes, key=sizes.__getitem__)
@@ -219,17 +225,15 @@ def _make_quantizer_microbenchmark(chunk: GradientChunk, device: torch.device) -
 
     The times include copying the gradients in and out.
     """
-    bits = cast(int, chunk.bits)
+    fmt = cast(TileFormat, chunk.format)
     draw = torch.Generator(device).manual_seed(0)
     gradients = torch.randn(chunk.shape, generator=draw, device=device, dtype=torch.float32)
-    state = [torch.zeros_like(gradients)]
-    quantizer = make_quantizer(bits, chunk.rank, *chunk.shape[1:], device)
-    if chunk.rank:  # the low-bit quantizers also keep the tiles' norms
-        state.append(gradients.new_zeros(len(gradients), 1, 1))
+    residual, quantizer = torch.zeros_like(gradients), fmt.make_quantizer(*chunk.shape[1:], device)
+    state = {**fmt.make_state(residual), **({"turn": 0} if fmt.takes_turn else {})}
 
     def run(now: Callable[[], float]) -> tuple[float, ...]:
         began = now()
-        message = quantizer.encode(gradients.clone(), *state)
+        message = quantizer.encode(gradients.clone(), residual, **state)
         encoded = now()
         gradients.copy_(quantizer.decode(message))
         return encoded - began, now() - encoded

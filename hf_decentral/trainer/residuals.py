@@ -7,7 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.reduction import get_param_name_from_norms_key
+from hf_decentral.engine.reduction import get_param_name_from_state_key
 
 
 class QuantizationResidualCache:
@@ -30,7 +30,7 @@ class QuantizationResidualCache:
             if isinstance(model, DistributedDataParallel):  # a sharded model keeps its own
                 named = dict(model.module.named_parameters())
                 for key, tensor in state.items():
-                    if (name := get_param_name_from_norms_key(key) or key) in named and name in state:
+                    if (name := get_param_name_from_state_key(key) or key) in named and name in state:
                         self._kept.setdefault(named[name], {})[key.removeprefix(name)] = tensor.cpu()
 
     def restore(self, handler: SyncHandler, model: nn.Module) -> None:

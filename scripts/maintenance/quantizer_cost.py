@@ -20,6 +20,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import QuantizedAllReduce
+from hf_decentral.codecs.formats import build_format
 from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import Steps, WorkerPosition
 
@@ -64,7 +65,7 @@ def print_step_costs(hosts: int) -> None:
 
     unit = measure(partial(flat.add_, noise))
     for bits, mode in ((4, "eager"), (4, "compiled"), (1, "eager")):
-        reducer = QuantizedReducer(shapes, bits, WorkerPosition(0, hosts), flat.device)
+        reducer = QuantizedReducer(shapes, build_format(f"int{bits}"), WorkerPosition(0, hosts), flat.device)
         if mode == "eager" or reducer.compile_quantizers():
             taken = measure(partial(reduce_all, reducer))
             print(f"{hosts} hosts, int{bits} {mode}: {taken:.2f} s, {taken / unit:.1f} x add_")

@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from hf_decentral.codecs.low_bit import LowBitQuantizer
-from hf_decentral.codecs.tiles import GradientChunk
+from hf_decentral.codecs.low_bit_format import LowBitFormat
 
 pytestmark = pytest.mark.parametrize("bits", [1, 2])
 RANK, HEIGHT, WIDTH = 4, 48, 32
@@ -66,7 +66,7 @@ def test_it_follows_the_float64_oracle(bits):
 def test_decoding_rounds_once_so_every_device_gets_the_same_bits(bits, size):
     send, lines = Sender(bits), HEIGHT + WIDTH
     decoded = send(x := gradient(1) * size)
-    assert 8 * send.message.numel() == GradientChunk((), (1, HEIGHT, WIDTH), bits, RANK).message_bits
+    assert 8 * send.message.numel() == LowBitFormat(bits, RANK).count_tile_bits(HEIGHT, WIDTH)
     _, exponents, factors, words = np.split(send.message[0].numpy(), np.cumsum([2, 1, RANK]) * lines)
     factors = factors.view(np.int8).reshape(RANK, -1) * 2.0 ** (exponents - 127.0)
     digits = np.unpackbits(words, bitorder="little").reshape(HEIGHT, WIDTH, bits)

@@ -6,7 +6,7 @@ import random
 import pytest
 import torch
 
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.formats import QUANTIZED, build_format
 from hf_decentral.codecs.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.engine.reduction import QuantizedReducer, SimulatedAllReduce
@@ -62,7 +62,9 @@ def test_two_hosts_follow_the_float64_oracle_of_one_hop(code):
 
 @pytest.mark.parametrize("bits", [1, 4])
 def test_two_hosts_send_each_chunk_once(bits):
-    reducer = QuantizedReducer({"w": (256, 256), "b": (8,)}, bits, WorkerPosition(1, 2), torch.device("cpu"))
+    reducer = QuantizedReducer(
+        {"w": (256, 256), "b": (8,)}, build_format(f"int{bits}"), WorkerPosition(1, 2), torch.device("cpu")
+    )
     gradients = {"w": noise(0, 256 * 256), "b": noise(1, 8)}
     for chunk in reducer.chunks:
         collectives = reducer.iter_all_reduce_collectives(chunk, gradients)
@@ -86,7 +88,7 @@ def test_tiles_hold_every_number_once(seed, bits):
     shapes, workers = shapes_of(seed), 1 + seed
     flat = {name: noise(seed, math.prod(shape)).abs() + 1 for name, shape in shapes.items()}
     back, held = {name: torch.zeros_like(x) for name, x in flat.items()}, 0
-    for piece in split_gradients_into_chunks(shapes, 20_000, workers, bits):
+    for piece in split_gradients_into_chunks(shapes, 20_000, workers, build_format(f"int{bits}")):
         tiles = piece.pack_into_tiles(flat, torch.float32)
         assert len(tiles) % workers == 0
         held += tiles.count_nonzero()
@@ -130,7 +132,9 @@ def test_a_spike_does_not_return_after_a_resume_in_other_bits(code):
 
 @pytest.mark.parametrize("shape", [(8, 768), (768, 16), (64, 3, 3, 3), (768,), (4, 4)])
 def test_tensors_for_which_factors_do_not_pay_take_more_bits(shape):
-    assert compute_bits_per_element({"w": shape}, 4, 1) == compute_bits_per_element({"w": shape}, 4, 4)
+    assert compute_bits_per_element({"w": shape}, 4, build_format("int1")) == compute_bits_per_element(
+        {"w": shape}, 4, build_format("int4")
+    )
 
 
 def test_the_released_function_for_flat_gradients_keeps_its_residuals():
@@ -142,4 +146,6 @@ def test_the_released_function_for_flat_gradients_keeps_its_residuals():
 
 def test_one_and_two_bits_are_refused_on_apples_gpus():
     with pytest.raises(SettingsError, match="int1.*mps"):
-        QuantizedReducer({"weight": [256, 256]}, 1, WorkerPosition(0, 2), torch.device("mps"))
+        QuantizedReducer(
+            {"weight": [256, 256]}, build_format("int1"), WorkerPosition(0, 2), torch.device("mps")
+        )

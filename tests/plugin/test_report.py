@@ -22,6 +22,7 @@ from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
+from hf_decentral.codecs.formats import build_format
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import reduction
 from hf_decentral.engine.handler import SyncConfig, SyncHandler
@@ -151,7 +152,7 @@ def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
     reduction._log_compilation_notice.cache_clear()
     for _ in range(2):
         reduction.QuantizedReducer(
-            {"weight": [512, 512]}, 4, WorkerPosition(0, 2), torch.device("cpu")
+            {"weight": [512, 512]}, build_format("int4"), WorkerPosition(0, 2), torch.device("cpu")
         ).compile_quantizers()
     assert caplog.text.count("Compiling the quantizer") == 1
 

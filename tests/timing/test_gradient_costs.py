@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.formats import QUANTIZED, build_format
 from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.candidates import CandidateStrategy, estimate_quantizer_cost
@@ -34,7 +34,7 @@ def advised(measured, prices=PRICES):
 def test_predicted_bytes_are_those_of_the_messages(code):
     shapes = {str(k): shape for k, shape in enumerate(SHAPES[::-1])}
     flat = {name: torch.randn(shape).flatten() for name, shape in shapes.items()}
-    reduction = QuantizedReducer(shapes, QUANTIZED[code], WorkerPosition(0, 4), CPU)
+    reduction = QuantizedReducer(shapes, build_format(code), WorkerPosition(0, 4), CPU)
     messages = sum(
         next(reduction.iter_all_reduce_collectives(piece, flat)).tensor.nbytes for piece in reduction.chunks
     )

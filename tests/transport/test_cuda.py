@@ -73,7 +73,7 @@ def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, comp
                 QuantizedAllReduce(averaging, hosts),
             )
             handler.attach(model)
-            assert any(chunk.rank for chunk in handler._reductions[""].chunks) == low_bit
+            assert any(hasattr(chunk.format, "rank") for chunk in handler._reductions[""].chunks) == low_bit
         else:
             decentralize(
                 optimizer, topology, averaging=averaging, hosts=hosts, guard=False, bucket_mb=0.002, **options
@@ -138,7 +138,7 @@ def over_gloo():
 
 
 def everything(rank):
-    tiles._SMALLEST_CHUNK = WIDTH * WIDTH
+    tiles.SMALLEST_CHUNK = WIDTH * WIDTH
     results = {}
     for name, case in CASES.items():
         with (
