@@ -20,8 +20,8 @@ from hf_decentral._later import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral import averaging, topology
+    from hf_decentral.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.engine import decentralize, gossip
-    from hf_decentral.engine.all_reduce import QuantizedAllReduce
     from hf_decentral.errors import DecentralizedError
     from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
     from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -60,8 +60,8 @@ __getattr__ = make_lazy_getattr(
     {
         "AccumAdam": "optimizers.accum_adam",
         "AccumAdamW": "optimizers.accum_adam",
-        "CodedAllReduce": "engine.all_reduce",  # the released name of the next
-        "QuantizedAllReduce": "engine.all_reduce",
+        "CodedAllReduce": "allreduce.hooks",  # the released name of the next
+        "QuantizedAllReduce": "allreduce.hooks",
         "DecentralizedError": "errors",
         "DecentralizedPlugin": "plugin.plugin",
         "DecentralizedSeq2SeqTrainer": "trainer",

@@ -36,9 +36,9 @@ import hf_decentral
 from hf_decentral.bench import sshd
 from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.bench.namespaces import NamespaceHosts
-from hf_decentral.engine.checksums import compute_tensor_checksum
 from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.files import write_json
+from hf_decentral.workers.checksums import compute_tensor_checksum
 
 SCRIPT = Path(__file__).resolve().parent / "examples" / "lora.py"
 TEXT = Path(hf_decentral.__file__).parent / "text" / "tiny" / "text.txt"

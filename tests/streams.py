@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 from torch.utils._python_dispatch import _disable_current_modes
 
-from hf_decentral.engine import all_reduce
+from hf_decentral.allreduce import hooks as all_reduce
 from hf_decentral.transport import background, exchange
 from tests.operations import Operations, launches, list_written
 

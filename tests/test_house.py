@@ -32,7 +32,10 @@ ROOMS = (
     "topology",
     "transport",
     "averaging",
+    "workers",
     "engine",
+    "allreduce",
+    "handlers",
     "optimizers",
     "config",
     "timing",
@@ -142,6 +145,14 @@ def test_imports_point_down():
             if other in ROOMS and ROOMS.index(other) > ROOMS.index(room):
                 wrong.append(f"{name(path)} imports {module}")
     assert not wrong
+
+
+def test_all_reduce_does_not_import_gossip():
+    """The order of the rooms rules out the reverse."""
+    needed = {
+        module.split(".")[1] for path in (PACKAGE / "allreduce").glob("*.py") for module in imported(path)
+    }
+    assert "codecs" in needed and not needed & {"engine", "averaging"}
 
 
 def test_no_module_needs_itself():

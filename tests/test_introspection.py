@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
-from hf_decentral.engine.look_ahead import LookAhead
+from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.log import warn_once
 from hf_decentral.run import rendezvous
@@ -27,8 +27,8 @@ INSPECTING = re.compile(
 )
 # Add none: use what a library promises, or let the user declare it.
 REMAINING = {
-    "engine/all_reduce.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
-    "engine/steps.py": "_getframe _getframe _getframe f_locals",
+    "allreduce/hooks.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
+    "workers/steps.py": "_getframe _getframe _getframe f_locals",
     "run/followers.py": "get_objects",
     "run/passes.py": "_getframe co_code co_code",
     "run/rendezvous.py": "_getframe walk_stack",

@@ -80,5 +80,7 @@ print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.startswith(
     rooms = {module.split(".")[1] for module in loaded}
     assert {"trainer", "engine", "errors"} <= rooms
     assert not rooms & {"timing", "elastic", "simulator", "bench", "text", "experiments", "launch", "cli"}
+    optional = ("allreduce.reduction", "engine.step", "engine.consensus", "optimizers.accum_adam")
+    assert not [module for module in loaded if module.endswith(optional)]
     lines = sum(len(TEXTS[ROOT / path].splitlines()) for path in loaded.values())
     assert lines <= LOADED_LINES

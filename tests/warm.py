@@ -72,6 +72,7 @@ OPTIONAL_MODULES = (
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
+    "allreduce", "handlers", "workers",
     "averaging", "checkpoint", "codecs", "engine", "optimizers", "plugin", "timing", "topology", "trainer",
     "transport", "balance",
 )  # fmt: skip

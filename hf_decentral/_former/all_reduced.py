@@ -8,11 +8,11 @@ from typing import Any
 
 import torch.distributed as dist
 
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.config.strategy import split_topology_and_switch_step
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
-from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig
-from hf_decentral.engine.switch_handler import (
+from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.handlers.switch import (
     GossipThenAllReduceHandler,
     build_gossip_phase,
     schedule_global_average,

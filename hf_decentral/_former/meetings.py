@@ -24,13 +24,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range_error
 from hf_decentral.simulator.members import Neighbours, find_partners
 from hf_decentral.timing.cluster import RandomStreamId, draw_uniform
 from hf_decentral.transport import messages
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed_error
+from hf_decentral.workers.handshake import check_same_on_all_workers
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
 _GOODBYE, _MEET = 0, 1  # header values

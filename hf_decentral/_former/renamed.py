@@ -29,8 +29,8 @@ RENAMED: dict[str, dict[str, str]] = {
     "codecs": {"Row": "CodecEntry"},
     "codecs.quantizer:Quantizer": {"fuse": "compile_kernels", "scales": "view_scales"},
     "config.settings": {"read_flags": "get_settings_from_flags"},
-    "engine.all_reduce": {"CodedAllReduce": "QuantizedAllReduce"},
-    "engine.all_reduce:QuantizedAllReduce": {"follow": "prepare_ddp_model"},
+    "allreduce.hooks": {"CodedAllReduce": "QuantizedAllReduce"},
+    "allreduce.hooks:QuantizedAllReduce": {"follow": "prepare_ddp_model"},
     "engine.consensus": {"unite_moments": "average_optimizer_state"},
     "engine.handle:Gossip": {
         "average": "average_with_neighbours",
@@ -55,7 +55,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "state": "state_dict",
         "unite": "average_parameters",
     },
-    "engine.switch_handler": {"then_idle": "build_gossip_phase"},
+    "handlers.switch": {"then_idle": "build_gossip_phase"},
     "errors": {
         "expectation": "get_expectation",
         "no_traceback": "exit_without_traceback",

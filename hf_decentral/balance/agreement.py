@@ -35,7 +35,7 @@ from hf_decentral.balance.shares import (
 )
 from hf_decentral.balance.speed import ComputeTimer, Duration, WorkerTimes
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.handlers.base import SyncHandler
 
 _EARLY_GOSSIP_REVIEWS, _GOSSIP_REVIEW_EVERY = (4, 8), 16
 _MEMORY_STEPS = 3  # the first steps, which have equal shares and create the optimizer's state

@@ -22,13 +22,10 @@ from hf_decentral.balance.collectives import (
 from hf_decentral.balance.ddp import fill_skipped_gradients, forget_interrupted_pass
 from hf_decentral.balance.losses import EQUAL_PASSES, LabelCounter, SplitRule
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.balance.shares import (
-    LossReduction,
-    RowRange,
-)
+from hf_decentral.balance.shares import LossReduction, RowRange
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.errors import ParameterError
+from hf_decentral.handlers.base import SyncHandler
 
 
 class WeightedMicroBatch(NamedTuple):

@@ -22,7 +22,7 @@ import xxhash
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset
 
-from hf_decentral.engine.checksums import compute_tensor_checksum
+from hf_decentral.workers.checksums import compute_tensor_checksum
 
 # A data set is read whole within this budget, and beyond it in blocks that are spread evenly.
 _BUDGET_BYTES = 1 << 28

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch._C._profiler import _ExperimentalConfig
 from tqdm import tqdm
 
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import (
     MEMORY_FACTOR,
     BenchmarkTrainingRun,
@@ -31,7 +32,6 @@ from hf_decentral.bench.namespaces import read_host_sent_bytes
 from hf_decentral.bench.settings import BenchmarkSettings
 from hf_decentral.bench.variants import BUCKETS, BenchmarkVariant, parse_variants
 from hf_decentral.engine import Gossip
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
 
 _BYTES_SENT = slice(200, 208)  # tcpi_bytes_sent in struct tcp_info of linux/tcp.h

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
 from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging
-from hf_decentral.engine.managed_ddp import manage_ddp
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
+from hf_decentral.workers.managed_ddp import manage_ddp
 
 if TYPE_CHECKING:
     import torch
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.nn.parallel import DistributedDataParallel
 
+    from hf_decentral.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.engine import Gossip
-    from hf_decentral.engine.all_reduce import QuantizedAllReduce
 
 DECENT_TOPOLOGIES = {
     "complete": "complete",
@@ -99,7 +99,8 @@ def _build_quantized_ddp(gradient_format: str, inputs: VariantBuilderInputs) -> 
     """Wrap the model in DDP with the quantized All-Reduce, or in plain DDP on a single host."""
     from torch.nn.parallel import DistributedDataParallel
 
-    from hf_decentral.engine.all_reduce import QuantizedAllReduce, suggest_bucket_mb
+    from hf_decentral.allreduce.buckets import suggest_bucket_mb
+    from hf_decentral.allreduce.hooks import QuantizedAllReduce
 
     with manage_ddp():
         wrapped = DistributedDataParallel(inputs.model, bucket_cap_mb=suggest_bucket_mb(inputs.model))

@@ -18,14 +18,14 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import WorkerContext, init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
-from hf_decentral.engine.managed_ddp import manage_ddp
-from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport.background import run_on_side_stream
+from hf_decentral.workers.managed_ddp import manage_ddp
+from hf_decentral.workers.parameters import to_local
 
 _WIDTH, _STEPS = 256, 8
 _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward pass

@@ -23,8 +23,8 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
-from hf_decentral.engine.machines import get_machine, name_ranks
 from hf_decentral.errors import CheckpointError
+from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)
 _SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)

@@ -30,10 +30,10 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine import stopping
-from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.parameters import is_dtensor, to_local
 from hf_decentral.errors import CheckpointError
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.processes import get_comm_device
+from hf_decentral.workers.parameters import is_dtensor, to_local
 
 _NOTE_TEXT = """A signal stopped this run. This folder holds each worker's own weights, but not their mean.
 The next checkpoint, or save_model(), writes a model that from_pretrained reads. To resume, start the same

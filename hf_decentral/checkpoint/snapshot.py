@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.engine.hooks import STATE_KEY
-from hf_decentral.engine.parameters import is_dtensor, to_local
+from hf_decentral.engine.registry import STATE_KEY
+from hf_decentral.workers.parameters import is_dtensor, to_local
 
 if TYPE_CHECKING:
     from hf_decentral.engine.handle import Gossip

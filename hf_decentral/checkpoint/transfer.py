@@ -22,12 +22,12 @@ from hf_decentral.checkpoint.folder import (
     verify_file_checksums,
 )
 from hf_decentral.checkpoint.workers import CUSTOM_OBJECTS
-from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.machines import get_machine, name_ranks
-from hf_decentral.engine.progress import TransferProgress
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.transport.groups import get_backend_string_with_gloo
 from hf_decentral.transport.layout import destroy_group
+from hf_decentral.workers.machines import get_machine, name_ranks
+from hf_decentral.workers.progress import TransferProgress
 
 _CHUNK_BYTES = 1 << 23  # comm_timeout applies to each chunk
 _RunOnRank = Callable[[int, Callable[[], object]], None]

@@ -23,9 +23,9 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.engine.handler import SyncHandler, describe_workers
-from hf_decentral.engine.parameters import all_finite, to_local
 from hf_decentral.errors import CheckpointError
+from hf_decentral.handlers.base import SyncHandler, describe_workers
+from hf_decentral.workers.parameters import all_finite, to_local
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal

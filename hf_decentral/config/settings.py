@@ -28,7 +28,7 @@ from hf_decentral.config.values import (
 )
 from hf_decentral.engine import Order
 from hf_decentral.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
-from hf_decentral.optimizers.accum_adam import HORIZONS
+from hf_decentral.optimizers import HORIZONS
 
 if TYPE_CHECKING:
     from hf_decentral.optimizers.algorithms import Algorithm

@@ -21,10 +21,9 @@ from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWith
 from hf_decentral.elastic.group import GroupBrokenError, MessageTag
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.names import describe_host, describe_hosts, get_elastic_flag
-from hf_decentral.engine import replicas
-from hf_decentral.engine.all_reduce import comm_hook
-from hf_decentral.engine.ddp import call_after_ddp_backward
 from hf_decentral.errors import ParameterError
+from hf_decentral.workers import replicas
+from hf_decentral.workers.ddp import call_after_ddp_backward, comm_hook
 
 logger = logging.getLogger(__name__)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from hf_decentral.engine.checksums import split_into_views
+from hf_decentral.workers.checksums import split_into_views
 
 CHUNK_BYTES = 1 << 20  # comm_timeout applies to each, so a slow link is not taken for a dead host
 _ALIGNMENT = 16  # the largest item size

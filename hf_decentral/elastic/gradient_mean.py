@@ -12,6 +12,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from hf_decentral.allreduce.hooks import MIN_ELEMENTS_TO_COMPILE
+from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.codecs.formats import build_format, is_quantized
 from hf_decentral.elastic.group import (
     HostGroup,
@@ -20,8 +22,6 @@ from hf_decentral.elastic.group import (
     choose_unquantized_chunk_size,
     iter_scatter_gather_for_mean,
 )
-from hf_decentral.engine.all_reduce import MIN_ELEMENTS_TO_COMPILE
-from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
 
 

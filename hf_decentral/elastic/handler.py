@@ -28,11 +28,11 @@ from hf_decentral.elastic.names import describe_host, get_elastic_flag
 from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.elastic.state import TrainingState
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
-from hf_decentral.engine.parameters import get_params
-from hf_decentral.engine.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
+from hf_decentral.handlers.base import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
+from hf_decentral.handlers.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.transport.processes import compute_ring_traffic_factor
+from hf_decentral.workers.parameters import get_params
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")

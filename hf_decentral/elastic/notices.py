@@ -10,12 +10,12 @@ from torch import Tensor
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.names import describe_host, describe_hosts, describe_lighthouse
 from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, has_majority
-from hf_decentral.engine.initial_weights import list_base_weights
-from hf_decentral.engine.progress import TransferProgress
-from hf_decentral.engine.tally import StepStatistics
 from hf_decentral.errors import PeerLost
+from hf_decentral.handlers.tally import StepStatistics
 from hf_decentral.launched import read_launch_info
 from hf_decentral.log import clear_progress_bars
+from hf_decentral.workers.initial_weights import list_base_weights
+from hf_decentral.workers.progress import TransferProgress
 
 logger = logging.getLogger(__name__)
 

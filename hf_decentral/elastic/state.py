@@ -17,10 +17,10 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.elastic.configs import compute_json_hash, describe_model_configs
-from hf_decentral.engine.checksums import compute_tensor_checksum
-from hf_decentral.engine.parameters import get_params
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
+from hf_decentral.workers.checksums import compute_tensor_checksum
+from hf_decentral.workers.parameters import get_params
 
 _BYTES_PER_WEIGHT, _OTHER_BYTES = 64, 1 << 28  # far above any common optimizer
 Fill = Callable[[Sequence[Tensor], int], None]

@@ -21,7 +21,7 @@ from torch import Tensor
 from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, assign_chunks_to_buffers
 from hf_decentral.elastic.group import HostGroup, Job, Messages, MessageTag
 from hf_decentral.elastic.state import TrainingState, make_state_mismatch_error
-from hf_decentral.engine.progress import TransferProgress
+from hf_decentral.workers.progress import TransferProgress
 
 _WINDOW = 16  # messages in flight; 16 MB fill 1 Gbit/s at a round trip of 130 ms
 _HASH_WINDOW = 1024  # a large model has thousands, and each window costs a round trip

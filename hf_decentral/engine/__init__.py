@@ -1,4 +1,4 @@
-"""The gossip step (read step.py first), the quantized All-Reduce, and the handlers that run them.
+"""The gossip step (read step.py first).
 
 Names are imported on first use, so that a run with All-Reduce does not load gossip.
 """

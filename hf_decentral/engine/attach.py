@@ -12,21 +12,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
-from hf_decentral.engine.checks import check_parameters, check_sharded_model
 from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.handshake import (
-    SettingRows,
-    build_and_check_ranks_agree,
-    describe_parameters,
-)
 from hf_decentral.engine.hooks import install_hooks
-from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_transport
-from hf_decentral.engine.parameters import (
-    find_fsdp_modules,
-    get_params,
-    get_trainable_params,
-    reshard_fsdp_modules,
-)
 from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.engine.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.engine.step import assign_averaging_rules
@@ -36,6 +23,15 @@ from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.transport import InMemoryTransport, ProcessTransport, Transport, find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups
 from hf_decentral.transport.processes import open_transport
+from hf_decentral.workers.checks import check_parameters, check_sharded_model
+from hf_decentral.workers.handshake import SettingRows, build_and_check_ranks_agree, describe_parameters
+from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_transport
+from hf_decentral.workers.parameters import (
+    find_fsdp_modules,
+    get_params,
+    get_trainable_params,
+    reshard_fsdp_modules,
+)
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

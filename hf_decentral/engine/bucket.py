@@ -14,13 +14,13 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.averaging import Exchange, State
 from hf_decentral.averaging.rules import get_tensor_averaging_rule_index
-from hf_decentral.engine.parameters import (
+from hf_decentral.errors import ParameterError
+from hf_decentral.transport import PendingExchange, ProcessTransport, Send, Transport
+from hf_decentral.workers.parameters import (
     count_ranks_holding_same_shard,
     is_non_overlapping_and_dense,
     to_local,
 )
-from hf_decentral.errors import ParameterError
-from hf_decentral.transport import PendingExchange, ProcessTransport, Send, Transport
 
 MAX_BUCKETS = 32  # buckets of one dtype
 _ALIGN_BYTES = 64  # a cache line, and the widest vector register

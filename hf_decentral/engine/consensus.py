@@ -14,10 +14,16 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from hf_decentral.averaging.rules import is_worker_local
-from hf_decentral.engine.parameters import find_fsdp_modules, is_dtensor, reshard_fsdp_modules, to_local
 from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
+from hf_decentral.workers.parameters import (
+    find_fsdp_modules,
+    is_dtensor,
+    reshard_fsdp_modules,
+    to_local,
+    view_with_worker_axis,
+)
 
 if TYPE_CHECKING:
     from hf_decentral.engine.bucket import Bucket
@@ -41,14 +47,6 @@ def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) 
     total = sum(transport.gather_in_shard_group(total))
     squared = torch.full((len(transport.local), 1), total, dtype=torch.float64, device=device)
     return float(transport.average_(squared)[0].sqrt())
-
-
-def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
-    """Return a view of a tensor's local shard in the shape that transports expect, ``[local workers,
-    *shape]``; the leading axis is added if this process holds one worker.
-    """
-    tensor = to_local(tensor)
-    return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)
 
 
 def average_within_sharded_worker(values: Tensor, transport: Transport) -> Tensor:

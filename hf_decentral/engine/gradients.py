@@ -11,9 +11,9 @@ from torch.optim import Optimizer
 from hf_decentral.averaging import Averaging, State
 from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.engine.consensus import average_within_sharded_worker
-from hf_decentral.engine.parameters import to_local
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
+from hf_decentral.workers.parameters import to_local
 
 
 class BucketLearningRates:

@@ -14,14 +14,14 @@ from torch.optim import Optimizer
 from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.bucket import ParameterBuckets
-from hf_decentral.engine.checks import Describe
 from hf_decentral.engine.method_state import LoadStateDictDetector
-from hf_decentral.engine.parameters import find_fsdp_modules, get_trainable_params, reshard_fsdp_modules
 from hf_decentral.engine.step import GossipExchangeStatus, GossipStep
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.transport import Transport
+from hf_decentral.workers.checks import Describe
+from hf_decentral.workers.parameters import find_fsdp_modules, get_trainable_params, reshard_fsdp_modules
 
 
 class Gossip(GossipStep):

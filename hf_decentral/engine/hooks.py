@@ -14,18 +14,17 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.engine.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
-from hf_decentral.engine.steps import find_optimizer_step_frame, is_called_from, is_dummy_step
+from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
+from hf_decentral.workers.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
+from hf_decentral.workers.steps import find_optimizer_step_frame, is_called_from, is_dummy_step
 
 if TYPE_CHECKING:
     from hf_decentral.engine.handle import Gossip
 
 logger = logging.getLogger(__name__)
 
-STATE_KEY = "hf_decentral"
-"""The key under which ``state_dict()`` of a decentralized optimizer holds its gossip state."""
 
 _SCALING = "_step_supports_amp_scaling"  # GradScaler reads this attribute of an optimizer
 

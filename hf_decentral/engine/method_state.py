@@ -15,9 +15,9 @@ from hf_decentral.averaging import State
 from hf_decentral.averaging.base import GossipPlan, make_complex_parameters_error
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.engine.bucket import Bucket, ParameterBuckets
-from hf_decentral.engine.parameters import to_local
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.topology.traffic import count_mean_model_copies_sent
+from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)
 

@@ -18,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 HANDLE = "_hf_decentral_gossip"
 """The attribute of a decentralized optimizer that holds its handle."""
+STATE_KEY = "hf_decentral"
+"""The key under which ``state_dict()`` of a decentralized optimizer holds its gossip state."""
 
 _EXIT_WAIT_SECONDS = 60.0  # for a neighbour that is still computing its last step
 _serial = count()

@@ -34,20 +34,20 @@ from hf_decentral.averaging import rules
 from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import Bucket, BucketTransfer, ParameterBuckets
-from hf_decentral.engine.checks import Describe, check_parameters
 from hf_decentral.engine.gradients import BucketLearningRates, let_averaging_modify_gradients
-from hf_decentral.engine.handshake import (
-    broadcast_from_first_worker,
-    build_and_check_ranks_agree,
-    describe_parameters,
-)
 from hf_decentral.engine.method_state import LoadStateDictDetector, PerBucketAveragingStates
-from hf_decentral.engine.parameters import get_params, get_trainable_params, reshard_fsdp_modules
 from hf_decentral.engine.plan import make_delay_too_long_error
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.rounds import Order, Round
 from hf_decentral.transport import ProcessTransport, Transport
+from hf_decentral.workers.checks import Describe, check_parameters
+from hf_decentral.workers.handshake import (
+    broadcast_from_first_worker,
+    build_and_check_ranks_agree,
+    describe_parameters,
+)
+from hf_decentral.workers.parameters import get_params, get_trainable_params, reshard_fsdp_modules
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule

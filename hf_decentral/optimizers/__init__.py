@@ -1,1 +1,4 @@
 """Local optimizers that torch does not have."""
+
+HORIZONS = ("windows", "steps")
+"""What the betas of AccumAdam may count."""

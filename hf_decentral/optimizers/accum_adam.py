@@ -25,8 +25,7 @@ from torch.optim.optimizer import (
 )
 
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
-
-HORIZONS = ("windows", "steps")
+from hf_decentral.optimizers import HORIZONS
 
 
 class AccumAdam(Optimizer):

@@ -39,8 +39,8 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.config.values import EQUAL, SPEED
-from hf_decentral.engine.handler import SyncHandler
 from hf_decentral.errors import ParameterError
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck

@@ -9,9 +9,9 @@ from typing import Any
 import torch.distributed as dist
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.engine.machines import name_machines
 from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.processes import Place
+from hf_decentral.workers.machines import name_machines
 
 logger = logging.getLogger(__name__)
 Fingerprints = dict[str, tuple[int | None, dict[str, int]]]

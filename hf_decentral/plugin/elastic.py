@@ -21,8 +21,8 @@ from hf_decentral.elastic.lighthouse import require_torchft
 from hf_decentral.elastic.names import describe_host, get_elastic_flag
 from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import NextGroupPlan
-from hf_decentral.engine.handler import SyncConfig, describe_workers
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.handlers.base import SyncConfig, describe_workers
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import JOIN_TIMEOUT
 from hf_decentral.plugin import launch

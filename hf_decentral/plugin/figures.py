@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
-from hf_decentral.engine.tally import HostFaultCounts, StepStatistics, TrainingTotals
+from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
 from hf_decentral.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.transport.link_test import LinkBandwidth
 

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from hf_decentral.engine import stopping
-from hf_decentral.engine.parameters import count_ranks_holding_same_shard, get_params, to_local
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.workers.parameters import count_ranks_holding_same_shard, get_params, to_local
 
 
 class ThroughputMeter:

@@ -32,10 +32,10 @@ from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, SyncStrategy
-from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, SyncHandler, gather_from_all_ranks
-from hf_decentral.engine.handshake import check_same_on_all_workers
+from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
+from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
@@ -43,6 +43,7 @@ from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
+from hf_decentral.workers.handshake import check_same_on_all_workers
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -169,10 +170,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if not strategy.uses_gossip:
             return AllReduceHandler(config), RunReport
         if strategy.switch_step is None:
-            from hf_decentral.engine.gossip_handler import GossipHandler
+            from hf_decentral.handlers.gossip import GossipHandler
 
             return GossipHandler(config, self._get_gossip_options), RunReport
-        from hf_decentral.engine.switch_handler import GossipThenAllReduceHandler
+        from hf_decentral.handlers.switch import GossipThenAllReduceHandler
 
         return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step), RunReport
 
@@ -275,8 +276,6 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             same: whether the checkpoint has the same number of workers.
         """
         if self.auto is not None:
-            from hf_decentral.engine.hooks import STATE_KEY
-
             own = [prepared.optimizer for prepared in self.accelerator._optimizers]
             self.auto.restore_auto_topology(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
 

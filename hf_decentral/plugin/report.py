@@ -29,17 +29,17 @@ from torch.nn.parameter import is_lazy
 
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
-from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.machines import get_machine
-from hf_decentral.engine.parameters import to_local
-from hf_decentral.engine.progress import transfer_totals
-from hf_decentral.engine.tally import TrainingTotals
+from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
+from hf_decentral.workers.machines import get_machine
+from hf_decentral.workers.parameters import to_local
+from hf_decentral.workers.progress import transfer_totals
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]

@@ -13,10 +13,10 @@ from accelerate.utils import fsdp_utils
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from hf_decentral.engine import initial_weights
-from hf_decentral.engine.checksums import compute_tensor_checksum, split_into_views
-from hf_decentral.engine.progress import TransferProgress
 from hf_decentral.transport import messages
+from hf_decentral.workers import initial_weights
+from hf_decentral.workers.checksums import compute_tensor_checksum, split_into_views
+from hf_decentral.workers.progress import TransferProgress
 
 _REPLICAS, _SHARDS = "dp_replicate", "dp_shard_cp"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import SyncStrategy
-from hf_decentral.engine.handler import describe_workers
+from hf_decentral.handlers.base import describe_workers
 from hf_decentral.log import PREFIX
 
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")

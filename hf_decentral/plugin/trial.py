@@ -12,7 +12,6 @@ from torch.optim import Optimizer
 
 from hf_decentral.config.strategy import is_auto_topology
 from hf_decentral.engine import Gossip, gossip
-from hf_decentral.engine.parameters import count_trained_bytes
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.timing.calibration import RawClusterMeasurements, measure_cluster
@@ -20,6 +19,7 @@ from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.topology.base import Topology
+from hf_decentral.workers.parameters import count_trained_bytes
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
 # clamped to a range of seconds, since steps of milliseconds would leave too little time to measure.

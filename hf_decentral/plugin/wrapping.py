@@ -27,19 +27,18 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from hf_decentral.allreduce.buckets import suggest_bucket_mb
 from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.codecs.formats import is_quantized
-from hf_decentral.engine import consensus
-from hf_decentral.engine.all_reduce import suggest_bucket_mb
-from hf_decentral.engine.gradient_handler import AllReduceHandler, may_span_multiple_hosts
-from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.initial_weights import replace_ddp_broadcast
-from hf_decentral.engine.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.engine.registry import find_gossip_handle
-from hf_decentral.engine.steps import find_optimizer_step_frame, is_nested_step
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
+from hf_decentral.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.report import RunReport
+from hf_decentral.workers.initial_weights import replace_ddp_broadcast
+from hf_decentral.workers.parameters import count_trained_bytes, find_trained_models
+from hf_decentral.workers.steps import find_optimizer_step_frame, is_nested_step
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
@@ -233,6 +232,8 @@ class AcceleratorPatches:
             )
         models = find_trained_models(optimizer, self._accelerator._models)
         if models and self._handler.config.workers > 1:
+            from hf_decentral.engine import consensus
+
             # Equal, unless a checkpoint was loaded: then all continue from the mean.
             consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.transport)
         self._register_optimizer(optimizer)

@@ -23,19 +23,19 @@ from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.codecs.formats import resolve_look_ahead_setting
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
-from hf_decentral.engine.all_reduce import comm_hook
-from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, gather_from_all_ranks, make_loop_not_fault_tolerant_error
-from hf_decentral.engine.handshake import check_same_on_all_workers
-from hf_decentral.engine.initial_weights import replace_ddp_broadcast
-from hf_decentral.engine.managed_ddp import IS_DDP_MANAGED, manage_ddp
-from hf_decentral.engine.parameters import find_trained_models
 from hf_decentral.errors import SettingsError
+from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.handlers.base import SyncConfig, gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.methods import Method, wrap_method
+from hf_decentral.workers.ddp import comm_hook
+from hf_decentral.workers.handshake import check_same_on_all_workers
+from hf_decentral.workers.initial_weights import replace_ddp_broadcast
+from hf_decentral.workers.managed_ddp import IS_DDP_MANAGED, manage_ddp
+from hf_decentral.workers.parameters import find_trained_models
 
 
 def _prepare_accelerate_model(original: Method, *args: Any, **kwargs: Any) -> Any:

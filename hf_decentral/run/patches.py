@@ -24,9 +24,9 @@ from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import default_to_all_reduce, read_raw_settings_with_sources
-from hf_decentral.engine.handler import make_loop_not_fault_tolerant_error
 from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.errors import CheckpointError
+from hf_decentral.handlers.base import make_loop_not_fault_tolerant_error
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import should_use_cpu

@@ -18,8 +18,8 @@ from accelerate import Accelerator
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncHandler
+from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.log import warn_once
 
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")

@@ -3,7 +3,7 @@
 *Parameters* are averaged in buckets before, during or after the compute
 (:mod:`hf_decentral.timing.clock`). *Gradients* are averaged during backward, with all workers or with
 neighbours: a bucket is sent once backward has produced its last gradient. The quantized All-Reduce is
-modelled on :mod:`hf_decentral.engine.all_reduce`.
+modelled on :mod:`hf_decentral.allreduce.hooks`.
 
 How much communication slows the compute is measured, not derived: see the overheads in
 :class:`hf_decentral.timing.measured.ModelWorkload`.

@@ -18,9 +18,9 @@ from transformers.trainer import TRAINER_STATE_NAME, Trainer
 from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.engine.handshake import check_same_on_all_workers
 from hf_decentral.errors import DataError
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.workers.handshake import check_same_on_all_workers
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hf_decentral.engine.handler import SyncHandler
-from hf_decentral.engine.reduction import get_param_name_from_state_key
+from hf_decentral.handlers.base import SyncHandler
 
 
 class QuantizationResidualCache:
@@ -26,6 +25,8 @@ class QuantizationResidualCache:
         if getattr(optimizer, "optimizer", optimizer) not in handler.optimizers:
             return
         for prepared, state in zip(handler.models, handler.state_dict(), strict=False):
+            from hf_decentral.allreduce.reduction import get_param_name_from_state_key  # loaded by now
+
             model = getattr(prepared, "_orig_mod", prepared)
             if isinstance(model, DistributedDataParallel):  # a sharded model keeps its own
                 named = dict(model.module.named_parameters())

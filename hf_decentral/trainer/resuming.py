@@ -12,10 +12,7 @@ from typing import Any
 from transformers.trainer import TRAINER_STATE_NAME
 
 from hf_decentral.checkpoint import workers as checkpoint
-from hf_decentral.checkpoint.directory import (
-    TRAINER_PREFIX,
-    CheckpointDir,
-)
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
     RESCUED,
@@ -29,8 +26,8 @@ from hf_decentral.checkpoint.folder import (
     was_written_by_hf_decentral,
 )
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
-from hf_decentral.engine.handler import describe_workers
 from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
+from hf_decentral.handlers.base import describe_workers
 from hf_decentral.log import print_status
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states

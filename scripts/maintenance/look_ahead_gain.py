@@ -15,8 +15,8 @@ import torch
 from transformers import GPT2Config, GPT2LMHeadModel, get_cosine_schedule_with_warmup
 from transformers.optimization import Adafactor
 
-from hf_decentral.engine.look_ahead import LookAhead
-from hf_decentral.engine.reduction import SimulatedAllReduce
+from hf_decentral.allreduce.look_ahead import LookAhead
+from hf_decentral.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.text import TextData, load_text
 
 HOSTS, BATCH, BLOCK, VOCABULARY = 2, 16, 32, 512

@@ -20,8 +20,8 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import QuantizedAllReduce
+from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.codecs.formats import build_format
-from hf_decentral.engine.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import Steps, WorkerPosition
 
 

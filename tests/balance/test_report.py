@@ -1,6 +1,6 @@
 """The report names the slower host, also if a second pass made the faster one finish last."""
 
-from hf_decentral.engine.tally import StepStatistics, TrainingTotals
+from hf_decentral.handlers.tally import StepStatistics, TrainingTotals
 from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute_run_metrics, format_report
 

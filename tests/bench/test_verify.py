@@ -10,10 +10,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from hf_decentral.allreduce import reduction
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
 from hf_decentral.codecs import quantizer
-from hf_decentral.engine import reduction
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 

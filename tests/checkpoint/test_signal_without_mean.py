@@ -23,8 +23,8 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.checkpoint import preemption
 from hf_decentral.checkpoint.folder import CheckpointWriter, is_checkpoint_complete, lacks_averaged_weights
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.engine.handler import gather_from_all_ranks
 from hf_decentral.errors import CheckpointError, LaunchError
+from hf_decentral.handlers.base import gather_from_all_ranks
 from hf_decentral.transport import PendingExchange
 from hf_decentral.transport.combine import get_own_decoded_payload
 from tests.plugin.loops import accelerator

@@ -19,8 +19,8 @@ from hf_decentral.config.sources import resolve_settings
 from hf_decentral.elastic import quorum
 from hf_decentral.elastic.config import is_majority
 from hf_decentral.elastic.configs import describe_model_configs
-from hf_decentral.engine.handler import SyncConfig
 from hf_decentral.errors import DataError, SettingsError
+from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.plugin.dealing import shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.loop import iterate_step_batches

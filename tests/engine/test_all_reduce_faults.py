@@ -12,8 +12,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.codecs.formats import QUANTIZED
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
 from tests.engine.launches import run_among
 from tests.processes import outcomes

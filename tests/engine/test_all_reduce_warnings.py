@@ -6,8 +6,9 @@ import pytest
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.engine import all_reduce, reduction
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
+from hf_decentral.allreduce import hooks as all_reduce
+from hf_decentral.allreduce import reduction
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.errors import SettingsError
 from tests.processes import run
 

@@ -11,9 +11,9 @@ import pytest
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs, DistributedType
 from torch import Tensor, nn
 
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.engine import gossip
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from tests.plugin.loops import Run, accelerator, same

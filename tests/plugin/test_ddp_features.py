@@ -60,7 +60,7 @@ def train(rank, how, net, steps=6, join=None, zero=False, **ddp):
 
 def situations(rank):
     settings("")
-    logging.getLogger("hf_decentral.engine.ddp").addHandler(log := BufferingHandler(100))
+    logging.getLogger("hf_decentral.workers.ddp").addHandler(log := BufferingHandler(100))
     results = {}
     for name, how in (("stock", None), ("int4", INT4), ("gossip", GOSSIP)):
         # Past the first comparison of the replicas, which would repair a difference.

@@ -196,7 +196,7 @@ def drift_is_reported_at_a_checkpoint(rank, how):
 
 def drift_is_repaired_and_named(rank, how):
     loop, log = Loop(how), BufferingHandler(100)
-    logging.getLogger("hf_decentral.engine.replicas").addHandler(log)
+    logging.getLogger("hf_decentral.workers.replicas").addHandler(log)
     loop.train(range(3))
     dict(loop.accelerator.unwrap_model(loop.model).named_parameters())["1.bias"].data[0] += rank
     loop.train(range(3, 13))

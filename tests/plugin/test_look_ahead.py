@@ -14,8 +14,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.allreduce.look_ahead import OFFSET, LookAhead
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.engine.look_ahead import OFFSET, LookAhead
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.patches import ScriptPatches

@@ -21,13 +21,13 @@ from tqdm import tqdm
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.allreduce import reduction
 from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.codecs.formats import build_format
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.engine import reduction
-from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.errors import MismatchError
+from hf_decentral.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.log import print_status
 from hf_decentral.plugin import report
 from hf_decentral.plugin.balance import add_row_shares

@@ -13,9 +13,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.engine.gradient_handler import AllReduceHandler
-from hf_decentral.engine.handler import SyncConfig, SyncHandler
 from hf_decentral.errors import MismatchError
+from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.transport import ProcessTransport
 from tests.launch.rig import Machines, needs_namespaces
 from tests.processes import run

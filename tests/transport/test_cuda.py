@@ -12,11 +12,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import decentralize, gossip
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import EmulatedGPT2
 from hf_decentral.codecs import tiles
 from hf_decentral.engine import attach
 from hf_decentral.engine import step as gossip_step
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import ProcessTransport, background, collectives
 from tests.cases import each

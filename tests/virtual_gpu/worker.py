@@ -12,10 +12,10 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer, TrainingArguments
 
+from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench import verify
 from hf_decentral.bench.models import init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.engine.all_reduce import QuantizedAllReduce
 from hf_decentral.errors import PeerLost
 from hf_decentral.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest, Steps
 from hf_decentral.transport.layout import ShardLayout

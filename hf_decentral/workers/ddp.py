@@ -1,4 +1,4 @@
-"""Observe the communication that DistributedDataParallel does outside any communication hook.
+"""Hook into DistributedDataParallel, and observe what it communicates outside any communication hook.
 
 Before a forward pass it broadcasts buffers and, once, the order of its buckets; that is also the first place
 where the arguments of ``model.join()`` can be seen. At the end of backward it waits for its All-Reduce, which
@@ -98,3 +98,14 @@ def time_ddp_all_reduce_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
 
     hook = loss.register_hook(begin)  # type: ignore[no-untyped-call]
     return True
+
+
+def make_gradient_future(gradients: Tensor) -> torch.futures.Future[Tensor]:
+    """Return an empty future for a communication hook's result, on the device of the gradients."""
+    return torch.futures.Future(devices=[gradients.device] if gradients.is_cuda else None)
+
+
+@_disable_dynamo  # torch.compile around backward must not trace the hook
+def comm_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
+    """Pass a bucket of DistributedDataParallel to ``state.reduce``; unlike a lambda, this can be pickled."""
+    return state.reduce(bucket)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from hf_decentral.engine.parameters import to_local
+from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)
 _EARLY_CHECKS, _CHECK_EVERY = (10, 50, 100), 200

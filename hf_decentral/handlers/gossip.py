@@ -15,9 +15,9 @@ from hf_decentral.averaging import rules
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import decentralize
 from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_transport
-from hf_decentral.engine.parameters import find_trained_models
+from hf_decentral.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_transport
+from hf_decentral.workers.parameters import find_trained_models
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
 _decentralized: weakref.WeakSet[Optimizer] = weakref.WeakSet()

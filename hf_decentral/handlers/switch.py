@@ -16,10 +16,10 @@ from hf_decentral import topology
 from hf_decentral.codecs.formats import get_gossip_compatible_averaging
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import gossip
-from hf_decentral.engine.gossip_handler import GossipHandler
-from hf_decentral.engine.gradient_handler import AllReduceHandler
 from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.handler import SyncConfig
+from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.handlers.gossip import GossipHandler
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
 

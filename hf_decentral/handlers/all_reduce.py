@@ -20,18 +20,24 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.formats import is_quantized
-from hf_decentral.engine import replicas
-from hf_decentral.engine.all_reduce import QuantizedAllReduce, comm_hook, make_gradient_future
-from hf_decentral.engine.ddp import call_after_ddp_backward, time_ddp_all_reduce_wait, wrap_ddp_pre_forward
-from hf_decentral.engine.handler import SyncConfig, SyncHandler
-from hf_decentral.engine.handshake import broadcast_from_first_worker
-from hf_decentral.engine.parameters import find_trained_models, get_trainable_params, to_local
-from hf_decentral.engine.tally import TrafficCounters
+from hf_decentral.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.handlers.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
+from hf_decentral.workers import replicas
+from hf_decentral.workers.ddp import (
+    call_after_ddp_backward,
+    comm_hook,
+    make_gradient_future,
+    time_ddp_all_reduce_wait,
+    wrap_ddp_pre_forward,
+)
+from hf_decentral.workers.handshake import broadcast_from_first_worker
+from hf_decentral.workers.parameters import find_trained_models, get_trainable_params, to_local
 
 if TYPE_CHECKING:
+    from hf_decentral.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.engine.handle import Gossip
 
 logger = logging.getLogger(__name__)
@@ -166,6 +172,8 @@ class AllReduceHandler(SyncHandler):
         return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
+        from hf_decentral.allreduce.hooks import QuantizedAllReduce  # only quantized runs load it
+
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
         reducer = create_and_track_process_groups(

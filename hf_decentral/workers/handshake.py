@@ -12,9 +12,6 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from hf_decentral.engine.checks import Describe
-from hf_decentral.engine.consensus import view_with_worker_axis
-from hf_decentral.engine.parameters import is_non_overlapping_and_dense
 from hf_decentral.errors import (
     MismatchError,
     join_worker_messages,
@@ -23,6 +20,8 @@ from hf_decentral.errors import (
 )
 from hf_decentral.transport import Transport
 from hf_decentral.transport.processes import gather_from_all_processes
+from hf_decentral.workers.checks import Describe
+from hf_decentral.workers.parameters import is_non_overlapping_and_dense, view_with_worker_axis
 
 T = TypeVar("T")
 SettingRows = tuple[tuple[str, str], ...]

@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from hf_decentral.engine.parameters import is_dtensor, to_local
 from hf_decentral.errors import ParameterError
+from hf_decentral.workers.parameters import is_dtensor, to_local
 
 logger = logging.getLogger(__name__)
 

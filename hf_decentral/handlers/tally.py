@@ -14,9 +14,9 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.engine.parameters import get_trainable_params, to_local
-from hf_decentral.engine.progress import transfer_totals
 from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.workers.parameters import get_trainable_params, to_local
+from hf_decentral.workers.progress import transfer_totals
 
 _RECENT_STEPS = 256
 

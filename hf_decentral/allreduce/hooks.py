@@ -25,20 +25,21 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.allreduce.buckets import count_trainable_elements
+from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.codecs.formats import build_format
-from hf_decentral.codecs.tiles import GradientChunk, Shapes, choose_chunk_size
-from hf_decentral.engine.checks import check_parameters
-from hf_decentral.engine.initial_weights import get_named_tensors, synchronize_over_group
-from hf_decentral.engine.parameters import is_dtensor, to_local
-from hf_decentral.engine.reduction import QuantizedReducer
+from hf_decentral.codecs.tiles import GradientChunk, Shapes
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
 from hf_decentral.transport.layout import ShardLayout
+from hf_decentral.workers.checks import check_parameters
+from hf_decentral.workers.ddp import comm_hook, make_gradient_future
+from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_group
+from hf_decentral.workers.parameters import is_dtensor
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -48,23 +49,6 @@ logger = logging.getLogger(__name__)
 
 _SMALLEST_COMPILED_BUCKET = 1 << 20
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
-
-
-def suggest_bucket_mb(model: nn.Module) -> float:
-    """Return a ``bucket_cap_mb`` for DDP that lets quantized gradients be sent early in the backward pass.
-
-    The bucket size affects only how early gradients are sent, not their averaged values.
-    """
-    return choose_chunk_size(_count_trainable_elements(model)) / 2**20  # a quarter of a chunk in float32
-
-
-def _count_trainable_elements(model: nn.Module) -> int:
-    return sum(to_local(p).numel() for p in model.parameters() if p.requires_grad)
-
-
-def make_gradient_future(gradients: Tensor) -> torch.futures.Future[Tensor]:
-    """Return an empty future for a communication hook's result, on the device of the gradients."""
-    return torch.futures.Future(devices=[gradients.device] if gradients.is_cuda else None)
 
 
 class QuantizedAllReduce:
@@ -170,7 +154,7 @@ class QuantizedAllReduce:
         # Offloaded shards are on the CPU, but their gradients are reduced on the mesh's device.
         device = next((p.device_mesh.device_type for p in names if is_dtensor(p)), None)
         self._pipeline.init_nccl_communicators(torch.zeros(1, device=device))
-        self._numel = _count_trainable_elements(model)
+        self._numel = count_trainable_elements(model)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
@@ -206,7 +190,7 @@ class QuantizedAllReduce:
         named = list(model.module.named_parameters())[::-1]
         self._names = {id(p): name for name, p in named}
         self._shapes = {name: _get_shape_in_memory_order(p) for name, p in named}
-        self._numel = _count_trainable_elements(model.module)
+        self._numel = count_trainable_elements(model.module)
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.init_nccl_communicators(like)
@@ -391,12 +375,6 @@ def _check_hosts_has_entry_per_worker(hosts: object, workers: int) -> None:
         )
     if workers > 1 and len(set(hosts)) == 1 and dist.get_rank() == 0:
         logger.warning("hosts=%s puts all workers on one host, so gradients are not quantized.", hosts)
-
-
-@_disable_dynamo  # torch.compile around backward must not trace the hook
-def comm_hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses annotations that are strings
-    """Pass a bucket of DistributedDataParallel to ``state.reduce``; unlike a lambda, this can be pickled."""
-    return state.reduce(bucket)
 
 
 def _split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:

@@ -23,16 +23,16 @@ from torch._compile import _disable_dynamo
 from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.engine.offsets import extrapolate, subtract_offsets
-from hf_decentral.engine.parameters import find_trained_models, get_params, is_dtensor, to_local
-from hf_decentral.engine.steps import (
+from hf_decentral.allreduce.offsets import extrapolate, subtract_offsets
+from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.log import print_status, warn_once
+from hf_decentral.workers.parameters import find_trained_models, get_params, is_dtensor, to_local
+from hf_decentral.workers.steps import (
     can_load_state_entry,
     find_optimizer_step_frame,
     is_called_from,
     is_dummy_step,
 )
-from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.log import print_status, warn_once
 
 OFFSET = "look_ahead_offset"
 """The key in ``optimizer.state[p]`` of the weights minus the optimizer's iterate."""

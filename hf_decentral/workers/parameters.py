@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
     from torch.distributed.tensor import DTensor
 
+    from hf_decentral.transport import Transport
+
 _MAX_ELEMENT_BYTES = 16  # complex128
 
 
@@ -124,3 +126,11 @@ def all_finite(tensors: list[Tensor]) -> bool:
     norms = torch._foreach_norm(dense) if dense else ()
     finite = (isfinite(n.item()) if type(n) is Tensor else bool(n.isfinite()) for n in norms)
     return all(ok or bool(t.isfinite().all()) for ok, t in zip(finite, dense, strict=True))
+
+
+def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
+    """Return a view of a tensor's local shard in the shape that transports expect, ``[local workers,
+    *shape]``; the leading axis is added if this process holds one worker.
+    """
+    tensor = to_local(tensor)
+    return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)

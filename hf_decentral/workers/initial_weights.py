@@ -13,13 +13,13 @@ import torch.distributed as dist
 import xxhash
 from torch import Tensor, nn
 
-from hf_decentral.engine.checksums import compute_tensor_checksum, list_plain_tensors, split_into_views
-from hf_decentral.engine.handshake import check_same_on_all_workers
-from hf_decentral.engine.machines import get_machine, name_ranks
-from hf_decentral.engine.parameters import is_dtensor
-from hf_decentral.engine.progress import TransferProgress
 from hf_decentral.transport import Transport, messages
 from hf_decentral.transport.processes import Place
+from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors, split_into_views
+from hf_decentral.workers.handshake import check_same_on_all_workers
+from hf_decentral.workers.machines import get_machine, name_ranks
+from hf_decentral.workers.parameters import is_dtensor
+from hf_decentral.workers.progress import TransferProgress
 
 logger = logging.getLogger(__name__)
 Gather = Callable[[Any], list[Any]]

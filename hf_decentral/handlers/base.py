@@ -19,11 +19,10 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.codecs.formats import resolve_look_ahead_setting
-from hf_decentral.engine import consensus, registry, replicas
-from hf_decentral.engine.parameters import find_trained_models, get_trainable_params
-from hf_decentral.engine.tally import StepStatistics, TrafficCounters
+from hf_decentral.engine import registry
 from hf_decentral.errors import LaunchError
 from hf_decentral.files import get_docs_page_path
+from hf_decentral.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import ProcessTransport, find_host_of_each_worker, messages
@@ -34,11 +33,13 @@ from hf_decentral.transport.processes import (
     open_transport,
 )
 from hf_decentral.transport.stopwatch import Stopwatch
+from hf_decentral.workers import replicas
+from hf_decentral.workers.parameters import find_trained_models, get_trainable_params
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-    from hf_decentral.engine.all_reduce import QuantizedAllReduce
+    from hf_decentral.allreduce.hooks import QuantizedAllReduce
     from hf_decentral.engine.handle import Gossip
 
 
@@ -135,7 +136,7 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        from hf_decentral.engine.look_ahead import configure_look_ahead, zero_look_ahead_offsets
+        from hf_decentral.allreduce.look_ahead import configure_look_ahead, zero_look_ahead_offsets
 
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
@@ -220,8 +221,11 @@ class SyncHandler:
         Args:
             whole: also check the parameters that gossip averages.
         """
-        handles = self.handles if self.config.workers > 1 else []
-        return consensus.find_diverged_tensors(model, handles[0].transport, whole) if handles else []
+        if self.config.workers == 1 or not (handles := self.handles):
+            return []
+        from hf_decentral.engine import consensus  # only gossip loads it
+
+        return consensus.find_diverged_tensors(model, handles[0].transport, whole)
 
     def mean(self, value: float) -> float:
         """Return the mean of a number over all processes, bitwise equal on all. Collective."""

@@ -1,0 +1,1 @@
+"""The mean of gradients between hosts (read mean.py first), and its look-ahead."""

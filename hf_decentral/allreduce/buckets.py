@@ -1,0 +1,21 @@
+"""Size DistributedDataParallel's buckets to suit the chunks in which gradients are sent."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.workers.parameters import to_local
+
+
+def suggest_bucket_mb(model: nn.Module) -> float:
+    """Return a ``bucket_cap_mb`` for DDP that lets quantized gradients be sent early in the backward pass.
+
+    The bucket size affects only how early gradients are sent, not their averaged values.
+    """
+    return choose_chunk_size(count_trainable_elements(model)) / 2**20  # a quarter of a chunk in float32
+
+
+def count_trainable_elements(model: nn.Module) -> int:
+    """Return the number of gradient elements that this process holds."""
+    return sum(to_local(p).numel() for p in model.parameters() if p.requires_grad)
