@@ -43,6 +43,9 @@ def should_use_cpu(backend: str | None = None) -> bool:
 
 
 # Accelerate 1.11 calls a CPU worker's device "cpu:0", to which torch.load cannot map a checkpoint by itself.
-torch.serialization.register_package(
-    97, lambda storage: None, lambda storage, location: storage if location == "cpu:0" else None
-)
+try:
+    torch.serialization.default_restore_location(torch.UntypedStorage(0), "cpu:0")  # type: ignore[no-untyped-call]
+except RuntimeError:  # only once: torch cannot sort two entries of one priority
+    torch.serialization.register_package(
+        97, lambda storage: None, lambda storage, location: storage if location == "cpu:0" else None
+    )
