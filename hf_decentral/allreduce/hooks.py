@@ -29,9 +29,9 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.allreduce.buckets import count_trainable_elements
-from hf_decentral.allreduce.reduction import QuantizedReducer
+from hf_decentral.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.codecs.formats import build_format
-from hf_decentral.codecs.tiles import GradientChunk, Shapes
+from hf_decentral.codecs.tiles import Shapes
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _SMALLEST_COMPILED_BUCKET = 1 << 20
-MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 
 
 class QuantizedAllReduce:
@@ -57,14 +56,13 @@ class QuantizedAllReduce:
     Communication in one backward pass:
 
     1. DDP passes each bucket to :meth:`reduce`; FSDP2 a module's shards to ``_reduce_fsdp_gradients``.
-    2. The gradients are split into fixed chunks. When a chunk is complete, its collectives are submitted to
-       the ``CollectivePipeline``, and backward continues.
+    2. ``HostMean`` sends each fixed chunk of them as soon as it is complete, and backward continues.
     3. Each chunk takes one or two all-to-alls between hosts, and two more inside hosts of several workers;
        see ``reduction.py``. They overlap with each other and with encoding, on threads or CUDA streams.
     4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
 
     Args:
-        code: ``"int8"``, ``"int4"``, ``"int2"`` or ``"int1"``.
+        code: a quantized format, such as ``"int8"``, ``"int4"`` or ``"int1"``.
         hosts: each worker's host number; by default each worker is a host. If hosts have different numbers
             of workers, gradients are quantized inside them too.
         timeout: how long a worker waits for another; by default as long as torch does.
@@ -82,7 +80,7 @@ class QuantizedAllReduce:
         timeout: timedelta | None = None,
         mesh: DeviceMesh | None = None,
     ) -> None:
-        self._format = build_format(code)
+        build_format(code)  # raises before any group is created
         layout = ShardLayout.from_mesh(mesh)
         _check_hosts_has_entry_per_worker(hosts, len(layout.ranks_by_worker))
         self._shard_group = next(worker for worker in layout.ranks_by_worker if dist.get_rank() in worker)
@@ -91,13 +89,9 @@ class QuantizedAllReduce:
         self._workers, self._numel, self._bytes_offset = len(layout.ranks_by_worker), 0, 0
         self._shapes: Shapes = {}
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
-        self._reductions: dict[str, QuantizedReducer] = {}  # by FSDP2's module; DDP has one, named ""
-        self._stored_residuals: dict[str, Tensor] = {}  # residuals of parameters outside all reductions
-        self._accumulated: dict[str, Tensor] = {}  # gradients that FSDP2 was told not to reduce yet
-        self._deferred: dict[str, set[str]] = {}  # their names, by module
+        self._mean = HostMean(code, self._pipeline)
+        self._deferred: dict[str, set[str]] = {}  # gradients that FSDP2 was told not to reduce yet, by module
         # State of the current backward pass:
-        self._gradients: dict[str, Tensor] = {}
-        self._unsent: list[GradientChunk] = []
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
         self._step_ended = True
 
@@ -194,13 +188,19 @@ class QuantizedAllReduce:
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.init_nccl_communicators(like)
-        self._build_gradient_reduction("", {name: self._shapes[name] for name in reduced}, like.device)
+        self._mean.plan({name: self._shapes[name] for name in reduced}, like.device, self._numel)
 
     def compile(self) -> bool:
         """Compile the quantizers of the attached DDP model, even if the model is too small for automatic
         compilation; return whether compiling succeeded.
         """
-        return self._reductions[""].compile_quantizers()
+        return self._mean.reducers[""].compile_quantizers()
+
+    def set_format(self, code: str) -> None:
+        """Change to another format, which may also be ``"plain"`` or ``"bf16"``. No residual is lost, and
+        :meth:`state_dict` keeps the change. Every worker must call this between the same two steps.
+        """
+        self._mean.set_format(code)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's quantization residuals (the rounding errors that are added to the next
@@ -208,10 +208,7 @@ class QuantizedAllReduce:
 
         Each process has its own: a checkpoint must keep all of them, though their names are the same.
         """
-        state = {name: r for held in self._reductions.values() for name, r in held.copy_residuals().items()}
-        for name, rest in (*self._stored_residuals.items(), *self._accumulated.items()):
-            state[name] = state[name] + rest.to(state[name]) if name in state else rest.clone()
-        return state
+        return self._mean.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Replace the residuals by those that :meth:`state_dict` returned on this process.
@@ -219,17 +216,15 @@ class QuantizedAllReduce:
         Raises:
             CheckpointError: a residual of another size than its parameter.
         """
-        rest = dict(state)
-        for reduction in self._reductions.values():
-            rest = reduction.load_residuals(rest)
-        self._stored_residuals, self._accumulated, self._deferred = rest, {}, {}
+        self._mean.load_state_dict(state)
+        self._deferred = {}
 
     def close(self) -> None:
         """Free the residuals, threads and process groups. Collective; the attached model cannot train
         afterwards."""
         if not self._closed:
             self._closed = True
-            self._reductions, self._stored_residuals, self._accumulated = {}, {}, {}
+            self._mean.clear()
             self._pipeline.close()
 
     def __getstate__(self) -> dict[str, Any]:
@@ -243,44 +238,39 @@ class QuantizedAllReduce:
         futures of a backward pass complete when its last bucket is reduced.
         """
         self._check_not_closed()
-        reduction, buffer = self._reductions[""], bucket.buffer()
+        reduction, buffer = self._mean.reducers[""], bucket.buffer()
         if bucket.index() == 0:
-            self._gradients, self._unsent, self._buckets = {}, reduction.chunks, []
+            self._mean.begin()
+            self._buckets = []
         names = [self._names[id(p)] for p in bucket.parameters()]
         sizes = {name: math.prod(self._shapes[name]) for name in names}
-        gradients = _split_by_parameter(buffer, sizes)
+        gradients = split_by_parameter(buffer, sizes)
         for name, parameter in zip(names, bucket.parameters(), strict=True):
             reduction.warn_if_gradient_masked(name, parameter, gradients[name])
-        self._gradients.update(self._add_unsent_gradients(gradients))
-        chunks, self._unsent = self._unsent, []
-        for chunk in chunks:
-            if all(part.name in self._gradients for part in reversed(chunk.parts)):
-                self._pipeline.submit(reduction.iter_all_reduce_collectives(chunk, self._gradients), buffer)
-            else:
-                self._unsent.append(chunk)
+        self._mean.submit(gradients)
         future = make_gradient_future(buffer)
         self._buckets.append((future, buffer))
         if bucket.is_last():
             self._finish_ddp_backward(buffer)
             for waiting, result in self._buckets:
                 waiting.set_result(result)
-            self._gradients, self._buckets = {}, []
+            self._buckets = []
         return future
 
     def _finish_ddp_backward(self, device_like: Tensor) -> None:
         # Wait inside the hook, since an error in a future would reach the user as a failed cast.
-        self._pipeline.wait()
-        self._reductions[""].finish_step(self._reductions[""].checksum)
-        if self._gradients.keys() != self._reductions[""].sizes.keys():
+        gradients = self._mean.wait()
+        if gradients.keys() != self._mean.reducers[""].sizes.keys():
             # Parameters were frozen or unfrozen between wrapping and attaching. Averaging twice does no harm.
-            self._build_gradient_reduction(
-                "", {n: s for n, s in self._shapes.items() if n in self._gradients}, device_like.device
-            )
-            for chunk in self._reductions[""].chunks:
-                self._pipeline.submit(
-                    self._reductions[""].iter_all_reduce_collectives(chunk, self._gradients), device_like
-                )
-            self._finish_ddp_backward(device_like)
+            shapes = {name: shape for name, shape in self._shapes.items() if name in gradients}
+            self._mean.plan(shapes, device_like.device, self._numel)
+            self._average_unit("", gradients)
+        self._mean.finish_step()
+
+    def _average_unit(self, unit: str, gradients: Mapping[str, Tensor]) -> None:
+        self._mean.begin(unit)
+        self._mean.submit(gradients)
+        self._mean.wait()
 
     def _reduce_fsdp_gradients(self, module: str, buffer: Tensor) -> None:
         """Average one module's gradient shards over the workers (model replicas); FSDP2 calls this after
@@ -294,13 +284,11 @@ class QuantizedAllReduce:
             buffer.record_stream(torch.cuda.current_stream())
         shapes, reduces = _read_fsdp_gradient_shapes(sys._getframe(1), self._names)
         sizes = {name: math.prod(shape) for name, shape in shapes.items()}
-        gradients = _split_by_parameter(buffer, sizes)
+        gradients = split_by_parameter(buffer, sizes)
         # Checkpoints of the second format have one residual for the whole buffer.
-        if (former := self._stored_residuals.pop(f"{module}:{len(buffer)}", None)) is not None:
-            self._stored_residuals.update(_split_by_parameter(former, sizes))
+        self._mean.split_stored_residual(f"{module}:{len(buffer)}", sizes)
         if not reduces:  # set_requires_all_reduce(False)
-            for name, gradient in gradients.items():
-                self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
+            self._mean.accumulate(gradients)
             self._deferred.setdefault(module, set()).update(sizes)
             buffer.zero_()
             return
@@ -310,12 +298,9 @@ class QuantizedAllReduce:
                 "the last micro-batch of a step uses all parameters of a module that the others used",
                 "accumulate with set_requires_gradient_sync(False) instead",
             )
-        if module not in self._reductions or self._reductions[module].sizes != sizes:
-            self._build_gradient_reduction(module, shapes, buffer.device)
-        reduction, gradients = self._reductions[module], self._add_unsent_gradients(gradients)
-        for chunk in reduction.chunks:
-            self._pipeline.submit(reduction.iter_all_reduce_collectives(chunk, gradients), buffer)
-        self._pipeline.wait()
+        if module not in self._mean.reducers or self._mean.reducers[module].sizes != sizes:
+            self._mean.plan(shapes, buffer.device, self._numel, module)
+        self._average_unit(module, gradients)
         self._step_ended = False
         Variable._execution_engine.queue_callback(self._finish_fsdp_backward)
 
@@ -325,36 +310,7 @@ class QuantizedAllReduce:
         """
         if not self._step_ended:
             self._step_ended = True
-            own = torch.stack([reduction.checksum for reduction in self._reductions.values()]).sum(0)
-            checksums = self._pipeline.gather_in_shard_group(own)
-            for reduction in self._reductions.values():
-                reduction.finish_step(checksums)
-
-    def _build_gradient_reduction(self, module: str, shapes: Shapes, device: torch.device) -> None:
-        """Create the :class:`QuantizedReducer` that averages a module's gradients of the given shapes,
-        replacing any earlier one. The quantization residuals of parameters that it leaves out are kept for
-        later.
-        """
-        if module in self._reductions:
-            for name, residual in self._reductions.pop(module).copy_residuals().items():
-                self._stored_residuals[name] = residual + self._stored_residuals.get(
-                    name, torch.zeros(())
-                ).to(residual)
-        reduction = QuantizedReducer(shapes, self._format, self._pipeline.position, device, self._numel)
-        if self._numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
-            reduction.compile_quantizers()
-        if shapes.keys() & self._stored_residuals.keys():
-            self._stored_residuals = reduction.load_residuals(self._stored_residuals)
-        self._reductions[module] = reduction
-
-    def _add_unsent_gradients(self, gradients: dict[str, Tensor]) -> dict[str, Tensor]:
-        """Add to each gradient, in place, the amount that earlier backward passes have not sent yet. That is
-        a stored quantization residual (rounding error), or gradients accumulated without All-Reduce.
-        """
-        for kept in (self._stored_residuals, self._accumulated):
-            for name in gradients.keys() & kept.keys():
-                gradients[name].add_(kept.pop(name).to(gradients[name].device))
-        return gradients
+            self._mean.finish_step(self._pipeline.gather_in_shard_group)
 
     def _check_not_closed(self) -> None:
         if self._closed:
@@ -375,10 +331,6 @@ def _check_hosts_has_entry_per_worker(hosts: object, workers: int) -> None:
         )
     if workers > 1 and len(set(hosts)) == 1 and dist.get_rank() == 0:
         logger.warning("hosts=%s puts all workers on one host, so gradients are not quantized.", hosts)
-
-
-def _split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:
-    return dict(zip(sizes, torch.split(buffer, list(sizes.values())), strict=True))
 
 
 def _get_shape_in_memory_order(parameter: Tensor) -> list[int]:

@@ -23,7 +23,7 @@ import logging
 import math
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from functools import cache
 
 import torch
@@ -42,6 +42,7 @@ from hf_decentral.transport.collectives import (
 )
 
 logger = logging.getLogger(__name__)
+_Hops = Generator[CollectiveRequest, Tensor, Tensor]
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
 
 
@@ -69,16 +70,17 @@ class QuantizedReducer:
 
     Args:
         shapes: the gradients' shapes, by name.
-        fmt: the format of the matrices; None sends them in float32.
+        fmt: the format of the matrices; None leaves them unquantized.
         position: this worker's host, and its place in that host.
         device: the gradients' device.
         numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
             total of ``shapes``.
+        dtype: what unquantized chunks are sent in between hosts.
 
     Attributes:
         chunks: the pieces into which the gradients are split; each is sent as one message.
         sizes: the number of elements of each gradient.
-        turn: the number of finished steps.
+        turn: the number of earlier means, which the owner counts.
         checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
             :meth:`finish_step`.
     """
@@ -90,6 +92,7 @@ class QuantizedReducer:
         position: WorkerPosition,
         device: torch.device,
         numbers: int | None = None,
+        dtype: torch.dtype = torch.float32,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         if fmt and fmt.needs_float64 and position.hosts > 1 and device.type == "mps":
@@ -100,10 +103,9 @@ class QuantizedReducer:
             )
         self._position, self._workers = position, position.hosts * position.workers_per_host
         self._one_hop = count_hops_between_hosts(position.hosts) == 1
-        size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
-        self.chunks = tiling.split_gradients_into_chunks(
-            shapes, size, self._workers, fmt if position.hosts > 1 else None
-        )
+        self._shapes, self._dtype = shapes, dtype
+        self._chunk_size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
+        self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
             p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
@@ -119,6 +121,10 @@ class QuantizedReducer:
             part.name for p in self.chunks if p.format and not p.format.keeps_zeros for part in p.parts
         }
         self.turn = 0
+
+    def plan_chunks(self, fmt: TileFormat | None) -> list[GradientChunk]:
+        """Return the chunks in which a format would send these gradients."""
+        return tiling.split_gradients_into_chunks(self._shapes, self._chunk_size, self._workers, fmt)
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk]
@@ -161,18 +167,37 @@ class QuantizedReducer:
         """Average one chunk of the gradients over the workers, as a generator that yields each collective to
         run and is sent its result.
         """
-        _, hosts, _, workers_per_host = self._position
         quantizer = self._quantizers.get(chunk)
-        tiles = chunk.pack_into_tiles(gradients, torch.float32)
-        if workers_per_host > 1:
-            tiles = _sum_over_senders(
-                (yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), workers_per_host
-            )
+        exchange = self._exchange_quantized if quantizer else self._exchange_unquantized
+        message = yield from exchange(chunk, gradients)
+        if self._position.workers_per_host > 1:
+            message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
+        message = message if quantizer else message.float()
+        self.checksum.add_((quantizer.view_scales(message) if quantizer else message).sum())
+        chunk.unpack_from_tiles(self._decode_mean_over_workers(quantizer, message), gradients)
+
+    def _sum_inside_host(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
+        tiles, inside = chunk.pack_into_tiles(gradients, torch.float32), self._position.workers_per_host
+        if inside == 1:
+            return tiles
+        return _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), inside)
+
+    def _exchange_unquantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
+        hop = CollectiveKind.GATHER if self._one_hop else CollectiveKind.SCATTER
+        # The tiles get no name, so that a GPU frees them once a runner has copied them to the CPU.
+        message = yield CollectiveRequest(
+            hop, (yield from self._sum_inside_host(chunk, gradients)).to(self._dtype)
+        )
         if self._one_hop:
-            message = self._quantize_with_residuals(chunk, tiles, slice(None)) if quantizer else tiles
+            return message
+        message = _sum_over_senders(message, self._position.hosts)
+        return (yield CollectiveRequest(CollectiveKind.GATHER, message))
+
+    def _exchange_quantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
+        tiles = yield from self._sum_inside_host(chunk, gradients)
+        if self._one_hop:
+            message = self._quantize_with_residuals(chunk, tiles, slice(None))
             del tiles  # a chunk in flight holds only its messages
-        elif quantizer is None:
-            message = _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER, tiles)), hosts)
         else:
             own, message = self._quantize_outgoing_shards(chunk, tiles)
             del tiles  # a chunk in flight holds only its messages and its own shard
@@ -180,11 +205,7 @@ class QuantizedReducer:
                 chunk, own, (yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,)))
             )
             del own
-        message = yield CollectiveRequest(CollectiveKind.GATHER, message)
-        if workers_per_host > 1:
-            message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
-        self.checksum.add_((quantizer.view_scales(message) if quantizer else message).sum())
-        chunk.unpack_from_tiles(self._decode_mean_over_workers(quantizer, message), gradients)
+        return (yield CollectiveRequest(CollectiveKind.GATHER, message))
 
     def _decode_mean_over_workers(self, quantizer: TileQuantizer | None, gathered: Tensor) -> Tensor:
         """Return a chunk's mean tiles from the gathered messages: the shards' sums, or both hosts' chunks."""
@@ -238,7 +259,6 @@ class QuantizedReducer:
                 for kept in (residual, *self._states[chunk].values()):
                     kept.masked_fill_(overflow, 0.0)
         self.checksum.zero_()
-        self.turn += 1
 
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
@@ -250,11 +270,14 @@ class QuantizedReducer:
                 flat |= {key: x.clone() for key, x in parts.items()}
         return flat
 
-    def load_residuals(self, residuals: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def load_residuals(
+        self, residuals: Mapping[str, Tensor], estimates_state: bool = True
+    ) -> dict[str, Tensor]:
         """Load the error-feedback residuals from a checkpoint, and return the entries that this reduction
         does not use.
 
-        Unused entries belong to other parameters, or to elements that this worker does not quantize.
+        Unused entries belong to other parameters, or to elements that this worker does not quantize. Where
+        the format's state is missing, it is estimated from the residuals, or else left as it is.
 
         Raises:
             CheckpointError: a residual of another size than its parameter.
@@ -273,7 +296,7 @@ class QuantizedReducer:
             residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
             tiles[self._position.local] = 0.0
             chunk.unpack_from_tiles(tiles, flat)
-        self._load_states(residuals)
+        self._load_states(residuals, estimates_state)
         rest = {
             key: flat.get(key, x)
             for key, x in residuals.items()
@@ -281,10 +304,10 @@ class QuantizedReducer:
         }
         return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
 
-    def _load_states(self, saved: Mapping[str, Tensor]) -> None:
-        """Restore the format's state of each tile. It starts afresh where the saved tiles were different."""
+    def _load_states(self, saved: Mapping[str, Tensor], estimates: bool) -> None:
+        """Restore the format's state of each tile that the checkpoint has in the same place."""
         for chunk, state in self._states.items():
-            for kind, initial in self._make_state(chunk).items():
+            for kind, initial in (self._make_state(chunk) if estimates else state).items():
                 whole = self._zero_pad_to_full_chunk(initial)
                 for key, part in _split_state_by_parameter(chunk, kind, whole).items():
                     if key in saved and saved[key].shape == part.shape:
@@ -363,3 +386,4 @@ class SimulatedAllReduce:
             )
         for worker in self.workers:
             worker.finish_step(worker.checksum)
+            worker.turn += 1

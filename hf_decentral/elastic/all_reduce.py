@@ -184,7 +184,9 @@ class ElasticAllReduce(ElasticHandler):
             self._mean = None  # frees its buffers first
             whole = group.size == self.elastic.slots  # compiling for another size would prolong a recovery
             with self._membership.extend_stall_deadline():
-                self._mean = GradientAverager(group, self._params, self.config.averaging, fuse=whole)
+                self._mean = GradientAverager(
+                    group, self._params, self.config.averaging, whole, self._membership.wait_for_jobs
+                )
         return self._mean
 
     def _try_average_gradients(self, loss: float) -> tuple[GradientAverager, list[Tensor] | None]:
@@ -193,12 +195,13 @@ class ElasticAllReduce(ElasticHandler):
             self._overlaps = False
             raise GroupBrokenError("a gradient changed after it was sent; all are now sent after backward")
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
-        jobs, buffers = (
-            mean.submit_remaining_gradients(ScalarsSentWithGradients(rate, loss, self._wants_check)),
-            self._buffers.list_tensors(),
-        )
-        jobs.append(mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None)
-        *_, first_hosts_buffers = self._membership.wait_for_jobs(jobs)
+        mean.submit_remaining_gradients(ScalarsSentWithGradients(rate, loss, self._wants_check))
+        buffers = self._buffers.list_tensors()
+        sending = mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None
+        mean.host_mean.wait()
+        (first_hosts_buffers,) = self._membership.wait_for_jobs([sending])
+        # Inside the attempt, since a format that measures the link communicates.
+        mean.host_mean.finish_step(while_planning=self._membership.extend_stall_deadline)
         self._warn_if_learning_rates_differ([note.learning_rate for note in mean.notes])
         return mean, first_hosts_buffers
 

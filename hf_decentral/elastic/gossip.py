@@ -157,9 +157,7 @@ class ElasticGossip(ElasticHandler):
             )
             membership.wait_for_jobs(
                 [
-                    group.start_all_reduce(
-                        iter_scatter_gather_for_mean(p, group.size, p.dtype), MessageTag.MEAN, p
-                    )
+                    group.start_all_reduce(iter_scatter_gather_for_mean(p, group.size), MessageTag.MEAN, p)
                     for p in chunks
                 ]
             )

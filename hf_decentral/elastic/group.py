@@ -330,17 +330,14 @@ def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:
     return choose_chunk_size(len(values), values.is_cpu) // hosts * hosts
 
 
-def iter_scatter_gather_for_mean(values: Tensor, hosts: int, wire_dtype: torch.dtype) -> Steps:
-    """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts, sent as
-    dtype ``wire_dtype``.
+def iter_scatter_gather_for_mean(values: Tensor, hosts: int) -> Steps:
+    """Yield the scatter and gather exchanges that replace ``values`` by its mean over the hosts.
 
     The result is bitwise equal on all hosts.
     """
-    own = values.to(wire_dtype)
+    own = values
     if missing := -len(values) % hosts:
         own = torch.nn.functional.pad(own, (0, missing))
     shards = yield CollectiveRequest(CollectiveKind.SCATTER, own)
-    mean = yield CollectiveRequest(
-        CollectiveKind.GATHER, shards.view(hosts, -1).mean(0, dtype=values.dtype).to(wire_dtype)
-    )
+    mean = yield CollectiveRequest(CollectiveKind.GATHER, shards.view(hosts, -1).mean(0))
     values.copy_(mean[: len(values)])

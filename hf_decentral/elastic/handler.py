@@ -36,7 +36,7 @@ from hf_decentral.workers.parameters import get_params
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "9"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "10"  # raise it when messages between hosts change, the quantized ones included
 
 
 class HostDataCheck(Protocol):
@@ -266,11 +266,7 @@ class ElasticHandler(SyncHandler):
         def attempt() -> float:
             group, own = self._membership.group, torch.tensor([value], dtype=torch.float64, device="cpu")
             self._membership.wait_for_jobs(
-                [
-                    group.start_all_reduce(
-                        iter_scatter_gather_for_mean(own, group.size, own.dtype), MessageTag.MEAN
-                    )
-                ]
+                [group.start_all_reduce(iter_scatter_gather_for_mean(own, group.size), MessageTag.MEAN)]
             )
             return float(own)
 

@@ -365,11 +365,7 @@ class HostMembership:
 
         def average_(values: torch.Tensor) -> None:
             self.wait_for_jobs(
-                [
-                    group.start_all_reduce(
-                        iter_scatter_gather_for_mean(values, group.size, values.dtype), MessageTag.MEAN
-                    )
-                ]
+                [group.start_all_reduce(iter_scatter_gather_for_mean(values, group.size), MessageTag.MEAN)]
             )
 
         if not plan.committed and group.size > 1:

@@ -78,7 +78,10 @@ def exchange(group, case, gpu):
     """Return what two steps received; the note beside the gradients is a CPU tensor, and is left out."""
     torch.manual_seed(group.rank)
     model = nn.Linear(32, 32)
-    mean = GradientAverager(group, dict(model.named_parameters()), case, fuse=False)
+    averaging = "plain" if case == "gossip" else case
+    mean = GradientAverager(
+        group, dict(model.named_parameters()), averaging, False, lambda jobs: [job() for job in jobs]
+    )
     for _ in range(2):
         model.zero_grad()
         model(torch.randn(4, 32)).square().sum().backward()
@@ -92,8 +95,8 @@ def exchange(group, case, gpu):
             )
             continue
         with patch.object(GradientAverager, "_gather_scalars_and_grad_flags", lambda *_: iter(())):
-            for job in mean.submit_remaining_gradients(ScalarsSentWithGradients(0, 0, 0)):
-                job()
+            mean.submit_remaining_gradients(ScalarsSentWithGradients(0, 0, 0))
+            mean.host_mean.wait()
         result = torch.cat(list(mean.means.values()))
     return result
 

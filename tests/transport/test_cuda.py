@@ -73,7 +73,9 @@ def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, comp
                 QuantizedAllReduce(averaging, hosts),
             )
             handler.attach(model)
-            assert any(hasattr(chunk.format, "rank") for chunk in handler._reductions[""].chunks) == low_bit
+            assert (
+                any(hasattr(chunk.format, "rank") for chunk in handler._mean.reducers[""].chunks) == low_bit
+            )
         else:
             decentralize(
                 optimizer, topology, averaging=averaging, hosts=hosts, guard=False, bucket_mb=0.002, **options

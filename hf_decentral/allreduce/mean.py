@@ -1,0 +1,267 @@
+"""The one object between those who have gradients and the wire.
+
+DDP's hook, FSDP2's hook (hooks.py), a lighthouse's hooks (elastic/gradient_mean.py)
+    |   plan once; in each step begin, submit as gradients arrive, wait, finish_step
+HostMean    which chunks are ready; the format; residuals and their checkpoints
+    |   for each chunk a generator of collectives (reduction.py)
+runner      CollectivePipeline, which raises for a lost worker, or a lighthouse's group, which is replaced
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from hf_decentral.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
+from hf_decentral.codecs import formats
+from hf_decentral.codecs.tiles import FinishedStep, GradientChunk, Shapes, TileFormat
+from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
+
+MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
+# Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
+_FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
+
+
+class Runner(Protocol):
+    """Runs generators of collectives in the background, in the order of submission."""
+
+    position: WorkerPosition
+
+    @property
+    def waited_seconds(self) -> float:
+        """Seconds spent in :meth:`wait` so far."""
+
+    def submit(self, collectives: Steps, like: Tensor) -> None:
+        """Start a generator that computes on the device of ``like``."""
+
+    def wait(self) -> None:
+        """Wait for all that were submitted."""
+
+
+class HostMean:
+    """Replaces flat gradients by their mean over all workers, in place.
+
+    A *unit* is a set of gradients that are planned together: a whole model, named "", or a module of FSDP2.
+
+    Args:
+        averaging: the gradient format between hosts.
+        runner: runs the collectives.
+        in_order: send the chunks in a fixed order, for hosts whose gradients may arrive in different orders.
+        compiles: compile the quantizers of a large model.
+
+    Attributes:
+        averaging: the current format.
+        reducers: each unit's chunks and residuals.
+    """
+
+    def __init__(self, averaging: str, runner: Runner, in_order: bool = False, compiles: bool = True) -> None:
+        self._runner, self._in_order, self._compiles = runner, in_order, compiles
+        self._configured = averaging
+        self._select_format(None)
+        self.reducers: dict[str, QuantizedReducer] = {}
+        self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
+        self._turns: Counter[str] = Counter()  # by unit
+        self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
+        self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
+        self._accumulated: dict[str, Tensor] = {}
+        # Of the unit in progress:
+        self._unit = ""
+        self._gradients: dict[str, Tensor] = {}
+        self._unsent: list[GradientChunk] = []
+        self._preparations: list[Callable[[], object]] = []
+
+    def plan(self, shapes: Shapes, device: torch.device, numel: int, unit: str = "") -> None:
+        """Split a unit's gradients into chunks, for a model of ``numel`` elements. Residuals of an earlier
+        plan are kept, also those of parameters that this one leaves out.
+        """
+        if unit in self.reducers:
+            _add_by_name(self._stored, self.reducers.pop(unit).copy_residuals())
+        self._plans[unit] = shapes, device, numel
+        reducer = self._build_reducer(unit)
+        if shapes.keys() & self._stored.keys():
+            self._stored = reducer.load_residuals(self._stored)
+
+    def _build_reducer(self, unit: str) -> QuantizedReducer:
+        (shapes, device, numel), position = self._plans[unit], self._runner.position
+        dtype = torch.bfloat16 if self.averaging == "bf16" else torch.float32
+        reducer = self.reducers[unit] = QuantizedReducer(shapes, self._format, position, device, numel, dtype)
+        if self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
+            reducer.compile_quantizers()
+        if self._in_order:
+            order = {name: index for index, name in enumerate(shapes)}
+            reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
+        return reducer
+
+    # ---- a step ----
+
+    def begin(self, unit: str = "") -> None:
+        """Expect each of a unit's gradients once."""
+        reducer = self.reducers[unit]
+        reducer.turn = self._turns[unit]
+        self._turns[unit] += 1
+        self._unit, self._gradients, self._unsent, self._preparations = unit, {}, reducer.chunks, []
+
+    def submit(self, gradients: Mapping[str, Tensor], fill: Callable[[], object] | None = None) -> None:
+        """Take some gradients, and start to average every chunk that they complete.
+
+        Args:
+            fill: writes their values, in the background before the next chunk is read.
+        """
+        if fill is None:
+            self._add_backlog(gradients)
+        else:
+            self._preparations += [fill, partial(self._add_backlog, gradients)]
+        self._gradients.update(gradients)
+        reducer, chunks, self._unsent = self.reducers[self._unit], iter(self._unsent), []
+        for chunk in chunks:
+            if all(part.name in self._gradients for part in reversed(chunk.parts)):
+                collectives = reducer.iter_all_reduce_collectives(chunk, self._gradients)
+                self._runner.submit(_run_after(self._preparations, collectives), reducer.checksum)
+                self._preparations = []
+            else:
+                self._unsent += [chunk, *chunks] if self._in_order else [chunk]
+
+    def accumulate(self, gradients: Mapping[str, Tensor]) -> None:
+        """Keep a copy of gradients, to be added to those that are submitted next."""
+        for name, gradient in gradients.items():
+            self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
+
+    def _add_backlog(self, gradients: Mapping[str, Tensor]) -> None:
+        for kept in (self._stored, self._accumulated, self._carried):
+            for name in gradients.keys() & kept.keys():
+                # The mean of an unused parameter may be discarded.
+                if kept is not self._carried or gradients[name].any():
+                    gradients[name].add_(kept.pop(name).to(gradients[name].device))
+
+    def wait(self) -> dict[str, Tensor]:
+        """Wait for the chunks in flight, and return the gradients submitted since :meth:`begin`."""
+        self._runner.wait()
+        gradients, self._gradients = self._gradients, {}
+        return gradients
+
+    def finish_step(
+        self,
+        gather_shards: Callable[[Tensor], Tensor] = lambda own: own,
+        while_planning: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """Reset the residuals if a mean overflowed, and let a format that measures choose. Collective.
+
+        Args:
+            gather_shards: joins a tensor of all processes that share this worker's model.
+            while_planning: the context of a change of format, which may compile for a minute.
+        """
+        own = [reducer.checksum for reducer in self.reducers.values()]
+        checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
+        for reducer in self.reducers.values():
+            reducer.finish_step(checksums)
+        if self._chooser is not None:
+            waited, hosts = self._runner.waited_seconds - self._waited, self._runner.position.hosts
+            chosen = self._chooser(FinishedStep(waited, hosts, own[0].device, self._count_bits, self._gather))
+            self._waited = self._runner.waited_seconds
+            if chosen is not None:
+                with while_planning():
+                    self.set_format(chosen)
+
+    # ---- the format ----
+
+    def set_format(self, averaging: str) -> None:
+        """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
+        self._select_format(averaging)
+        rest, self._stored = self._stored, {}
+        for unit in self._plans:
+            _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
+            reducer = self._build_reducer(unit)
+            # From 4 bits up, a residual of a coarser format would be dropped as that of a spike.
+            if formats.is_gradient_only(averaging):
+                rest = reducer.load_residuals(rest, estimates_state=False)
+        residuals = {key: x for key, x in rest.items() if not get_param_name_from_state_key(key) and x.any()}
+        _add_by_name(self._carried, residuals)
+
+    def _select_format(self, chosen: str | None) -> None:
+        name = self._configured if chosen is None else chosen
+        formats.check_all_reduce_averaging(name)
+        fmt = formats.build_format(name) if formats.is_quantized(name) else None
+        self.averaging, self._format, self._is_chosen = name, fmt, chosen is not None
+        measures = chosen is None and self._runner.position.hosts > 1
+        self._chooser = fmt.make_chooser() if fmt and measures else None
+        self._waited = self._runner.waited_seconds if self._chooser else 0.0
+
+    def _count_bits(self, fmt: TileFormat) -> int:
+        return sum(chunk.message_bits for own in self.reducers.values() for chunk in own.plan_chunks(fmt))
+
+    def _gather(self, row: Tensor) -> Tensor:
+        _, hosts, _, inside = self._runner.position
+        rows = row.new_empty(hosts * inside * len(row), *row.shape[1:])
+
+        def exchange() -> Steps:
+            received = yield CollectiveRequest(CollectiveKind.GATHER, row)
+            if inside > 1:
+                received = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, received)
+            rows.copy_(received)
+
+        self._runner.submit(exchange(), row)
+        self._runner.wait()
+        return rows
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return this process's residuals by parameter name, and any other state under keys with a colon."""
+        state = {key: x for reducer in self.reducers.values() for key, x in reducer.copy_residuals().items()}
+        for kept, suffix in ((self._stored, ""), (self._accumulated, ""), (self._carried, _CARRIED)):
+            _add_by_name(state, {name + suffix: x.clone() for name, x in kept.items()})
+        if self._format and self._format.takes_turn:
+            state |= {_TURN + unit: torch.tensor([turn]) for unit, turn in self._turns.items()}
+        if self._is_chosen:
+            state[_FORMAT + self._configured] = torch.tensor([*self.averaging.encode()], dtype=torch.uint8)
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Restore what :meth:`state_dict` returned. A change of format is restored only if both runs were
+        configured with the same one.
+
+        Raises:
+            CheckpointError: a residual of another size than its parameter.
+        """
+        before, chosen = self.averaging, state.get(_FORMAT + self._configured)
+        self._select_format(None if chosen is None else bytes(chosen.tolist()).decode())
+        rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}
+        for unit in self._plans:
+            reducer = self.reducers[unit] if self.averaging == before else self._build_reducer(unit)
+            rest = reducer.load_residuals(rest)
+        self._stored, self._accumulated = rest, {}
+        self._carried = {key.removesuffix(_CARRIED): x for key, x in state.items() if key.endswith(_CARRIED)}
+        turns = {key.removeprefix(_TURN): int(x) for key, x in state.items() if key.startswith(_TURN)}
+        self._turns = Counter(turns)
+
+    def split_stored_residual(self, key: str, sizes: Mapping[str, int]) -> None:
+        """Divide a loaded residual of a whole buffer, if there is one, among the buffer's parameters."""
+        if key in self._stored:
+            self._stored.update(split_by_parameter(self._stored.pop(key), sizes))
+
+    def clear(self) -> None:
+        """Free all plans and residuals."""
+        self.reducers, self._plans = {}, {}
+        self.load_state_dict({})
+
+
+def split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:
+    """Return views of a flat buffer by the names of the parameters in it."""
+    return dict(zip(sizes, torch.split(buffer, list(sizes.values())), strict=True))
+
+
+def _add_by_name(totals: dict[str, Tensor], tensors: Mapping[str, Tensor]) -> None:
+    for name, tensor in tensors.items():
+        totals[name] = tensor + totals[name].to(tensor) if name in totals else tensor
+
+
+def _run_after(preparations: Sequence[Callable[[], object]], collectives: Steps) -> Steps:
+    for prepare in preparations:
+        prepare()
+    yield from collectives
