@@ -25,9 +25,10 @@ def fill_skipped_gradients(loss: Tensor, models: Sequence[nn.Module]) -> Iterato
     A part of a micro-batch may skip a branch that the whole takes. A zero term in the loss would not do:
     under reentrant checkpointing, DDP would get those gradients twice.
     """
+    wrappers = _find_ddp_wrappers(models)
     expected = [
         [param for param in wrapper._module_parameters if param.requires_grad]
-        for wrapper in _find_ddp_wrappers(models)
+        for wrapper in wrappers
         if not wrapper.find_unused_parameters
     ]
     reached: set[int] = set()
@@ -38,7 +39,8 @@ def fill_skipped_gradients(loss: Tensor, models: Sequence[nn.Module]) -> Iterato
     def fill() -> None:
         for params in expected:
             skipped = [param for param in params if id(param) not in reached]
-            if 0 < len(skipped) < len(params):  # a loss need not involve every model
+            # Of several models, a loss need not involve each.
+            if skipped and (len(wrappers) == 1 or len(skipped) < len(params)):
                 torch.autograd.backward(skipped, [p.new_zeros(()).expand_as(p) for p in skipped])
 
     with ExitStack() as hooks:
