@@ -48,6 +48,11 @@ from hf_decentral.plugin.figures import RunSummary
 
 _COLLECTIVES = ("wait_for_everyone", "save_state")
 _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
+_ASSUMED_MEAN = (
+    "plugin.balance() takes the loop's loss for a mean over the labels other than -100, or over the rows if "
+    "there are none. Any other loss gets a wrong gradient. Confirm with balance_loss=mean_over_labels, or "
+    "give count_labels= or balance_loss=other (docs/balance.md)."
+)
 
 
 class _Report(Protocol):
@@ -263,7 +268,10 @@ class BalancedLoader:
             rule, counter, plugin.report.warn_of_balancing_fallback, is_interruptible=False
         )
         accumulation = plugin.accelerator.gradient_accumulation_steps
-        return create_batch_balancer(plugin, self.loader, plugin.handler.gather, script, accumulation)
+        started = create_batch_balancer(plugin, self.loader, plugin.handler.gather, script, accumulation)
+        if not (rule.reason or self._count or plugin.settings.balance_loss):
+            warn_once(_ASSUMED_MEAN)
+        return started
 
 
 class _MicroBatchLoopChecker:

@@ -4,7 +4,7 @@ import logging
 from logging.handlers import BufferingHandler
 
 
-def record_fallback_warnings():
+def record_fallback_warnings(word="equal shares"):
     """Start recording, and return a function that returns the warnings since its last call."""
     records = BufferingHandler(1000)
     logging.getLogger("hf_decentral").addHandler(records)
@@ -12,6 +12,6 @@ def record_fallback_warnings():
     def take_warnings():
         messages = [record.getMessage() for record in records.buffer]
         records.flush()
-        return [message for message in messages if "equal shares" in message]
+        return [message for message in messages if word in message]
 
     return take_warnings

@@ -8,6 +8,7 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import ParameterError
 from tests import processes
 from tests.balance import cases
+from tests.balance.fallbacks import record_fallback_warnings
 from tests.plugin import loops
 from tests.trainer import runs
 
@@ -50,6 +51,9 @@ class Loop:
 
 
 def loops_equal_ddp(rank):
+    take_warnings = record_fallback_warnings("balance_loss=other")
+    Loop("3,1", balance_loss="mean_over_labels").train_steps(6)
+    assert not take_warnings()
     for name, train, options in (
         ("epochs", Loop.train_epochs, {"accumulation": 2}),
         ("no accumulate()", Loop.train_without_accumulate, {}),
@@ -65,6 +69,7 @@ def loops_equal_ddp(rank):
             found, expected, rtol=0, atol=1e-5, msg=lambda s, name=name: f"{name}: {s}"
         )
         assert ours.plugin.report.finish().get("sync_share_0") == (None if rank else 0.75), name
+    assert len(take_warnings()) == (not rank)  # the mean was assumed
 
 
 def the_call_alone_measures_speeds(rank):
