@@ -36,10 +36,11 @@ def read_accelerate_variables(path: str) -> dict[str, str]:
     content = read_launch_file(Path(path), _FLAG)
     # YAML reads an unquoted `no` as false.
     kind, precision = content.get("distributed_type") or "NO", content.get("mixed_precision") or "no"
-    if kind not in _TYPES:
+    types = ("FSDP",) if content.get("fsdp_config") else _TYPES  # or that section would be ignored
+    if kind not in types:
         raise SettingsError(
             f"{path} has distributed_type: {kind}",
-            f"expected one of {', '.join(_TYPES)}",
+            f"expected {' or '.join(types)}",
             "to share a model among GPUs, start from sharded_workers.yaml, which `hf-decentral init` copies",
         )
     own = {key: value for key, value in content.items() if not str(key).startswith(PREFIX)}

@@ -36,11 +36,17 @@ def test_every_launch_file_gives_its_variables_and_settings(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "line", ["distributed_type: DEEPSPEED", "mixed_precision: bf17", "mixed_presicion: no"]
+    "line",
+    [
+        "distributed_type: DEEPSPEED",
+        "mixed_precision: bf17",
+        "mixed_presicion: no",
+        "fsdp_config: {fsdp_version: 2}",
+    ],
 )
 def test_a_launch_file_that_cannot_work_is_refused(tmp_path, line):
     (tmp_path / "a.yaml").write_text(line)
-    with pytest.raises(SettingsError, match="a.yaml.*(DEEPSPEED|bf17|mixed_presicion)"):
+    with pytest.raises(SettingsError, match="a.yaml.*(DEEPSPEED|bf17|mixed_presicion|NO)"):
         config_file.read_accelerate_variables(str(tmp_path / "a.yaml"))
 
 
