@@ -3,13 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
 
 from hf_decentral.log import warn_once
 
-Plugin = Any  # the DecentralizedPlugin, which imports this module
+if TYPE_CHECKING:
+    from hf_decentral.checkpoint.workers import CheckpointablePlugin
+    from hf_decentral.plugin.balance import Plugin as BalancingPlugin
+
+    class Plugin(BalancingPlugin, CheckpointablePlugin, Protocol):
+        """What these methods use of the DecentralizedPlugin, which imports this module."""
+
+        _shard_was_called: bool
+
+        def steps(self, total: int, start: int | None, same: Mapping[str, object] | None) -> Iterator[int]:
+            """Yield the number of each optimizer step."""
+
+        def average_parameters(self) -> None:
+            """Give all workers their mean."""
 
 
 class TrainingLoopHelpersMixin:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
+import accelerate.accelerator
 import torch
 import torch.distributed as dist
 from accelerate import Accelerator
@@ -28,11 +29,26 @@ def replace_fsdp_broadcast(accelerator: Accelerator) -> Iterator[None]:
     With ``cpu_ram_efficient_loading`` Accelerate would send all weights from rank 0, and without it none.
     """
     original, known = fsdp_utils.fsdp2_load_full_state_dict, len(accelerator._models)
-    fsdp_utils.fsdp2_load_full_state_dict = partial(_load_full_state_dict, original)
+    prepare = accelerate.accelerator.fsdp2_prepare_model
+
+    def prepare_from_own_weights(accelerator: Accelerator, model: nn.Module) -> object:
+        # Accelerate 1.16 drops the weights of all ranks but the first before it loads any.
+        kept = (
+            model.state_dict()
+            if accelerator.state.fsdp_plugin.cpu_ram_efficient_loading and dist.get_rank()
+            else {}
+        )
+        fsdp_utils.fsdp2_load_full_state_dict = partial(_load_full_state_dict, original, kept)
+        try:
+            return prepare(accelerator, model)
+        finally:
+            fsdp_utils.fsdp2_load_full_state_dict = original
+
+    accelerate.accelerator.fsdp2_prepare_model = prepare_from_own_weights
     try:
         yield
     finally:
-        fsdp_utils.fsdp2_load_full_state_dict = original
+        accelerate.accelerator.fsdp2_prepare_model = prepare
     for model in accelerator._models[known:]:
         mesh = next((p.device_mesh for p in model.parameters() if isinstance(p, DTensor)), None)
         if mesh is not None and _REPLICAS in (
@@ -44,6 +60,7 @@ def replace_fsdp_broadcast(accelerator: Accelerator) -> Iterator[None]:
 
 def _load_full_state_dict(
     original: Callable[..., object],
+    kept: Mapping[str, Tensor],
     accelerator: Accelerator,
     model: nn.Module,
     loaded: Mapping[str, Tensor],
@@ -56,11 +73,13 @@ def _load_full_state_dict(
         and config.dp_shard_enabled
         and config.non_data_parallel_size == 1
     ):
-        shards = _distribute_weights(
-            model, loaded, accelerator.torch_device_mesh[_SHARDS].get_group(), accelerator.device
-        )
+        group = accelerator.torch_device_mesh[_SHARDS].get_group()
+        if group.rank() == 0:
+            loaded = {n: kept.get(n, t).to(t.dtype) if t.is_meta else t for n, t in loaded.items()}
+        shards = _distribute_weights(model, loaded, group, accelerator.device)
         model.load_state_dict(
-            {n: t.cpu() if options.get("cpu_offload") else t for n, t in shards}, assign=True
+            {n: t.cpu() if options.get("cpu_offload") and isinstance(t, DTensor) else t for n, t in shards},
+            assign=True,
         )
         return model
     size = sum(tensor.numel() * tensor.itemsize for tensor in loaded.values())

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from transformers.trainer import TRAINING_ARGS_NAME
@@ -26,6 +26,7 @@ from hf_decentral.launched import read_launch_info
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 logger = logging.getLogger(__name__)
@@ -73,12 +74,12 @@ class ElasticTrainerPatches:
     Each wrapper is named after the method that it wraps, and takes that method as its first argument.
     """
 
-    def __init__(self, trainer: Any, handler: ElasticHandler) -> None:
+    def __init__(self, trainer: PluginTrainer, handler: ElasticHandler) -> None:
         self._trainer, self._handler = trainer, handler
         for name, reason in _UNSUPPORTED.items():
             if getattr(trainer.args, name):
                 raise make_unsupported_error(f"--{name}", reason)
-        self._output = trainer.args.output_dir
+        self._output = cast(str, trainer.args.output_dir)
         self._checkpoints = CheckpointDir(self._output, TRAINER_PREFIX)
         self._slot_checkpoints = self._checkpoints.get_host_directory(handler.elastic.slot)
         self._slot_folder = str(self._slot_checkpoints.root)
@@ -197,7 +198,7 @@ class ElasticTrainerPatches:
         run |= {"the batches of an epoch": len(loader), "the number of steps": state.max_steps}
         run["--balance"] = trainer.plugin.settings.balance
         tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
-        if hasattr(tokenizer, "get_vocab"):
+        if tokenizer is not None and hasattr(tokenizer, "get_vocab"):
             run["the tokenizer"] = f"vocabulary {compute_json_hash(tokenizer.get_vocab())}"
         counted = trainer._globalstep_last_logged
         step = self._handler.join_run(state.global_step, objects, run | self._rows, self._saved)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from torch import nn
+
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.upstream import TrainerMixin
 
@@ -12,7 +14,9 @@ from hf_decentral.trainer.upstream import TrainerMixin
 class PluginTrainer(TrainerMixin):
     """Declares what the mixins of ``DecentralizedTrainer`` add to a Trainer. Only for type checkers."""
 
+    model: nn.Module
     plugin: DecentralizedPlugin
+    _save_before_exit: Callable[[nn.Module, object], Path | None]
     _is_plain_ddp: bool
     _is_checkpoint_writer: bool
     _deferred_errors: list[Exception] | None

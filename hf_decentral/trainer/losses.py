@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from torch import nn
 from transformers import Trainer
 
 from hf_decentral.log import warn_once
+from hf_decentral.trainer.interface import PluginTrainer
 
 
-def warn_if_loss_scaled_by_world_size(trainer: Any) -> None:
+def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     """Warn if this model's logged loss is multiplied by the world size under All-Reduce, but not under
     gossip.
 
@@ -35,7 +35,7 @@ def warn_if_loss_scaled_by_world_size(trainer: Any) -> None:
         )
 
 
-def ignores_num_items_in_batch(model: Any) -> bool:
+def ignores_num_items_in_batch(model: nn.Module) -> bool:
     """Return whether a model is known to ignore ``num_items_in_batch``, as BERT and T5 do."""
     from hf_decentral.balance.heads import Divisor, find_divisor
 

@@ -29,6 +29,7 @@ from hf_decentral.trainer.atomic_save import AtomicSaveMixin
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.disks import PerDiskSaveMixin
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
@@ -107,7 +108,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if self.plugin.elastic is not None:
             from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 
-            ElasticTrainerPatches(self, self.plugin.elastic)
+            ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic)
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Accelerator and attach the plugin to it."""
@@ -198,7 +199,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
-        losses.warn_if_loss_scaled_by_world_size(self)
+        losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
         self._residuals.restore(self.plugin.handler, self.model)
         self._worker_metrics.reset(self.plugin)
         return prepared

@@ -16,7 +16,7 @@ from hf_decentral.plugin import launch
 from hf_decentral.trainer.upstream import check_overridden_methods_exist
 from tests.processes import run
 from tests.trainer.runs import Rows, model, settings, shallow_trainer, trainer, weights
-from tests.versions import IS_OLD
+from tests.versions import IS_OLD, needs_exact_losses
 
 INT4 = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}
 
@@ -136,6 +136,7 @@ def results(tmp_path_factory):
     return run(2, all_scenarios, str(tmp_path_factory.mktemp("reports")))[0]
 
 
+@needs_exact_losses
 def test_situations_from_public_reports(results):
     during, after, without_evaluations = results["schedule_free"]
     assert after == pytest.approx(during, abs=1e-6) == pytest.approx(without_evaluations, abs=1e-5)

@@ -1,0 +1,63 @@
+"""The tutorial's last command: LoRA from home, through ssh and a cut link, to the adapter of stock DDP."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+
+from tests.launch.rig import Machines, needs_namespaces, needs_sshd
+from tests.launch.test_elastic import PACED
+
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+ROOT = Path(__file__).parents[2]
+
+
+def save_base_model(folder):
+    tokenizer = Tokenizer(models.WordLevel({str(k): k for k in range(16)}))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    config = GPT2Config(vocab_size=16, n_embd=16, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
+    GPT2LMHeadModel(config).save_pretrained(folder)
+
+
+def test_lora_trains_through_a_cut_link_to_the_adapter_of_stock_ddp(tmp_path):
+    page = (ROOT / "docs/two_machines.md").read_text()
+    (arguments,) = re.findall(r"^hf-decentral launch --ssh \S+ --elastic lora.py (.*)$", page, re.M)
+    save_base_model(tmp_path / "base")
+    arguments += f" --model {tmp_path}/base --block_size 8 --disable_dropout --optim sgd --learning_rate 0.1"
+    arguments += " --logging_steps 1 --disable_tqdm true"
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.write("train.py", (ROOT / "scripts/examples/lora.py").read_text())
+        machines.write("paced.py", PACED)
+        machines.write("text.txt", " ".join(str(k * k % 13) for k in range(1024)))
+        machines.rent()
+        first = machines.launch_by_ssh(
+            f"--elastic --averaging plain --set comm_timeout=10 paced.py {arguments}"
+        )
+        first.expect("'loss'", times=2)
+        machines.cut(1)
+        first.expect("lost machine beta")
+        first.expect("Dialling beta")
+        machines.allow_only_ssh(1)
+        first.expect("machine beta joined")
+        machines.write("hurry", "")
+        assert first.end() == 0 and first.output.count("{'loss'") == 60, first.output
+
+        line = (
+            f"-m torch.distributed.run --nproc-per-node 2 -- train.py {arguments} --use_cpu --output_dir ddp"
+        )
+        stock = machines.start(0, [machines.python, *shlex.split(line)])
+        assert stock.end() == 0 and "hf-decentral" not in stock.output, stock.output
+    ours, theirs = (
+        load_file(machines.folders[0] / name / "adapter_model.safetensors")
+        for name in ("runs/elastic", "ddp")
+    )
+    assert max(tensor.abs().max() for name, tensor in ours.items() if "lora_B" in name) > 1e-3
+    torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=0)
