@@ -25,6 +25,7 @@ ROOMS = (
     "pictures",
     "log",
     "seeding",
+    "wrappers",
     "network",
     "launched",
     "startup",

@@ -61,6 +61,12 @@ def mentions_elastic(test):
     return any(word in ast.unparse(test).lower() for word in ("elastic", "lighthouse"))
 
 
+def test_one_module_builds_a_handlers_settings_and_one_unwraps_compiled_models():
+    builders = {file for file in files_with("SyncConfig(") if "_former" not in file}
+    assert builders == {"hf_decentral/plugin/sync_config.py"}
+    assert files_with('"_orig_mod", model)') == {"hf_decentral/wrappers.py"}
+
+
 def test_one_module_parses_yaml():
     parsers = files_with("yaml.load(") | files_with("yaml.safe_load(") | files_with("yaml.compose(")
     assert parsers <= {"hf_decentral/files.py"}

@@ -40,6 +40,7 @@ from hf_decentral.workers.checks import check_parameters
 from hf_decentral.workers.ddp import comm_hook, make_gradient_future
 from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_group
 from hf_decentral.workers.parameters import is_dtensor
+from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -128,7 +129,7 @@ class QuantizedAllReduce:
             ParameterError: the model is neither, or is sharded across workers; see also
                 :meth:`prepare_ddp_model`.
         """
-        model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
+        model = unwrap_compiled(model)
         if isinstance(model, DistributedDataParallel):
             self.prepare_ddp_model(model)
             model.register_comm_hook(self, comm_hook)

@@ -62,7 +62,7 @@ class HostMean:
 
     def __init__(self, averaging: str, runner: Runner, in_order: bool = False, compiles: bool = True) -> None:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
-        self._configured = averaging
+        self._configured, self._waited = averaging, 0.0
         self._select_format(None)
         self.reducers: dict[str, QuantizedReducer] = {}
         self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}

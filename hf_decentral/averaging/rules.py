@@ -17,6 +17,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -114,7 +115,7 @@ def mark_ddp_ignored_tensors(model: nn.Module) -> None:
     """Mark the tensors that a model lists in ``_ddp_params_and_buffers_to_ignore`` as worker-local."""
     from torch import nn  # imported late: parsing rules must not load torch
 
-    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    model = unwrap_compiled(model)
     if isinstance(model, nn.parallel.DistributedDataParallel):
         model = model.module
     if names := getattr(model, "_ddp_params_and_buffers_to_ignore", None):

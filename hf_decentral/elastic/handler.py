@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.codecs.formats import is_quantized, resolve_look_ahead_setting
+from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
@@ -33,6 +33,7 @@ from hf_decentral.handlers.base import SyncConfig, SyncHandler, make_loop_not_fa
 from hf_decentral.handlers.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.transport.processes import compute_ring_traffic_factor
 from hf_decentral.workers.parameters import get_params
+from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -166,9 +167,7 @@ class ElasticHandler(SyncHandler):
             settings = {
                 "the protocol version": _PROTOCOL,
                 "--slots": self.elastic.slots,
-                "the topology": self.topology,
-                "the averaging": self.config.averaging,
-                "look_ahead": resolve_look_ahead_setting(self.config.averaging, self.config.look_ahead),
+                **self.config.list_shared_settings(self.topology),
                 "the number of processes": self.config.workers,
                 **state.describe_for_comparison(),
                 "the number of trained weights": sum(p.numel() for p in self._params.values()),
@@ -338,7 +337,7 @@ class ElasticHandler(SyncHandler):
 
 
 def _unwrap_model(model: nn.Module) -> nn.Module:
-    model = getattr(model, "_orig_mod", model)
+    model = unwrap_compiled(model)
     return _unwrap_model(model.module) if isinstance(model, DistributedDataParallel) else model
 
 

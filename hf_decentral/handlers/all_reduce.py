@@ -35,6 +35,7 @@ from hf_decentral.workers.ddp import (
 )
 from hf_decentral.workers.handshake import broadcast_from_first_worker
 from hf_decentral.workers.parameters import find_trained_models, get_trainable_params, to_local
+from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.allreduce.hooks import QuantizedAllReduce
@@ -116,7 +117,7 @@ class AllReduceHandler(SyncHandler):
         """Make the workers compare their weights after the next gradient All-Reduce, and repair any
         difference. All workers must call it in the same step.
         """
-        self._unchecked.update(map(_unwrap_compiled, self.models))
+        self._unchecked.update(map(unwrap_compiled, self.models))
 
     def _repair_replicas(self, model: nn.Module) -> None:
         """Compare the parameters that All-Reduce should keep equal, and overwrite those that have drifted
@@ -147,7 +148,7 @@ class AllReduceHandler(SyncHandler):
         with super().backward_context(sync_gradients):
             yield
             if sync_gradients and self.config.mesh is not None:
-                for model in map(_unwrap_compiled, self.models):
+                for model in map(unwrap_compiled, self.models):
                     if model in self._reducers and self._advance_replica_check_schedule(model):
                         self._repair_replicas(model)
 
@@ -163,7 +164,7 @@ class AllReduceHandler(SyncHandler):
 
     def prepare_fsdp(self, model: nn.Module) -> None:
         """Attach a quantized All-Reduce to an FSDP2 model, to average its gradients between workers."""
-        if _unwrap_compiled(model) not in self._reducers:
+        if unwrap_compiled(model) not in self._reducers:
             self._create_quantized_all_reduce(model).attach(model)
         self.models.append(model)
 
@@ -179,7 +180,7 @@ class AllReduceHandler(SyncHandler):
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, self.find_worker_hosts(), timeout, config.mesh)
         )
-        self._reducers[_unwrap_compiled(model)] = reducer
+        self._reducers[unwrap_compiled(model)] = reducer
         return reducer
 
     def prepare_model(self, model: nn.Module) -> None:
@@ -188,7 +189,7 @@ class AllReduceHandler(SyncHandler):
         """
         super().prepare_model(model)
         wrap_ddp_pre_forward(model, self._time_ddp_buffer_broadcast)
-        self._has_ddp |= isinstance(_unwrap_compiled(model), DistributedDataParallel)
+        self._has_ddp |= isinstance(unwrap_compiled(model), DistributedDataParallel)
 
     @contextmanager
     def _time_ddp_buffer_broadcast(self) -> Iterator[None]:
@@ -268,14 +269,14 @@ class AllReduceHandler(SyncHandler):
         for reducer in self.quantized_all_reduces:
             reducer.close()
         for model in self.models:
-            self._reducers.pop(_unwrap_compiled(model), None)
+            self._reducers.pop(unwrap_compiled(model), None)
         super().close()
 
     @property
     def quantized_all_reduces(self) -> list[QuantizedAllReduce]:
         """The quantized All-Reduce of each model that has one."""
         return [
-            self._reducers[model] for model in map(_unwrap_compiled, self.models) if model in self._reducers
+            self._reducers[model] for model in map(unwrap_compiled, self.models) if model in self._reducers
         ]
 
     @property
@@ -336,10 +337,6 @@ class _CommHookState:
 def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:
     if (alive := method_ref()) is not None:
         alive(model_ref())
-
-
-def _unwrap_compiled(model: nn.Module) -> nn.Module:
-    return getattr(model, "_orig_mod", model)
 
 
 def may_span_multiple_hosts(hosts: Hosts) -> bool:

@@ -57,6 +57,16 @@ class SyncConfig:
     mesh: DeviceMesh | None = None
     look_ahead: float | None = None
 
+    @property
+    def look_ahead_share(self) -> float:
+        """The setting ``look_ahead``, or the default of the averaging."""
+        return resolve_look_ahead_setting(self.averaging, self.look_ahead)
+
+    def list_shared_settings(self, topology: str) -> dict[str, str]:
+        """Return what must be equal on all hosts of any run, by its name in error messages."""
+        share = str(self.look_ahead_share)
+        return {"the topology": topology, "the averaging": self.averaging, "look_ahead": share}
+
 
 class _CumulativeTrafficCounter:
     """A cumulative total of one attribute, such as ``sent_bytes``, over a changing set of objects; what a
@@ -140,7 +150,7 @@ class SyncHandler:
 
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
-        share = resolve_look_ahead_setting(self.config.averaging, self.config.look_ahead)
+        share = self.config.look_ahead_share
         self._step_hooks.append(configure_look_ahead(optimizer, share, self))
         self._clear_offsets = zero_look_ahead_offsets
 

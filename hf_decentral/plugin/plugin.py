@@ -27,23 +27,22 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED, is_quantized, resolve_look_ahead_setting
-from hf_decentral.config.hosts import resolve_hosts_setting_for_training
+from hf_decentral.codecs.formats import PLAIN, QUANTIZED, is_quantized
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, SyncStrategy
 from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
+from hf_decentral.handlers.base import SyncHandler, gather_from_all_ranks
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
+from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
-from hf_decentral.workers.handshake import check_same_on_all_workers
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -158,10 +157,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """Return the handler that synchronizes this run's workers, and the class of its final report."""
         run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
         workers = processes if self.axis is None else int(self.axis.size())
-        hosts = resolve_hosts_setting_for_training(run.hosts, processes)
-        hosts = hosts and hosts[:: processes // workers]
-        config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, self.axis)
-        config = replace(config, look_ahead=run.look_ahead)
+        config = build_sync_config(run, processes, workers, self.axis)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
@@ -189,15 +185,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """Raise a MismatchError on all workers unless they synchronize in the same way. Collective."""
         if not dist.is_initialized() or dist.get_world_size() == 1:
             return
-        hosts = resolve_hosts_setting_for_training(self.settings.hosts, dist.get_world_size())
-        own = {"the topology": self.topology, "the averaging": self.averaging, "the hosts": hosts}
-        own["the balance"] = self.settings.balance
-        own["look_ahead"] = str(resolve_look_ahead_setting(self.averaging, self.settings.look_ahead))
+        config = replace(build_sync_config(self.settings, dist.get_world_size()), averaging=self.averaging)
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
-        calls, every = zip(*gather(("the start of training", own)), strict=True)  # tagged like the Trainer's
-        check_same_on_all_workers("what to do next", calls)
-        for subject in own:
-            check_same_on_all_workers(subject, [repr(settings[subject]) for settings in every])
+        check_workers_agree(config, self.topology, gather, self.settings.balance)
 
     def _configure_calibration_run(self, path: str) -> None:
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""

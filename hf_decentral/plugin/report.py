@@ -40,6 +40,7 @@ from hf_decentral.transport.processes import assign_host_numbers, get_comm_devic
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import to_local
 from hf_decentral.workers.progress import transfer_totals
+from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
@@ -158,7 +159,7 @@ class RunReport:
 
     def warn_of_large_buffers(self, model: nn.Module) -> None:
         """Warn if DDP sends large buffers between hosts in every step, such as GPTQ's frozen weights."""
-        ddp = getattr(model, "_orig_mod", model)
+        ddp = unwrap_compiled(model)
         if self._rank or self.num_hosts == 1 or not isinstance(ddp, DistributedDataParallel):
             return
         size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))

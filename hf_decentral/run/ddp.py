@@ -20,19 +20,17 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
-from hf_decentral.codecs.formats import resolve_look_ahead_setting
-from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig, gather_from_all_ranks, make_loop_not_fault_tolerant_error
+from hf_decentral.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport
+from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.workers.ddp import comm_hook
-from hf_decentral.workers.handshake import check_same_on_all_workers
 from hf_decentral.workers.initial_weights import replace_ddp_broadcast
 from hf_decentral.workers.managed_ddp import IS_DDP_MANAGED, manage_ddp
 from hf_decentral.workers.parameters import find_trained_models
@@ -133,15 +131,10 @@ class DDPPatches:
                 "use the topology allreduce with the averaging int4, or replace the wrapper by "
                 "hf_decentral.decentralize(optimizer)",
             )
-        hosts = resolve_hosts_setting_for_training(run.hosts, workers)
-        check_same_on_all_workers(
-            "the averaging and hosts", gather_from_all_ranks(f"{run.averaging}, {hosts}")
-        )
-        share = resolve_look_ahead_setting(run.averaging, run.look_ahead)
-        check_same_on_all_workers("look_ahead", gather_from_all_ranks(str(share)))
+        config = build_sync_config(run, workers)
+        check_workers_agree(config, run.topology, gather_from_all_ranks)
         _warn_if_no_shared_filesystem()
-        config = SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb)
-        handler = AllReduceHandler(replace(config, look_ahead=run.look_ahead))
+        handler = AllReduceHandler(config)
         return handler, RunReport(handler, run)
 
     def _register_comm_hook(

@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from hf_decentral.engine import consensus
 from hf_decentral.log import warn_once
 from hf_decentral.transport import Transport
+from hf_decentral.wrappers import unwrap_compiled
 
 Copy = list[tuple[Tensor, Tensor]]  # each tensor of a copy, with that of the model
 _MAX_DISTANCE = 0.5  # relative; two independent initializations are 1.4 apart
@@ -92,7 +93,7 @@ class WeightCopyTracker:
 
 def _find_weight_copies(model: nn.Module, prepared_models: Sequence[nn.Module]) -> Iterator[tuple[int, Copy]]:
     """Yield the modules, lists and dictionaries that are shaped like a model's parameters or state."""
-    model = getattr(model, "_orig_mod", model)  # of torch.compile
+    model = unwrap_compiled(model)
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel) else model
     taken = {
         p.data_ptr() for own in prepared_models for p in own.parameters() if _is_dense_non_view_tensor(p)

@@ -18,17 +18,17 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk, warn_if_disks_not_shared
-from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
+from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.wrapping import send_only_differing_weights
 from hf_decentral.run.loop import GRACE_SECONDS
 from hf_decentral.run.rendezvous import AllRanksCallDetector
 from hf_decentral.workers.handshake import check_same_on_all_workers
+from hf_decentral.wrappers import unwrap_compiled
 
 Method = Callable[..., Any]
 _serial = count()
@@ -42,13 +42,8 @@ class PlainDDPLoopPatches:
 
     def __init__(self, accelerator: Accelerator, settings: Settings) -> None:
         processes = accelerator.num_processes
-        hosts = resolve_hosts_setting_for_training(settings.hosts, processes)
         self._accelerator = accelerator
-        self._handler = AllReduceHandler(
-            SyncConfig(
-                processes, hosts=hosts, comm_timeout=settings.comm_timeout, look_ahead=settings.look_ahead
-            )
-        )
+        self._handler = AllReduceHandler(build_sync_config(settings, processes))
         self._report = RunReport(self._handler, settings, make_tracker_logger(accelerator))
         self._unsharded = not launch.get_sharding_backend_name(accelerator)
         if settings.look_ahead and not self._unsharded:
@@ -75,7 +70,7 @@ class PlainDDPLoopPatches:
         items = prepared if isinstance(prepared, tuple) else (prepared,)
         for model in (item for item in items if isinstance(item, nn.Module)):
             # One process alone may prepare a model for evaluation, which is then not wrapped.
-            wrapped = isinstance(getattr(model, "_orig_mod", model), DistributedDataParallel)
+            wrapped = isinstance(unwrap_compiled(model), DistributedDataParallel)
             if (
                 wrapped or accelerator.num_processes == 1 or not self._unsharded
             ) and model not in handler.models:

@@ -7,6 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.wrappers import unwrap_compiled
 
 
 class QuantizationResidualCache:
@@ -27,7 +28,7 @@ class QuantizationResidualCache:
         for prepared, state in zip(handler.models, handler.state_dict(), strict=False):
             from hf_decentral.allreduce.reduction import get_param_name_from_state_key  # loaded by now
 
-            model = getattr(prepared, "_orig_mod", prepared)
+            model = unwrap_compiled(prepared)
             if isinstance(model, DistributedDataParallel):  # a sharded model keeps its own
                 named = dict(model.module.named_parameters())
                 for key, tensor in state.items():

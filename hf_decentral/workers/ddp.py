@@ -21,6 +21,7 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.transport.stopwatch import Stopwatch
+from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 MakeContext = Callable[[], AbstractContextManager[None]]
@@ -31,7 +32,7 @@ def wrap_ddp_pre_forward(model: nn.Module, make_context: MakeContext) -> None:
     inside the context that ``make_context()`` returns; do nothing for other models.
     """
     if not isinstance(model, DistributedDataParallel):
-        model = getattr(model, "_orig_mod", model)  # of torch.compile
+        model = unwrap_compiled(model)
     # The Python reducer sends nothing here, and is compiled into the model's graph.
     if isinstance(model, DistributedDataParallel) and not getattr(model, "_use_python_reducer", False):
         vars(model)["_pre_forward"] = _PreForwardWrapper(model, make_context)
