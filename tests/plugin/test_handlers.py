@@ -203,7 +203,7 @@ def drift_is_repaired_and_named(rank, how):
     assert loop.replicas_are_equal() == repairs(how)
     if rank == 0 and repairs(how):
         (warning,) = (record.getMessage() for record in log.buffer)
-        assert "[1]" in warning and "1.bias" in warning
+        assert ("slot 1" if "slot" in how else "[1]") in warning and "1.bias" in warning
 
 
 def a_late_skipped_step_is_reported(rank, how):
