@@ -9,6 +9,7 @@ runner      CollectivePipeline, which raises for a lost worker, or a lighthouse'
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -21,6 +22,7 @@ from torch import Tensor
 from hf_decentral.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
 from hf_decentral.codecs import formats
 from hf_decentral.codecs.tiles import FinishedStep, GradientChunk, Shapes, TileFormat
+from hf_decentral.log import PREFIX, print_status, warn_once
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
@@ -64,6 +66,8 @@ class HostMean:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
         self._configured, self._waited = averaging, 0.0
         self._select_format(None)
+        if caution := formats.get_caution(averaging):
+            warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
         self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
         self._turns: Counter[str] = Counter()  # by unit
@@ -167,6 +171,8 @@ class HostMean:
             if chosen is not None:
                 with while_planning():
                     self.set_format(chosen)
+                if os.environ.get("LOCAL_RANK", "0") == "0":
+                    print_status(f"{PREFIX} for the measured link, gradients are now sent in {chosen}.")
 
     # ---- the format ----
 

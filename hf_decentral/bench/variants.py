@@ -15,7 +15,7 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging
+from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging, is_quantized, normalize_format_name
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
 from hf_decentral.workers.managed_ddp import manage_ddp
 
@@ -299,6 +299,9 @@ def parse_variant(name: str) -> BenchmarkVariant:
         if needed and not (entry.argument and re.fullmatch(entry.argument, argument)):
             raise _make_variant_argument_error(name, entry.expected)
         return BenchmarkVariant(name, entry, argument)
+    if name.startswith("allreduce+") and is_quantized(fmt := name.partition("+")[2]):
+        make = partial(_build_quantized_ddp, normalize_format_name(fmt))
+        return BenchmarkVariant(name, VariantRegistryEntry(make))
     known = _split_gossip_variant_name(name)[0]
     if known not in topology.names() and "(" not in known:
         raise unknown_name_error("variant", known, [*TABLE, *topology.names()])

@@ -23,6 +23,7 @@ from hf_decentral.bench.models import WorkerContext, init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.codecs.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
+from hf_decentral.log import logger
 from hf_decentral.transport.background import run_on_side_stream
 from hf_decentral.workers.managed_ddp import manage_ddp
 from hf_decentral.workers.parameters import to_local
@@ -161,7 +162,11 @@ CASES: Cases = {
     "gossip int8": (partial(_measure_gossip_error, "int8"), 0.1),
     "gossip on shared hosts": (partial(_measure_gossip_error, "plain", multi_worker_hosts=True), 1e-5),
     **{
-        f"All-Reduce {name}": (partial(_measure_all_reduce_error, name), FORMATS[name].tolerance)
+        # With a fixed argument, so that the error does not depend on the link.
+        f"All-Reduce {name}": (
+            partial(_measure_all_reduce_error, f"{name}(2)" if FORMATS[name].arguments else name),
+            FORMATS[name].tolerance,
+        )
         for name in QUANTIZED
     },
     "int4 on shared hosts": (
@@ -198,6 +203,8 @@ def main() -> None:
     parser.add_argument("--compile", action="store_true", help="check the compiled quantizer on CPUs too")
     asked = parser.parse_args().compile
     world = init_worker_context(WorkloadSettings())
+    cautions = {row.caution for row in FORMATS.values()}  # they are about training, not about this check
+    logger.addFilter(lambda record: record.msg not in cautions)
     compiles = asked or world.device.type == "cuda"
     passed, report = run_accuracy_checks(world, CASES | COMPILED if compiles else CASES)
     report += "" if compiles else "; --compile also checks the compiled quantizer"

@@ -46,6 +46,8 @@ class GradientFormat(NamedTuple):
         look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
         home: the dotted path of the function that returns a quantized format's ``TileFormat``.
         arguments: the names of that function's optional arguments, which are positive integers.
+        caution: where its loss is not known to be All-Reduce's. Such a format warns of that at the start, and
+            the planner compares it only on request.
     """
 
     step_ratio: RelativeStepsToConverge
@@ -56,6 +58,7 @@ class GradientFormat(NamedTuple):
     look_ahead: float = 0.0
     home: str = ""
     arguments: tuple[str, ...] = ()
+    caution: str = ""
 
 
 FORMATS = {
@@ -87,6 +90,17 @@ FORMATS = {
         (31, 9),
         look_ahead=0.5,
         home=".codecs.low_bit_format.int1",
+    ),
+    "subbit": GradientFormat(
+        RelativeStepsToConverge(1.5, "1 to 2", "assumed; measured only in short runs of small models"),
+        0.15,
+        "int4",
+        (14, 4),
+        look_ahead=0.5,
+        home=".codecs.subbit.build",
+        arguments=("k",),
+        caution="subbit can end above All-Reduce's loss. It was measured only in short runs of small models: "
+        "compare it with int4 before a long run, above all in pre-training or without AdamW.",
     ),
 }
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
@@ -120,6 +134,11 @@ def _get_row(averaging: str) -> GradientFormat:
     return FORMATS.get(strip_arguments(averaging), FORMATS[PLAIN])
 
 
+def get_caution(averaging: str) -> str:
+    """Return the warning with which a run in this format starts, or an empty string."""
+    return _get_row(averaging).caution
+
+
 def _parse_arguments(averaging: str) -> tuple[int, ...]:
     name, names = strip_arguments(averaging), _get_row(averaging).arguments
     with suppress(ValueError, TypeError):
@@ -146,7 +165,7 @@ def build_format(averaging: str) -> TileFormat:
 
 def get_gradient_format_title(name: str) -> str:
     """Return the display title of a gradient format, such as ``"All-Reduce in 4 bits"`` for ``"int4"``."""
-    if bits := QUANTIZED.get(name):
+    if (bits := QUANTIZED.get(name, 0)) >= 1:
         return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
     return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
 

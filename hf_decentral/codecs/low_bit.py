@@ -19,7 +19,7 @@ _STEP = {1: 2.0, 2: 1.25}  # between levels, over the mean magnitude: least squa
 _LARGEST_FACTOR = 127
 _MANTISSA, _EXPONENT = 23, 0x7F800000  # of a float32
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
-_SMALLEST_ROW, _SMALLEST_COLUMN, _SMALLEST_UNIT = 2.0**-70, 2.0**-30, 2.0**-24
+SMALLEST_ROW, SMALLEST_COLUMN, _SMALLEST_UNIT = 2.0**-70, 2.0**-30, 2.0**-24
 _SPIKE = 5.0  # a gradient this many times as large as the next one
 _HARMLESS = 0.25  # a residual up to this share of the gradient's norm
 
@@ -50,8 +50,8 @@ class LowBitQuantizer:
             residual: the quantization error of earlier steps, in the shape of ``tiles``.
             norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
         """
-        with _without_autocast(tiles):
-            used = _add_gradients_to_residual(tiles, residual, norms)
+        with without_autocast(tiles):
+            used = add_gradients_to_residual(tiles, residual, norms)
             exponents, factors = self._compute_low_rank_factors(residual, used, scratch=tiles)
             residual.baddbmm_(*self._dequantize_factors(exponents, factors), alpha=-1)
             scales, words = self._quantize_low_rank_remainder(residual, used, scratch=tiles)
@@ -65,7 +65,7 @@ class LowBitQuantizer:
         lines = sum(self._sides)
         _, exponents, factors, words = message.tensor_split([k * lines for k in (2, 3, 3 + self._rank)], 1)
         factors = factors.view(torch.int8).view(-1, self._rank, lines)
-        with _without_autocast(message):
+        with without_autocast(message):
             tiles = torch.bmm(*self._dequantize_factors(exponents[:, None], factors))
         rows, columns = self._split_row_and_column_parts(self.view_scales(message)[:, None].float())
         levels = self._levels.index_select(0, words.int().flatten()).view_as(tiles)
@@ -89,14 +89,14 @@ class LowBitQuantizer:
         its rows and columns, ``[N, 1, height + width]``, and both factors, ``[N, rank, height + width]``.
         """
         # Rows and columns are brought to one size first, or the error of large ones would drown small ones.
-        rows, columns = map(_floor_power_of_two, _fit_row_column_scales(tiles, scratch))
+        rows, columns = map(floor_power_of_two, fit_row_column_scales(tiles, scratch))
         even = torch.mul(tiles, nonzero_mask / rows, out=scratch).div_(columns)
         start = torch.bmm(self._sketch.expand(len(even), -1, -1), even)
-        right = _orthonormalize(_orthonormalize(start @ even.mT) @ even)
+        right = orthonormalize(orthonormalize(start @ even.mT) @ even)
         steps = right.abs().amax(2, keepdim=True).div_(_LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT)
         left = (right.div_(steps).round_() @ even.mT).mul_(steps.square_())
         largest = left.abs().amax((1, 2), keepdim=True)
-        unit = _floor_power_of_two(largest.mul_(2 / _LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT))
+        unit = floor_power_of_two(largest.mul_(2 / _LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT))
         exponents = torch.cat([rows.mT * unit, columns], 2).view(torch.int32) >> _MANTISSA
         return exponents.to(torch.uint8), torch.cat([left.div_(unit).round_(), right], 2).to(torch.int8)
 
@@ -106,11 +106,11 @@ class LowBitQuantizer:
         """Quantize ``tiles`` to 1 or 2 bits per element, and overwrite them with the rounding error. Return
         the row and column scales and the packed bits.
         """
-        rows, columns = _fit_row_column_scales(tiles, scratch)
+        rows, columns = fit_row_column_scales(tiles, scratch)
         columns.mul_(step := _STEP[self._bits])
         # No level is zero, so rows and columns of zeros get a scale of zero.
-        sent_rows = torch.threshold(rows.mT, _SMALLEST_ROW, 0.0).mul_(nonzero_mask)
-        sent_columns = torch.threshold(columns, step * _SMALLEST_COLUMN, 0.0)
+        sent_rows = torch.threshold(rows.mT, SMALLEST_ROW, 0.0).mul_(nonzero_mask)
+        sent_columns = torch.threshold(columns, step * SMALLEST_COLUMN, 0.0)
         scales = torch.cat([sent_rows, sent_columns], 2).bfloat16()
         if self._bits == 1:
             levels = torch.copysign(self._levels[0, 0], tiles, out=scratch)
@@ -133,7 +133,7 @@ class LowBitQuantizer:
         return rows.mT, columns
 
 
-def _add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: Tensor) -> Tensor:
+def add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: Tensor) -> Tensor:
     """Add the gradient tiles to their error-feedback ``residual`` in place, and return a mask of the tiles
     whose gradient is not zero.
 
@@ -150,18 +150,18 @@ def _add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: 
     return used
 
 
-def _fit_row_column_scales(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
+def fit_row_column_scales(tiles: Tensor, scratch: Tensor) -> tuple[Tensor, Tensor]:
     """Return row scales ``[N, height, 1]`` and column scales ``[N, 1, width]`` whose product approximates the
     absolute values of ``N`` tiles.
     """
     magnitudes = torch.abs(tiles, out=scratch)
-    rows = magnitudes.mean(2, keepdim=True).clamp_(min=_SMALLEST_ROW)
+    rows = magnitudes.mean(2, keepdim=True).clamp_(min=SMALLEST_ROW)
     columns = rows.reciprocal().mT @ magnitudes
     # The divisor counts the rows that are not zero, such as the few of an embedding that a batch uses.
-    return rows, columns.div_(columns.mean(2, keepdim=True).clamp_(min=1)).clamp_(min=_SMALLEST_COLUMN)
+    return rows, columns.div_(columns.mean(2, keepdim=True).clamp_(min=1)).clamp_(min=SMALLEST_COLUMN)
 
 
-def _orthonormalize(rows: Tensor) -> Tensor:
+def orthonormalize(rows: Tensor) -> Tensor:
     """Orthonormalize the rows of each matrix in a batch; linearly dependent rows come out with a norm below
     one.
 
@@ -175,10 +175,11 @@ def _orthonormalize(rows: Tensor) -> Tensor:
     return rows.float()
 
 
-def _floor_power_of_two(positive: Tensor) -> Tensor:
+def floor_power_of_two(positive: Tensor) -> Tensor:
     """Round down to a power of two."""
     return (positive.view(torch.int32) & _EXPONENT).view(torch.float32)
 
 
-def _without_autocast(like: Tensor) -> AbstractContextManager[object]:
+def without_autocast(like: Tensor) -> AbstractContextManager[object]:
+    """Return a context in which matrix products keep their dtype."""
     return nullcontext() if like.is_meta else torch.autocast(like.device.type, enabled=False)

@@ -18,6 +18,9 @@ from hf_decentral.codecs.formats import (
     PLAIN,
     QUANTIZED,
     get_gossip_compatible_averaging,
+    is_gradient_format,
+    is_gradient_only,
+    strip_arguments,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
@@ -162,11 +165,13 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
         )
         / width
     )
-    if known := work.gradient_codings.get(fmt) or work.codings.get(fmt):
+    if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
     if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
-    return CompressionCost(share, *FORMATS[fmt].passes).scaled(work.local_seconds / STEP_PASSES)
+    return CompressionCost(share, *FORMATS[strip_arguments(fmt)].passes).scaled(
+        work.local_seconds / STEP_PASSES
+    )
 
 
 @dataclass(frozen=True)
@@ -213,14 +218,15 @@ def list_candidates(
         SettingsError: a name that does not exist.
     """
     usual = dict.fromkeys((*AVERAGINGS, *profile.work.codings))
-    asked = [*usual, *GRADIENT_ONLY] if averagings is None else averagings
-    tried = [name for name in asked if name not in GRADIENT_ONLY]
+    level = (name for name in GRADIENT_ONLY if not FORMATS[name].caution)
+    asked = [*usual, *level] if averagings is None else averagings
+    tried = [name for name in asked if not is_gradient_only(name)]
     for name in tried:
         methods.build(name)
     chosen, left_out = [CandidateStrategy(ALLREDUCE, PLAIN)], dict[str, str]()
     if profile.workers == 1:
         return chosen, left_out
-    chosen += [CandidateStrategy(ALLREDUCE, fmt) for fmt in _list_gradient_formats(profile) if fmt in asked]
+    chosen += [CandidateStrategy(ALLREDUCE, fmt) for fmt in _list_gradient_formats(profile, asked)]
     layout = profile.workers, profile.hosts
     left_out |= _explain_unusable_formats(profile, topology_names or (), averagings or ())
     for name, topology in _build_topologies(profile, topology_names, left_out):
@@ -239,13 +245,15 @@ def list_candidates(
     return chosen, left_out
 
 
-def _list_gradient_formats(profile: ClusterProfile) -> list[str]:
-    """Return the compression formats that All-Reduce can use on this cluster; quantized ones need several
+def _list_gradient_formats(profile: ClusterProfile, asked: Sequence[str]) -> list[str]:
+    """Return the formats in ``asked`` that All-Reduce can use on this cluster; quantized ones need several
     hosts.
     """
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
     hooks = [name for name in unquantized if run_trial_exchange(name, get_parameter_dtype(profile)).share < 1]
-    return [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
+    usable = [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
+    formats = dict.fromkeys(filter(is_gradient_format, asked))
+    return [fmt for name in usable for fmt in formats if strip_arguments(fmt) == name]
 
 
 def _explain_unusable_formats(
@@ -258,7 +266,7 @@ def _explain_unusable_formats(
     reasons = {name: "only All-Reduce has this averaging" for name in topology_names if name != ALLREDUCE}
     if len(set(profile.hosts)) == 1:
         reasons[ALLREDUCE] = "gradients are quantized only between hosts"
-    formats = [fmt for fmt in averagings if fmt in GRADIENT_ONLY]
+    formats = [fmt for fmt in averagings if is_gradient_only(fmt)]
     return {f"{name} + {fmt}": reason for name, reason in reasons.items() for fmt in formats}
 
 

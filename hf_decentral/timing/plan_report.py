@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hf_decentral import pictures
-from hf_decentral.codecs.formats import GRADIENT_ONLY
+from hf_decentral.codecs.formats import is_gradient_only
 from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
 
@@ -91,7 +91,7 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
     rows, advice = {(row.topology, row.codec): row for row in plan.rows}, plan.recommendation
     safe = rows.get(("allreduce", "int4"))
     ratio = rows[advice.topology, advice.codec].steps_to_same_loss
-    if safe is None or (ratio <= safe.steps_to_same_loss and advice.codec not in GRADIENT_ONLY):
+    if safe is None or (ratio <= safe.steps_to_same_loss and not is_gradient_only(advice.codec)):
         return []
     return [
         f"start with {format_launch_flags(safe)} (x {safe.speedup_over_allreduce:.2f}), which "

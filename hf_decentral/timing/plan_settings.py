@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hf_decentral import files
-from hf_decentral.codecs.formats import GRADIENT_ONLY
+from hf_decentral.codecs.formats import is_gradient_only, normalize_format_name
 from hf_decentral.config.flag_values import (
     check_averaging_spelling,
     check_known_name,
@@ -82,7 +82,9 @@ class PlanSettings:
         check_known_name("model", self.model and self.model.strip().lower(), MODELS)
         check_known_name("dtype", self.dtype, DTYPES)
         for method in self.parse_list_flag("averaging") or ():
-            if method not in GRADIENT_ONLY:
+            if is_gradient_only(method):
+                normalize_format_name(method)
+            else:
                 check_averaging_spelling(method)
         check_topology_spelling(
             name for name in self.parse_list_flag("topology") or () if name != "allreduce"

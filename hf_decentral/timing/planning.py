@@ -14,11 +14,14 @@ from textwrap import wrap
 from typing import NamedTuple
 
 from hf_decentral.codecs.formats import (
+    FORMATS,
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
     get_gossip_compatible_averaging,
     get_gradient_format_title,
+    is_gradient_only,
+    strip_arguments,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.config.values import EQUAL
@@ -75,7 +78,7 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
 
     def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:
         rounds = math.inf if row.rounds_to_consensus is None else row.rounds_to_consensus
-        coarse = 1 + GRADIENT_ONLY.index(row.codec) if row.codec in GRADIENT_ONLY else 0
+        coarse = 1 + GRADIENT_ONLY.index(strip_arguments(row.codec)) if is_gradient_only(row.codec) else 0
         return row.topology != ALLREDUCE, row.codec != PLAIN, coarse, rounds, row.sent_bytes, row.step_seconds
 
     return min((row for row in good if row.loss_adjusted_step_seconds <= limit), key=preference)
@@ -287,8 +290,8 @@ def _make_recommendation(
         pick_best_prediction(predictions),
         pick_best_prediction(reduced),
     ]  # each must beat the next one, whatever the uncertainty
-    if chain[-1].codec in GRADIENT_ONLY:
-        chain.append(pick_best_prediction([row for row in reduced if row.codec not in GRADIENT_ONLY]))
+    if is_gradient_only(chain[-1].codec):
+        chain.append(pick_best_prediction([row for row in reduced if not is_gradient_only(row.codec)]))
     for row, kept in pairwise(dict.fromkeys((*chain, baseline))):
         ratio, speedup = row.steps_to_same_loss / kept.steps_to_same_loss, row.speedup_over_allreduce
         times = zip(
@@ -332,7 +335,7 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
 
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
-_COARSEST = min(QUANTIZED, key=QUANTIZED.__getitem__)
+_COARSEST = min((name for name in QUANTIZED if not FORMATS[name].caution), key=QUANTIZED.__getitem__)
 _SCALING_FORMATS = (
     get_gossip_compatible_averaging(_COARSEST),
     _COARSEST,

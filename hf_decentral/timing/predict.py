@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED, count_hops_between_hosts
+from hf_decentral.codecs.formats import PLAIN, count_hops_between_hosts, is_quantized
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.bucket import MAX_BUCKETS
@@ -199,7 +199,7 @@ def build_sync_method(profile: ClusterProfile, candidate: CandidateStrategy) -> 
     """Convert a candidate configuration into the step simulator's input: topology, compression cost and
     bucket size.
     """
-    if candidate.rounds is None and candidate.averaging in QUANTIZED:
+    if candidate.rounds is None and is_quantized(candidate.averaging):
         return _build_quantized_all_reduce_method(profile, candidate.averaging)
     plain = candidate.averaging == PLAIN
     cost = None if plain else estimate_averaging_cost(profile, candidate.averaging)

@@ -16,11 +16,12 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.codecs.formats import (
     FORMATS,
-    GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
     RelativeStepsToConverge,
     check_gossip_averaging,
+    is_gradient_only,
+    strip_arguments,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
@@ -59,7 +60,8 @@ def get_steps_to_loss_ratio(
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
     kinds = topology, topology.partition("(")[0], ALLREDUCE if topology == ALLREDUCE else GOSSIP
-    names = [_strip_whitespace(name) for kind in kinds for name in (f"{kind}+{averaging}", kind)]
+    family = strip_arguments(averaging) if topology == ALLREDUCE else averaging
+    names = [_strip_whitespace(kind + end) for kind in kinds for end in (f"+{averaging}", f"+{family}", "")]
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 
@@ -78,7 +80,7 @@ def validate_steps_to_loss_ratios(step_ratios: Mapping[str, Any]) -> dict[str, f
                 topologies.build(kind, 1)
         elif kind not in (known := [*STEP_RATIOS, *topologies.names()]):
             raise unknown_name_error("step ratio", name, known)
-        if plus and not (kind == ALLREDUCE and averaging in GRADIENT_ONLY):
+        if plus and not (kind == ALLREDUCE and is_gradient_only(averaging)):
             check_gossip_averaging(averaging, f"in the step ratio of {name}")
             methods.build(averaging)
         if isinstance(steps, bool) or not isinstance(steps, int | float) or not 0 < steps < math.inf:

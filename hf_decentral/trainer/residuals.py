@@ -19,6 +19,7 @@ class QuantizationResidualCache:
 
     def __init__(self) -> None:
         self._kept: dict[Tensor, dict[str, Tensor]] = {}  # by parameter, then by what follows its name
+        self._general: dict[str, Tensor] = {}  # of no parameter: the turn and the chosen format
 
     def store(self, handler: SyncHandler, optimizer: Optimizer | None) -> None:
         """Copy the quantization residuals to the CPU, if the next ``train()`` reuses the last optimizer."""
@@ -31,6 +32,7 @@ class QuantizationResidualCache:
             model = unwrap_compiled(prepared)
             if isinstance(model, DistributedDataParallel):  # a sharded model keeps its own
                 named = dict(model.module.named_parameters())
+                self._general = {key: tensor for key, tensor in state.items() if key.startswith(":")}
                 for key, tensor in state.items():
                     if (name := get_param_name_from_state_key(key) or key) in named and name in state:
                         self._kept.setdefault(named[name], {})[key.removeprefix(name)] = tensor.cpu()
@@ -45,4 +47,4 @@ class QuantizationResidualCache:
             for suffix, tensor in kept[p].items()
         }
         if state:
-            handler.load_state_dict([state])
+            handler.load_state_dict([state | self._general])

@@ -1,6 +1,6 @@
 """Processor time of the quantized All-Reduce's own work, on one thread: the figures of docs/results.md.
 
-python scripts/maintenance/quantizer_cost.py [HOSTS]
+python scripts/maintenance/quantizer_cost.py [HOSTS [FORMAT ...]]
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from hf_decentral import QuantizedAllReduce
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.codecs.formats import build_format
 from hf_decentral.transport.collectives import Steps, WorkerPosition
+
+CASES = [("int4", "eager"), ("int4", "compiled"), ("int1", "eager"), ("subbit(32)", "eager")]
 
 
 def seconds(work: Callable[[], object]) -> float:
@@ -47,7 +49,7 @@ def print_largest_operators(work: Callable[[], object]) -> None:
 
 
 @torch.no_grad()
-def print_step_costs(hosts: int) -> None:
+def print_step_costs(hosts: int, cases: list[tuple[str, str]]) -> None:
     """Print a worker's time for all gradients of GPT-2 124M, relative to one ``add_`` of as many elements."""
     with torch.device("meta"):
         shapes = {name: p.shape for name, p in list(GPT2LMHeadModel(GPT2Config()).named_parameters())[::-1]}
@@ -64,11 +66,11 @@ def print_step_costs(hosts: int) -> None:
         return min(timeit.repeat(work, partial(flat.copy_, noise), time.process_time, repeat=3, number=1))
 
     unit = measure(partial(flat.add_, noise))
-    for bits, mode in ((4, "eager"), (4, "compiled"), (1, "eager")):
-        reducer = QuantizedReducer(shapes, build_format(f"int{bits}"), WorkerPosition(0, hosts), flat.device)
+    for name, mode in cases:
+        reducer = QuantizedReducer(shapes, build_format(name), WorkerPosition(0, hosts), flat.device)
         if mode == "eager" or reducer.compile_quantizers():
             taken = measure(partial(reduce_all, reducer))
-            print(f"{hosts} hosts, int{bits} {mode}: {taken:.2f} s, {taken / unit:.1f} x add_")
+            print(f"{hosts} hosts, {name} {mode}: {taken:.2f} s, {taken / unit:.1f} x add_")
             print_largest_operators(partial(reduce_all, reducer))
 
 
@@ -90,4 +92,6 @@ if __name__ == "__main__":
     torch.empty(7 << 20)
     few, many = small_bucket(4), small_bucket(64)
     print(f"a small bucket: {1e3 * few:.2f} ms on 4 hosts, {many / few:.2f} x that on 64")
-    print_step_costs(int(sys.argv[1]) if sys.argv[1:] else 2)
+    print_step_costs(
+        int(sys.argv[1]) if sys.argv[1:] else 2, [(name, "eager") for name in sys.argv[2:]] or CASES
+    )

@@ -34,7 +34,7 @@ from tests.trainer.runs import weights
 
 pytestmark = pytest.mark.processes
 
-CODE, SWITCH = min(QUANTIZED, key=QUANTIZED.get), "then(ring, 2, allreduce)"
+CODE, SWITCH = "int1", "then(ring, 2, allreduce)"
 HANDLERS = {
     "gossip": {"topology": "ring", "averaging": "plain"},
     "allreduce": {"topology": "allreduce", "averaging": "plain"},

@@ -26,7 +26,7 @@ PRICES = {"allreduce+int1": 1.03, "allreduce+int2": 1.02}
 
 def advised(measured, prices=PRICES):
     return plan(
-        measured, topologies=["allreduce"], averagings=list(QUANTIZED), prices=prices
+        measured, topologies=["allreduce"], averagings=["int8", "int4", "int2", "int1"], prices=prices
     ).recommendation.codec
 
 
@@ -77,7 +77,15 @@ def test_one_bit_is_advised_only_where_it_wins():
 
 def test_one_bit_is_compared_by_default():
     compared = {row.codec for row in plan(cluster(link="20mbit"), topologies=["allreduce"]).rows}
-    assert {"int2", "int1"} <= compared
+    assert {"int2", "int1"} <= compared and "subbit" not in compared
+
+
+def test_subbit_is_compared_on_request_and_pays_for_its_steps():
+    asked = ["int1", "subbit(8)", "subbit"]
+    planned = plan(cluster(link="5mbit"), topologies=["allreduce"], averagings=asked)
+    one, more, fewest = map({row.codec: row for row in planned.rows}.get, asked)
+    assert one.sent_bytes > more.sent_bytes > fewest.sent_bytes and planned.recommendation.codec == "subbit"
+    assert more.steps_to_same_loss == fewest.steps_to_same_loss > 1
 
 
 def test_auto_names_one_bit_where_it_beats_gossip():

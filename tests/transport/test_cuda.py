@@ -33,6 +33,7 @@ CASES = {
     "All-Reduce, two workers a host": ("allreduce", "int4", PAIRED),
     "All-Reduce in 1 bit": ("allreduce", "int1", APART),
     "All-Reduce in 2 bits, two workers a host": ("allreduce", "int2", PAIRED),
+    "All-Reduce below 1 bit": ("allreduce", "subbit(8)", APART),
 }
 MUTANTS = {
     "gossip ignores events": ("quantized gossip", Stream, "wait_event", lambda *_: None),
@@ -63,7 +64,7 @@ def observed(gpu, handler, step):
 def train(device, topology, averaging, hosts, dtype=torch.float32, steps=3, compute_seconds=0.0, **options):
     with device() as gpu:
         torch.manual_seed(dist.get_rank())
-        low_bit = averaging in ("int2", "int1")  # narrow matrices would be sent in 4 bits
+        low_bit = averaging in ("int2", "int1", "subbit(8)")  # narrow matrices would be sent in 4 bits
         layers, width = (1, 256) if low_bit else (4 if topology == "allreduce" else 2, WIDTH)
         model = nn.Sequential(*(nn.Linear(width, width) for _ in range(layers))).to(dtype)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, foreach=True)
