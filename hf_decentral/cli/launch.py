@@ -74,7 +74,7 @@ class LaunchCommand:
         "allreduce (the default), or for gossip aer, ring, ...", "", metavar="NAME", **_SETTINGS_PANEL
     )
     averaging: str = option(
-        "plain, bf16, int8, int4, int2, int1, ... Default: int4; plain with a named topology.",
+        "plain, bf16, int8, int4, int2, int1, subbit, ... Default: int4; plain with a named topology.",
         "",
         metavar="NAME",
         **_SETTINGS_PANEL,

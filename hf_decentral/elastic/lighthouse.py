@@ -29,7 +29,7 @@ _EXTENSION = "torchft._torchft"
 
 def require_torchft() -> Any:
     """Return torchft's compiled extension, or raise a LaunchError that says how to install it."""
-    os.environ.setdefault("RUST_LOG", "off")  # or it logs every quorum, and an error when a host has finished
+    os.environ.setdefault("RUST_LOG", "error")  # or it logs every quorum; it does not know "off"
     try:
         return _load_torchft_extension()
     except ImportError as error:
