@@ -12,7 +12,7 @@ BIN    := $(VENV)/bin
 BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 # Tests side by side, more than there are cores: many of them wait for workers.
-LANES  ?= 4
+LANES  ?= 5
 # One thread each: several workers share the cores of one machine.
 export OMP_NUM_THREADS ?= 1
 export TOKENIZERS_PARALLELISM ?= false

@@ -110,7 +110,10 @@ class Pair:
                 elif self.options.verbose:
                     print(f"{time.monotonic() - began:6.1f} {line}", end="", file=sys.stderr)
         if process.returncode:
-            raise LaunchError(f"a run has failed:\n{output[-3000:]}", "expected status 0", "fix its error")
+            print(output[-3000:], file=sys.stderr)
+            raise LaunchError(
+                f"a run exited with status {process.returncode}", "expected 0", "see its output above"
+            )
         tensors = load_file(self.folder / "home/out/adapter_model.safetensors")
         adapter = torch.cat([tensors[name].flatten() for name in sorted(tensors)])
         return Run(ends, time.monotonic() - began, output, adapter)
