@@ -73,6 +73,12 @@ def make_sent_bytes_counter(
     return lambda handle: None if handle is None else handle.sent_bytes
 
 
+def _trim_heap() -> None:
+    """Make glibc release the free blocks inside its heap, which would otherwise count as resident."""
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
 class PeakMemoryTracker:
     """Tracks a process's peak memory above its usage at construction.
 
@@ -83,8 +89,7 @@ class PeakMemoryTracker:
     def __init__(self, device: torch.device) -> None:
         self._cuda = device if device.type == "cuda" else None
         gc.collect()
-        with suppress(OSError, AttributeError):  # make glibc release its cached free memory
-            ctypes.CDLL(None).malloc_trim(0)
+        _trim_heap()
         self._before = self._read_memory_usage_bytes()
         self._was_reset = False
 
@@ -93,6 +98,7 @@ class PeakMemoryTracker:
         if self._cuda is not None:
             torch.cuda.reset_peak_memory_stats(self._cuda)
             return
+        _trim_heap()
         with suppress(OSError):
             Path("/proc/self/clear_refs").write_text(_CLEAR_PEAK)
             self._was_reset = True
