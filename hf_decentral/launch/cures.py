@@ -29,6 +29,7 @@ _BUILD_INPUTS = (
     "scripts",
     "accelerate_configs",
     "docs",
+    "startup",
 )
 
 

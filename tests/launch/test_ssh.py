@@ -56,3 +56,17 @@ def test_one_command_starts_stops_and_leaves_nothing(tmp_path):
             first = launch(target, "records.py")
             assert first.end() == 2 and words in first.output, first.output
         wait_until(only_sshd_is_left)
+
+
+def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
+    with Machines(tmp_path) as machines:
+        (machines.folders[0] / "train.py").touch()
+        machines.rent(PYTHONHOME="/absent", PATH="/usr/bin:/bin")  # no Python there can import anything
+        first = machines.launch_by_ssh("train.py")
+        assert first.end() == 2, first.output
+        for words in ("is not installed", "./train.py", "-m venv", "pip install"):
+            assert words in first.output
+
+        (tmp_path / "known_hosts").write_text("")
+        first = machines.launch_by_ssh("train.py")
+        assert first.end() == 2 and "accept its host key" in first.output, first.output

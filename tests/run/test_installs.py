@@ -1,12 +1,17 @@
 """Every kind of install brings the start-up hook, and uninstalling removes it."""
 
+import shlex
 import subprocess
 import sys
 import sysconfig
 import venv
+from dataclasses import replace
 
 import pytest
 
+from hf_decentral.launch.cures import RemoteCures
+from hf_decentral.launch.ssh import parse_ssh_targets
+from tests.launch.test_parts import PROGRAM
 from tests.scripts.launches import ROOT, environment
 
 SCRIPT = "import os, sys; print(*sys.orig_argv[1:], flush=True); os._exit(0)"
@@ -18,12 +23,26 @@ def started_as(python, folder):
     return subprocess.check_output([python, "train.py"], cwd=folder, env=worker, text=True).strip()
 
 
+def copy_as_the_launcher_advises(folder):
+    """Copy the parts of this clone that the printed rsync line names, and return the folder."""
+    cures = RemoteCures(*parse_ssh_targets("true", ["far"]), replace(PROGRAM, versions={"hf-decentral": "1"}))
+    _, rsync, _ = cures.install_from_scratch()
+    sources = [word for word in shlex.split(rsync) if word.startswith("/")]
+    folder.mkdir()
+    subprocess.run(["cp", "-r", *sources, folder], check=True)
+    return folder
+
+
 def test_the_editable_install_of_these_tests(tmp_path):
     assert started_as(sys.executable, tmp_path) == "-m hf_decentral.run train.py"
 
 
-@pytest.mark.parametrize("source", [str(ROOT), f"git+{ROOT.as_uri()}"], ids=["wheel", "git URL"])
-def test_an_install_in_a_new_environment(tmp_path, source):
+@pytest.mark.parametrize(
+    "make_source",
+    [lambda _: ROOT, lambda _: f"git+{ROOT.as_uri()}", copy_as_the_launcher_advises],
+    ids=["wheel", "git URL", "copy for --ssh"],
+)
+def test_an_install_in_a_new_environment(tmp_path, make_source):
     venv.create(tmp_path / "venv", symlinks=True)
     python = tmp_path / "venv" / "bin" / "python"
     [site] = tmp_path.glob("venv/lib/*/site-packages")
@@ -39,7 +58,7 @@ def test_an_install_in_a_new_environment(tmp_path, source):
         "--no-compile",
         "--ignore-installed",
     ]
-    subprocess.run([*pip, *install, source], check=True)
+    subprocess.run([*pip, *install, make_source(tmp_path / "copy")], check=True)
     assert started_as(python, tmp_path) == "-m hf_decentral.run train.py"
     assert (site / "hf_decentral_startup.start").read_text() == "hf_decentral_startup:main\n"
     subprocess.run([*pip, "uninstall", "--yes", "hf-decentral"], check=True)
