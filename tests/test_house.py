@@ -26,6 +26,7 @@ ROOMS = (
     "log",
     "seeding",
     "wrappers",
+    "patching",
     "network",
     "launched",
     "startup",

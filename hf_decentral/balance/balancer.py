@@ -26,6 +26,7 @@ from hf_decentral.balance.shares import LossReduction, RowRange
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.patching import temporarily_set_attributes
 
 
 class WeightedMicroBatch(NamedTuple):
@@ -241,16 +242,3 @@ class BatchBalancer:
             stack.callback(watch.stop)
             watch.start()
             yield
-
-
-@contextmanager
-def temporarily_set_attributes(target: object, **methods: object) -> Iterator[None]:
-    """Set attributes on one instance inside the context."""
-    before = {name: vars(target)[name] for name in methods if name in vars(target)}
-    vars(target).update(methods)
-    try:
-        yield
-    finally:
-        for name in methods:
-            del vars(target)[name]
-        vars(target).update(before)

@@ -17,9 +17,8 @@ from hf_decentral.balance.shares import (
 )
 
 _REMEMBERED_CHANGES = 6
-_COMMON_WEIGHT = (
-    0.01  # of all workers' fixed part in the fit of one; a change from 8 rows to 7 weighs as much
-)
+# The weight of all workers' fixed part in the fit of one; a change from 8 rows to 7 weighs as much.
+_COMMON_WEIGHT = 0.01
 
 
 class Load(NamedTuple):

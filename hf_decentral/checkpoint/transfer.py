@@ -26,6 +26,7 @@ from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.transport.groups import get_backend_string_with_gloo
 from hf_decentral.transport.layout import destroy_group
+from hf_decentral.transport.messages import get_group_device
 from hf_decentral.workers.machines import get_machine, name_ranks
 from hf_decentral.workers.progress import TransferProgress
 
@@ -120,7 +121,7 @@ def _copy_chunk(
             file.write(chunk.cpu().numpy().data)
 
     run_on(sender, read)
-    chunk = chunk.to(dist.distributed_c10d._get_object_coll_device(group))
+    chunk = chunk.to(get_group_device(group))
     if size and dist.get_rank() == sender:
         dist.send(chunk, receiver, group)
     elif size and dist.get_rank() == receiver:

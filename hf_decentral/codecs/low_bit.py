@@ -97,8 +97,8 @@ class LowBitQuantizer:
         left = (right.div_(steps).round_() @ even.mT).mul_(steps.square_())
         largest = left.abs().amax((1, 2), keepdim=True)
         unit = floor_power_of_two(largest.mul_(2 / _LARGEST_FACTOR).clamp_(min=_SMALLEST_UNIT))
-        exponents = torch.cat([rows.mT * unit, columns], 2).view(torch.int32) >> _MANTISSA
-        return exponents.to(torch.uint8), torch.cat([left.div_(unit).round_(), right], 2).to(torch.int8)
+        exponents = to_exponents(torch.cat([rows.mT * unit, columns], 2))
+        return exponents, torch.cat([left.div_(unit).round_(), right], 2).to(torch.int8)
 
     def _quantize_low_rank_remainder(
         self, tiles: Tensor, nonzero_mask: Tensor, scratch: Tensor
@@ -126,7 +126,7 @@ class LowBitQuantizer:
         """Convert the int8 low-rank factors of ``N`` tiles to float32 with their power-of-two exponents, and
         return the left ``[N, height, rank]`` and the right one ``[N, rank, width]``.
         """
-        return self._split_row_and_column_parts(factors * (exponents.int() << _MANTISSA).view(torch.float32))
+        return self._split_row_and_column_parts(factors * from_exponents(exponents))
 
     def _split_row_and_column_parts(self, values: Tensor) -> tuple[Tensor, Tensor]:
         rows, columns = torch.split(values, self._sides, 2)
@@ -173,6 +173,16 @@ def orthonormalize(rows: Tensor) -> Tensor:
     gram.diagonal(dim1=1, dim2=2).mul_(1 + 1e-10).add_(1e-30)
     rows = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, rows, upper=False)
     return rows.float()
+
+
+def to_exponents(powers: Tensor) -> Tensor:
+    """Encode float32 powers of two in one byte each."""
+    return (powers.view(torch.int32) >> _MANTISSA).to(torch.uint8)
+
+
+def from_exponents(exponents: Tensor) -> Tensor:
+    """Decode the bytes of :func:`to_exponents`."""
+    return (exponents.int() << _MANTISSA).view(torch.float32)
 
 
 def floor_power_of_two(positive: Tensor) -> Tensor:

@@ -37,7 +37,6 @@ _ITERATIONS = 2
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
 _SMALLEST_ROW, _SMALLEST_COLUMN = 2.0**-80, 2.0**-40
 _RIDGE = 1e-3  # of the leading direction; rounding can make weaker ones linearly dependent
-_MANTISSA = 23  # bits of a float32
 
 
 @dataclass(frozen=True)
@@ -155,11 +154,12 @@ class SubBitQuantizer:
     def _decode(self, message: Tensor, power_of_two: float) -> Tensor:
         _, _, columns, signs, units, words, _ = torch.split(message, self._fields, 1)
         factors = self._integers.index_select(0, words.int().flatten()).view(len(message), self._rank, -1)
-        left, right = factors.mul_(_from_exponents(units)).tensor_split([self._height], 2)
+        left, right = factors.mul_(low_bit.from_exponents(units)[:, None]).tensor_split([self._height], 2)
         with low_bit.without_autocast(message):
             tiles = torch.bmm(left.mT, right * power_of_two)
         sent = self._signs.index_select(0, signs.int().flatten()).view(len(message), -1, self._width)
-        sent.mul_(self.view_scales(message).float()[:, :, None]).mul_(_from_exponents(columns))
+        sent.mul_(self.view_scales(message).float()[:, :, None])
+        sent.mul_(low_bit.from_exponents(columns)[:, None])
         index = self._index_rows(message.view(torch.int32)[:, :1])
         tiles.view(-1, self._width).index_add_(0, index, sent.flatten(0, 1), alpha=power_of_two)
         return tiles
@@ -184,7 +184,7 @@ class SubBitQuantizer:
         rest.baddbmm_((left * row_units).mT, sent_right, alpha=-1)
         digits = torch.cat([left, right], 2).add_(8)
         words = digits[:, :, ::2].add(digits[:, :, 1::2], alpha=16).to(torch.uint8)
-        return _to_exponents(torch.cat([row_units, column_units], 2)), words
+        return low_bit.to_exponents(torch.cat([row_units, column_units], 2)), words
 
     def _take_signs(self, rest: Tensor, used: Tensor, first: Tensor) -> tuple[Tensor, ...]:
         """Subtract the scaled signs of this turn's rows from ``rest``; return scales, exponents and bits."""
@@ -198,7 +198,7 @@ class SubBitQuantizer:
         torch.copysign(self._places[0], chosen, out=signs)
         words = (signs.view(-1, 8) @ self._places).add_(255).div_(2).to(torch.uint8)
         all_rows.index_add_(0, index, signs.mul_(scales.float()).mul_(columns).flatten(0, 1), alpha=-1)
-        return scales, _to_exponents(columns), words.view(len(rest), -1)
+        return scales, low_bit.to_exponents(columns), words.view(len(rest), -1)
 
     def _index_rows(self, first: Tensor) -> Tensor:
         """Return the distinct rows that send signs, counted through all tiles, given each tile's first."""
@@ -223,11 +223,3 @@ def _invert_rows(rows: Tensor) -> Tensor:
     rows = torch.linalg.solve_triangular(lower, rows, upper=False)
     rows = torch.linalg.solve_triangular(lower.mT, rows, upper=True)
     return rows.float()
-
-
-def _to_exponents(powers: Tensor) -> Tensor:
-    return (powers.view(torch.int32) >> _MANTISSA).to(torch.uint8)
-
-
-def _from_exponents(exponents: Tensor) -> Tensor:
-    return (exponents.int() << _MANTISSA).view(torch.float32)[:, None]

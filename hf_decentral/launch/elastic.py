@@ -9,7 +9,6 @@ from pathlib import Path
 
 from hf_decentral.elastic.config import RUN_FINISHED_FILE, RUN_STARTED_FILE
 from hf_decentral.launch.messages import (
-    CheckpointNotice,
     MachineDoneNotice,
     RunAnnouncement,
     StopSignalNotice,
@@ -94,10 +93,7 @@ class ElasticSupervisor:
             return status
         self._serve_lighthouse_until_others_leave(status)
         if status and self._has_started:
-            latest = CheckpointNotice(
-                self._session.me, path="auto", step=0, call=1, rescued=False, problem=""
-            )
-            line = format_resume_command(latest, self._offer, self._options)
+            line = format_resume_command("auto", 1, self._offer, self._options)
             print_message(f"A Trainer resumes from its latest checkpoint with:\n\n    {line}\n")
         return status
 

@@ -101,7 +101,7 @@ def describe_checkpoints(
         text += f" The last checkpoint is {where}." if best.path else ""
     if best.path and best.call and not options.attached:
         how = ", with this machine as the first" if options.join else ""
-        text += f" To resume{how}:\n\n    {format_resume_command(best, offer, options)}\n"
+        text += f" To resume{how}:\n\n    {format_resume_command(best.path, best.call, offer, options)}\n"
         if best.rescued and offer.machines > 1:
             text += (
                 "\nMachines may be replaced, added or left out: those that lack the checkpoint get a copy."
@@ -109,7 +109,7 @@ def describe_checkpoints(
     return escape_control_characters(text)
 
 
-def format_resume_command(notice: CheckpointNotice, offer: RunAnnouncement, options: LaunchOptions) -> str:
+def format_resume_command(path: str, call: int, offer: RunAnnouncement, options: LaunchOptions) -> str:
     """Return this launcher's own command line, made that of a first machine, with the checkpoint."""
     words = sys.argv[1:]
     if options.join:
@@ -118,8 +118,6 @@ def format_resume_command(notice: CheckpointNotice, offer: RunAnnouncement, opti
         flags += [word for name, value in offer.settings.items() for word in ("--set", f"{name}={value}")]
         start = next((k for k, word in enumerate(words) if word.partition("=")[0] == "--join"), 0)
         words[start : start + 1 + (words[start : start + 1] == ["--join"])] = flags
-    variables = {RESUME_VARIABLE: notice.path} | (
-        {CALL_VARIABLE: str(notice.call)} if notice.call > 1 else {}
-    )
+    variables = {RESUME_VARIABLE: path} | ({CALL_VARIABLE: str(call)} if call > 1 else {})
     variables |= {name: value for name, value in os.environ.items() if name.startswith(_REPEATED_VARIABLES)}
     return format_shell_command(["hf-decentral", *words], variables)

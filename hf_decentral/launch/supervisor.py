@@ -118,9 +118,8 @@ class WorkerSupervisor:
                 verdict = _describe_stop_by_signal(self._stop, workers.poll())
                 saved = self._rescue.kill_workers_and_commit()
                 if saved.path and saved.call and not self._options.join:
-                    verdict += (
-                        f" To resume:\n\n    {format_resume_command(saved, self._offer, self._options)}\n"
-                    )
+                    line = format_resume_command(saved.path, saved.call, self._offer, self._options)
+                    verdict += f" To resume:\n\n    {line}\n"
                 return 128 + self._stop.signal, verdict
             if state.done >= state.machines.keys():
                 return 0, "The run has finished on all machines."

@@ -21,7 +21,6 @@ from hf_decentral.balance.balancer import (
     BatchBalancer,
     TrainingScript,
     WeightedMicroBatch,
-    temporarily_set_attributes,
 )
 from hf_decentral.balance.device import uses_cuda_graphs
 from hf_decentral.balance.heads import explain_unknown_loss, unwrap_to_head
@@ -42,6 +41,7 @@ from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.log import warn_once
+from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary

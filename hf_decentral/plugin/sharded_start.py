@@ -14,6 +14,7 @@ from accelerate.utils import fsdp_utils
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
+from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.transport import messages
 from hf_decentral.workers import initial_weights
 from hf_decentral.workers.checksums import compute_tensor_checksum, split_into_views
@@ -38,22 +39,16 @@ def replace_fsdp_broadcast(accelerator: Accelerator) -> Iterator[None]:
             if accelerator.state.fsdp_plugin.cpu_ram_efficient_loading and dist.get_rank()
             else {}
         )
-        fsdp_utils.fsdp2_load_full_state_dict = partial(_load_full_state_dict, original, kept)
-        try:
+        load = partial(_load_full_state_dict, original, kept)
+        with temporarily_set_attributes(fsdp_utils, fsdp2_load_full_state_dict=load):
             return prepare(accelerator, model)
-        finally:
-            fsdp_utils.fsdp2_load_full_state_dict = original
 
-    accelerate.accelerator.fsdp2_prepare_model = prepare_from_own_weights
-    try:
+    with temporarily_set_attributes(accelerate.accelerator, fsdp2_prepare_model=prepare_from_own_weights):
         yield
-    finally:
-        accelerate.accelerator.fsdp2_prepare_model = prepare
     for model in accelerator._models[known:]:
         mesh = next((p.device_mesh for p in model.parameters() if isinstance(p, DTensor)), None)
-        if mesh is not None and _REPLICAS in (
-            mesh.mesh_dim_names or ()
-        ):  # else the handler joins the replicas
+        # Without this dimension, the handler joins the replicas.
+        if mesh is not None and _REPLICAS in (mesh.mesh_dim_names or ()):
             tensors = initial_weights.get_named_tensors(model)
             initial_weights.synchronize_over_group(tensors, mesh.get_group(_REPLICAS))
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from statistics import fmean
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -23,14 +23,12 @@ from hf_decentral.balance.collectives import PassInterrupted
 from hf_decentral.balance.losses import SplitRule
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
     is_training_alone,
 )
-from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.consensus import WorkerMetrics
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.sft_metrics import DeferredSftMetrics, SftTrainer
 
@@ -42,16 +40,6 @@ _WRAPPED = (
     "_maybe_log_save_evaluate",
     "_finalize_training",
 )
-
-if TYPE_CHECKING:
-
-    class _MixedTrainer(Trainer):
-        """What this module uses of DecentralizedTrainerMixin, which imports it."""
-
-        plugin: DecentralizedPlugin
-        model: nn.Module
-        _worker_metrics: WorkerMetrics
-        _make_desync_detecting_gather: Callable[[str], Gather]
 
 
 class MicroBatchPlaceholder(dict[str, Tensor]):
@@ -67,7 +55,7 @@ class BalancedTrainerPatches:
     """
 
     def __init__(self, trainer: Trainer) -> None:
-        self._trainer = cast("_MixedTrainer", trainer)
+        self._trainer = cast(PluginTrainer, trainer)
         self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None

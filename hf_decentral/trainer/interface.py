@@ -7,7 +7,9 @@ from pathlib import Path
 
 from torch import nn
 
+from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.consensus import WorkerMetrics
 from hf_decentral.trainer.upstream import TrainerMixin
 
 
@@ -21,3 +23,5 @@ class PluginTrainer(TrainerMixin):
     _is_checkpoint_writer: bool
     _deferred_errors: list[Exception] | None
     _get_checkpoint_folder: Callable[[object], Path]
+    _worker_metrics: WorkerMetrics
+    _make_desync_detecting_gather: Callable[[str], Gather]

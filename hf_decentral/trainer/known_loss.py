@@ -6,9 +6,9 @@ import torch
 from transformers import Trainer
 
 from hf_decentral.balance import heads, losses
-from hf_decentral.balance.balancer import temporarily_set_attributes
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.shares import LossReduction
+from hf_decentral.patching import temporarily_set_attributes
 
 _STOCK = ("transformers.", "hf_decentral.")
 _SFT = "trl.trainer.sft_trainer"

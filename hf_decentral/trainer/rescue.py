@@ -12,7 +12,7 @@ import random
 import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from hf_decentral.checkpoint.folder import RESCUED, write_manifest
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
 from hf_decentral.errors import PeerLost
+from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.transport.lost import is_connection_error
@@ -206,16 +207,9 @@ def _is_caused_by_lost_worker(error: BaseException | None) -> bool:
     )
 
 
-@contextmanager
-def _wrap(owner: object, name: str, wrapper: Method) -> Iterator[None]:
+def _wrap(owner: object, name: str, wrapper: Method) -> AbstractContextManager[None]:
     """Replace an object's method inside this context by ``wrapper``, whose first argument is the method."""
-    before = {name: vars(owner)[name]} if name in vars(owner) else {}
-    setattr(owner, name, partial(wrapper, getattr(owner, name)))
-    try:
-        yield
-    finally:
-        delattr(owner, name)
-        vars(owner).update(before)
+    return temporarily_set_attributes(owner, **{name: partial(wrapper, getattr(owner, name))})
 
 
 def _get_random_state(device: torch.device) -> dict[str, Any]:

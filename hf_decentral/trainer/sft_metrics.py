@@ -10,9 +10,10 @@ from typing import Protocol
 import torch
 from accelerate import Accelerator
 
-from hf_decentral.balance.balancer import WeightedMicroBatch, temporarily_set_attributes
+from hf_decentral.balance.balancer import WeightedMicroBatch
 from hf_decentral.balance.losses import count_labels
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.patching import temporarily_set_attributes
 
 _TOKENS, _MEAN_OVER_WORKERS = "num_tokens", "aux_loss"
 

@@ -194,7 +194,7 @@ def gather(
     Raises:
         MismatchError: on every process, if a value cannot be sent or is too large.
     """
-    device = device or _get_group_device(group)
+    device = device or get_group_device(group)
     try:
         own, failed = encode(value), False
     except Exception as error:  # the others must not wait for this process
@@ -219,8 +219,8 @@ def gather(
     return [decode(message, f"worker {rank}") for rank, message in enumerate(messages)]
 
 
-def _get_group_device(group: Any) -> torch.device:
-    # The choice of torch's own object collectives; without an index it is the current GPU.
+def get_group_device(group: Any) -> torch.device:
+    """Return the device of torch's own object collectives; without an index it is the current GPU."""
     return torch.device(dist.distributed_c10d._get_object_coll_device(group))
 
 

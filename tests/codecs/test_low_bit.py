@@ -109,11 +109,14 @@ def test_a_number_that_is_not_finite_arrives_and_shows_in_the_scales(bits, value
     assert not send(x)[3, 4].isfinite() and not send.codec.view_scales(send.message).sum().isfinite()
 
 
-@pytest.mark.parametrize(
+without_leading_directions = pytest.mark.parametrize(
     "draw",
     [noise, lambda _: noise(1), lambda t: noise(t) * (noise(t) > 2), lambda _: torch.eye(HEIGHT, WIDTH)],
     ids=["noise", "constant", "sparse", "diagonal"],
 )
+
+
+@without_leading_directions
 def test_without_leading_directions_nothing_is_dropped_and_the_residual_is_bounded(bits, draw):
     send = Sender(bits)
     missing = sum(draw(step) - send(draw(step)) for step in range(100))

@@ -13,7 +13,7 @@ from hf_decentral.codecs.link_choice import LinkChooser
 from hf_decentral.codecs.subbit import SubBitFormat
 from hf_decentral.codecs.tiles import FinishedStep, compute_bits_per_element
 from hf_decentral.errors import SettingsError
-from tests.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise
+from tests.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 
 CPU, K = torch.device("cpu"), 4
 
@@ -124,11 +124,7 @@ def test_an_overflow_shows_though_its_row_does_not_have_the_turn(value):
 
 
 @pytest.mark.parametrize("period", [1, 7, 1000])
-@pytest.mark.parametrize(
-    "draw",
-    [noise, lambda _: noise(1), lambda t: noise(t) * (noise(t) > 2), lambda _: torch.eye(HEIGHT, WIDTH)],
-    ids=["noise", "constant", "sparse", "diagonal"],
-)
+@without_leading_directions
 def test_without_leading_directions_nothing_is_dropped_and_the_residual_is_bounded(period, draw):
     send = Sender(period)
     missing = sum(draw(step) - send(draw(step)) for step in range(100))

@@ -52,15 +52,19 @@ def read_equal_weights(machines):
     return weights[0]
 
 
-def test_planted_faults_are_caught(python):
+def run_on_two_gpus(python, script):
     torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    ended = subprocess.run(
-        [*torchrun, "--nproc-per-node=2", HERE / "faults.py"],
+    return subprocess.run(
+        [*torchrun, "--nproc-per-node=2", HERE / script],
         env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0,1", "GLOO_SOCKET_IFNAME": "lo"},
         capture_output=True,
         text=True,
         timeout=240,
     )
+
+
+def test_planted_faults_are_caught(python):
+    ended = run_on_two_gpus(python, "faults.py")
     assert ended.stdout.count("caught 14 faults") == 2 and MARK in ended.stderr, ended.stderr
 
 
@@ -106,12 +110,5 @@ def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
 
 
 def test_a_second_pass_needs_free_memory(python):
-    torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
-    ended = subprocess.run(
-        [*torchrun, "--nproc-per-node=2", HERE / "second_pass.py"],
-        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0,1", "GLOO_SOCKET_IFNAME": "lo"},
-        capture_output=True,
-        text=True,
-        timeout=240,
-    )
+    ended = run_on_two_gpus(python, "second_pass.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
