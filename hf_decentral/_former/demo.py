@@ -75,9 +75,8 @@ def command(run: str, steps: int, workers: int, seed: int, folder: Path) -> list
         del flags["baseline"]
     return [
         "env",
-        *(
-            f"--unset={name}" for name in os.environ if name.startswith("DECENTRAL_")
-        ),  # would override the flags
+        # These variables would override the flags.
+        *(f"--unset={name}" for name in os.environ if name.startswith("DECENTRAL_")),
         f"DECENTRAL_HOSTS={','.join('1' * workers)}",  # one host per worker, even on loopback
         *("CUDA_VISIBLE_DEVICES=", "HF_HUB_OFFLINE=1"),  # a small model, and emulated machines reach no hub
         *("sh", "-c", 'exec "$@" >>"$0" 2>&1', str(folder / "log.txt")),

@@ -113,11 +113,10 @@ class Averaging:
     # it is stateless.
     prepare: Callable[[Tensor, Sequence[Round], Sequence[Span], State], None] | None = None
     # Called with the `GossipPlan` before training; raises a SettingsError if the method would not work
-    # with its order, topology or optimizer. Write it with `needs`.
+    # with its order, topology or optimizer. Write it with `combine_plan_checks`.
     check: Check = _DEFAULT_CHECK
-    background: bool = (
-        False  # run all of it in the background, overlapped with compute; see `ResumeOnMainThread`
-    )
+    # Run all of it in the background, overlapped with compute; see `ResumeOnMainThread`.
+    background: bool = False
     # Called as `gradient(g, x, state)` after the average and before the local step, with the gradients
     # `g [W, P]` of a bucket, which it may change; zeros where there is none.
     gradient: Callable[[Tensor, Tensor, State], None] | None = None

@@ -93,9 +93,8 @@ def average_compressed_pseudo_gradients(
         return torch.empty_like(residual)
     # Half-precision parameters started from the rounded anchor; that rounding is not progress.
     start = state["anchor"][:, span].to(x.dtype)
-    total = (start.to(get_state_dtype(x)) - own).masked_fill_(
-        start == own, 0.0
-    )  # also for the infinities of a mask
+    # Equal elements give zero, also the infinities of a mask.
+    total = (start.to(get_state_dtype(x)) - own).masked_fill_(start == own, 0.0)
     total.add_(residual, alpha=residual_decay)
     if "restart" in state:
         total.fill_(torch.nan)

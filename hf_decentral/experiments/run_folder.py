@@ -121,9 +121,8 @@ class RunFolder:
             ) from error
         changed = [name for name, value in settings.items() if before.get(name) != value]
         if str(before.get("tokenizer")).startswith("bpe:") and Path(str(settings.get("tokenizer"))).is_dir():
-            immutable_keys = [
-                name for name in immutable_keys if name != "tokenizer"
-            ]  # the trained one, named by its folder
+            # The folder names the tokenizer that this run trained.
+            immutable_keys = [name for name in immutable_keys if name != "tokenizer"]
         others = [f"{n} was {before.get(n)!r} and is {settings[n]!r}" for n in immutable_keys if n in changed]
         if others:
             raise CheckpointError(

@@ -84,7 +84,7 @@ def build_sharded_loader(
     Args:
         prepare_loader: a function that returns a loader prepared by the Accelerator. An unprepared loader
             cannot be split, and makes this return None.
-        seed, epoch: functions that return the run's seed and current epoch, so all hosts shuffle alike.
+        get_seed, get_epoch: return the run's seed and current epoch, so that all hosts shuffle alike.
     """
     state, own = accelerator.state, (accelerator.num_processes, accelerator.process_index)
     total = (settings.slots or 1) * own[0]

@@ -165,9 +165,8 @@ class AcceleratorPatches:
         if not evaluation_mode:
             self._new_models.append(prepared)
             self._report.warn_of_large_buffers(prepared)
-            if not handler.uses_stock_all_reduce and not hasattr(
-                prepared, "no_sync"
-            ):  # loops written for DDP call it
+            # Loops written for DDP call no_sync().
+            if not handler.uses_stock_all_reduce and not hasattr(prepared, "no_sync"):
                 prepared.no_sync = nullcontext
         self._register_prepared_objects()
         return prepared

@@ -93,9 +93,8 @@ class AllRanksCallDetector:
         self._publish_script_progress([self._position[0], (self._position[1] | 1) + 1])
 
     def _record_forward_or_backward(self) -> None:
-        self._publish_script_progress(
-            [self._position[0], self._position[1] | 1]
-        )  # workers may differ in their passes
+        # Workers may differ in their passes.
+        self._publish_script_progress([self._position[0], self._position[1] | 1])
 
     def _publish_script_progress(self, position: list[int]) -> None:
         # One process that went past a call settles it, so only one writes; the store sends no reply.

@@ -71,8 +71,8 @@ class WorkerMetrics:
     def collect_metrics(self, plugin: DecentralizedPlugin, with_consensus_distance: bool) -> dict[str, Any]:
         """Return the workers' loss range, bytes sent and waiting time, to add to a log entry.
 
-        With ``distance=True`` the call is collective, and adds how far the workers' weights are from their
-        mean. Once ``--topology auto`` has chosen a topology, the next entry also names it.
+        ``with_consensus_distance`` makes the call collective, and adds how far the workers' weights are from
+        their mean. Once ``--topology auto`` has chosen a topology, the next entry also names it.
         """
         shares = [total / self._steps for total in self._shares] or [1.0] * len(self.losses)
         losses = [
@@ -96,9 +96,8 @@ class WeightAverager:
     def __init__(self, plugin: DecentralizedPlugin) -> None:
         self._plugin = plugin
         self._inside = False
-        self._synchronized: tuple[int, ...] | None = (
-            None  # versions of the parameters that are equal everywhere
-        )
+        # The versions of the parameters that are equal everywhere.
+        self._synchronized: tuple[int, ...] | None = None
 
     @contextmanager
     def use_averaged_weights(self, model: nn.Module, operation: str) -> Iterator[None]:
@@ -110,9 +109,8 @@ class WeightAverager:
         ):
             yield
             return
-        make_desync_detecting_gather(self._plugin, operation)(
-            None
-        )  # fails clearly if only some workers made this call
+        # Fails clearly if only some workers made this call.
+        make_desync_detecting_gather(self._plugin, operation)(None)
         with self._plugin.averaged(model):
             self._inside = True
             try:

@@ -29,6 +29,5 @@ def silence_unused_parameters_warning() -> None:
     # If another version of torch takes other arguments, the warning merely stays.
     with suppress(TypeError, RuntimeError, KeyError), warnings.catch_warnings(), torch.enable_grad():
         warnings.simplefilter("ignore")
-        torch.zeros(1, device="cpu").apply_(
-            trigger_warning
-        )  # inside a tensor's method, C++ warnings become Python's
+        # Inside a tensor's method, C++ warnings become Python's.
+        torch.zeros(1, device="cpu").apply_(trigger_warning)

@@ -80,7 +80,7 @@ def _again(rank: int, folder: str, topology: str) -> dict[str, Any]:
 
 
 def test_a_resumed_run_is_bitwise_the_one_that_was_never_stopped(tmp_path: Path) -> None:
-    """Replicas, moments, scaler, scheduler, random numbers, and the order of the rows (C2, C9, C12)."""
+    """Replicas, moments, scaler, scheduler, random numbers, and the order of the rows."""
     cases = {name: (str(tmp_path / name / "checkpoint"), name) for name in ("aer", "complete", "allreduce")}
     through, again = run_cases(4, _through, cases), run_cases(4, _again, cases)
     for folder, topology in cases.values():
@@ -130,7 +130,6 @@ def _elsewhere(rank: int, folder: str) -> dict[str, Any]:
 def test_another_number_of_workers_starts_from_the_consensus(
     tmp_path: Path, before: int, after: list[int]
 ) -> None:
-    """C6."""
     folder = str(tmp_path / "checkpoint")
     old = run(before, _saved, folder)
     new = [r for workers in after for r in run(workers, _elsewhere, folder)]
@@ -278,7 +277,7 @@ def _rows(loader: Any) -> list[float]:
 
 
 def test_rows_resume_in_the_middle_of_a_later_epoch(tmp_path: Path) -> None:
-    """With the seedable sampler the order of an epoch follows from its number (C2)."""
+    """With the seedable sampler the order of an epoch follows from its number."""
 
     def made() -> Run:
         return Run("ring", dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True, data_seed=3))
@@ -366,7 +365,7 @@ def _two_disks(rank: int, folder: str) -> list[str]:
 
 
 def test_hosts_that_do_not_share_a_disk(tmp_path: Path) -> None:
-    """C1: two nodes, each with its own folder; the tests above have the shared one."""
+    """Two nodes, each with its own folder; the tests above have the shared one."""
     listed = run(4, _two_disks, str(tmp_path))
     for rank, names in enumerate(listed):
         own = [f"decentral_worker_{w}.pt" for w in (rank // 2 * 2, rank // 2 * 2 + 1)]

@@ -185,7 +185,7 @@ def _accumulated(rank: int, mixed: str, accumulation: int) -> dict[str, Any]:
 
 
 def test_one_round_for_each_optimizer_step() -> None:
-    """8 batches an epoch, and the last one closes its window: 3 + 3 + 2 (A1, A2, A12)."""
+    """8 batches an epoch, and the last one closes its window: 3 + 3 + 2."""
     cases = {(mixed, window): (mixed, window) for mixed in ("no", "bf16") for window in (1, 3)}
     for case, (first, second) in run_cases(2, _accumulated, cases).items():
         assert first["steps"] == second["steps"] and first["syncs"] == second["syncs"], case
@@ -216,7 +216,7 @@ def _overflow(rank: int, accumulation: int) -> dict[str, Any]:
 
 
 def test_an_overflow_on_one_worker_keeps_rounds_and_rates_in_step() -> None:
-    """GradScaler skips a step where it overflows; the exchange of that step must go on (A10, A12)."""
+    """GradScaler skips a step where it overflows; the exchange of that step must go on."""
     for window, results in run_cases(3, _overflow, {window: (window,) for window in (1, 4)}).items():
         for r in results:
             assert r["rounds"] == results[0]["rounds"] and r["rates"] == results[0]["rates"], window
@@ -268,7 +268,7 @@ def test_a_workers_own_stays_though_its_optimizer_comes_later() -> None:
 
 
 def test_two_models_gossip_each_with_its_own_optimizer() -> None:
-    """A GAN in one accumulate() (A8)."""
+    """A GAN in one accumulate()."""
     results = run(3, _gan)
     for r in results:
         assert r["steps"] == results[0]["steps"] and r["steps"][0] > 0 and r["handles"] == 2
@@ -333,7 +333,7 @@ def _by_name(rank: int, name: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", ["accumadamw", "adamw"])
 def test_an_optimizer_by_name(name: str) -> None:
-    """The learning rate that the scheduler sets reaches the inner optimizer (A13)."""
+    """The learning rate that the scheduler sets reaches the inner optimizer."""
     for r in run(2, _by_name, name):
         assert sum(r["losses"][-8:]) < sum(r["losses"][:8]) and r["one_rate"]
         assert r["decays"][-1] == 0.0  # norms and biases
@@ -382,7 +382,7 @@ def _odd_graph(rank: int) -> dict[str, Any]:
 
 
 def test_unused_frozen_checkpointed_and_replaced_parts() -> None:
-    """Parameters unused on some workers are averaged; frozen ones do not travel (D1, D2, D3, D5, D10)."""
+    """Parameters unused on some workers are averaged; frozen ones do not travel."""
     a, b = run(2, _odd_graph)
     assert torch.equal(a["seldom"], b["seldom"]) and torch.equal(a["frozen"], b["frozen"])
     torch.testing.assert_close(a["averaged"], (a["seen"] + b["seen"]) / 2)
@@ -397,7 +397,7 @@ def _ends_early(rank: int) -> None:
 
 
 def test_a_worker_whose_data_ends_early_is_named() -> None:
-    """No hang: the one that still waits says who ended, and when (B1, B2)."""
+    """No hang: the one that still waits says who ended, and when."""
     first, second = outcomes(2, _ends_early)
     assert second.exit_code == 0, second.error
     assert first.exit_code == 1 and "worker 1 ended after 2 steps" in first.error.lower()

@@ -91,7 +91,7 @@ def test_it_resumes_where_it_stopped_and_fine_tunes_what_it_saved(tmp_path: Path
     alone = translated([PYTHON], tmp_path / "alone", *same, "--max_steps=0")
     assert (alone["steps"], alone["tokens"], alone["seconds"]) == (0, 0, 0)
     assert alone["workers"] == 1 and alone["topology"] == "allreduce"
-    # as long as was asked for, and not as long as transformers takes by itself (B11)
+    # as long as was asked for, and not as long as transformers takes by itself
     assert alone["settings"]["generation_max_length"] == 10
     three = translated(accelerate("decentralized_aer.yaml", 3), tmp_path / "three", *same, "--topology=ring")
     messages = [(tmp_path / name / "predictions.txt").read_text() for name in ("alone", "three")]

@@ -106,7 +106,7 @@ def _two_disks(rank: int, folder: str) -> tuple[list[Tensor], list[Tensor], list
 
 
 def test_hosts_that_share_no_disk(tmp_path: Path) -> None:
-    """C1: no name of a folder is waited for that another host was to write."""
+    """No name of a folder is waited for that another host was to write."""
     for rank, (whole, again, names) in enumerate(run(4, _two_disks, str(tmp_path))):
         assert len(whole) == 5 and all(torch.equal(a, b) for a, b in zip(whole[2:], again, strict=True))
         own = [f"decentral_worker_{k}.pt" for k in (rank // 2 * 2, rank // 2 * 2 + 1)]

@@ -81,7 +81,7 @@ def stopped(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Any]]:
 
 @pytest.mark.parametrize("name", STOPS)
 def test_a_run_on_a_stream_resumes_bit_for_bit(stopped: dict[str, list[Any]], name: str) -> None:
-    """An epoch has 5 batches for each of the two workers; one that had ended takes no further step (J3)."""
+    """An epoch has 5 batches for each of the two workers; one that had ended takes no further step."""
     changed = STOPS[name]
     for whole, ended, again in stopped[name]:
         assert len(whole) == changed["max_steps"] + 1
@@ -113,8 +113,7 @@ def _read(rank: int, folder: str, shards: int, dispatch: bool, steps: int) -> li
 def test_no_row_is_lost_where_shards_are_no_multiple_of_the_workers(
     tmp_path: Path, shards: int, workers: int, steps: int
 ) -> None:
-    """The last step of an epoch has two rows, and is filled up to one row for each worker or to a full batch
-    (J4)."""
+    """The last step of an epoch has two rows, and is filled up to a row for each worker or a full batch."""
     cases = {dispatch: (str(tmp_path), shards, dispatch, steps) for dispatch in (False, True)}
     for dispatch, results in run_cases(workers, _read, cases).items():
         rows = [token for item in results for token in item]

@@ -157,7 +157,7 @@ def _counted(rank: int, folder: str) -> list[Any]:
 
 
 def test_every_row_is_predicted_once_and_in_order(tmp_path: Path) -> None:
-    """Also where outputs are nested, and where there are more workers than rows (B9)."""
+    """Also where outputs are nested, and where there are more workers than rows."""
     results = run(5, _counted, str(tmp_path))
     expected = [Rows(rows).ids[:, 0].tolist() for rows in (1, 7, 26)]
     assert results == [expected] * 5
