@@ -37,7 +37,10 @@ class LowBitQuantizer:
         places = 2 ** torch.arange(0, 8, bits, device=device)
         self._places = places.float()
         self._top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
-        self._levels = (torch.arange(256, device=device)[:, None] // places % 2**bits).float() - self._top
+        doubled = torch.arange(256, device=device)[:, None] // places % 2**bits * 2 - (2**bits - 1)
+        # All levels of a byte in one integer, which a CPU looks up four times as fast as a row of floats.
+        self._doubled_levels = doubled.to(torch.int8).view(torch.int64 if bits == 1 else torch.int32)[:, 0]
+        self._half = self._places[0] / 2
         draw = torch.Generator().manual_seed(0)
         self._sketch = torch.randn(rank, height, generator=draw, dtype=torch.float32, device="cpu").to(device)
 
@@ -62,19 +65,31 @@ class LowBitQuantizer:
         """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
         ``weight``.
         """
-        lines = sum(self._sides)
-        _, exponents, factors, words = message.tensor_split([k * lines for k in (2, 3, 3 + self._rank)], 1)
-        factors = factors.view(torch.int8).view(-1, self._rank, lines)
-        with without_autocast(message):
-            tiles = torch.bmm(*self._dequantize_factors(exponents[:, None], factors))
-        rows, columns = self._split_row_and_column_parts(self.view_scales(message)[:, None].float())
-        levels = self._levels.index_select(0, words.int().flatten()).view_as(tiles)
-        tiles.addcmul_(levels.mul_(rows), columns)
+        tiles = self._decode(*self._unpack(message, 1.0))
         return tiles if weight == 1 else tiles.mul_(weight)
 
     def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
         """Return the mean of the tiles in two messages, bitwise equal on every device."""
-        return self.decode(first).add_(self.decode(second)).mul_(0.5)
+        fields, count = self._unpack(torch.cat([first, second]), 0.5), len(first)
+        mean = self._decode(*(field[:count] for field in fields))
+        # In halves, so that the second message needs no more memory than the first.
+        for half, *others in zip(mean.chunk(2), *(field[count:].chunk(2) for field in fields), strict=True):
+            half.add_(self._decode(*others))
+        return mean
+
+    def _unpack(self, message: Tensor, power_of_two: float) -> tuple[Tensor, ...]:
+        """Return the arguments of :meth:`_decode` for a multiple of a message."""
+        lines = sum(self._sides)
+        _, exponents, factors, words = message.tensor_split([k * lines for k in (2, 3, 3 + self._rank)], 1)
+        factors = factors.view(torch.int8).view(-1, self._rank, lines)
+        left, right = self._dequantize_factors(exponents[:, None], factors)
+        rows, columns = self._split_row_and_column_parts(self.view_scales(message)[:, None].float())
+        return left, right.mul_(power_of_two), rows.mul_(power_of_two / 2), columns, words
+
+    def _decode(self, left: Tensor, right: Tensor, rows: Tensor, columns: Tensor, words: Tensor) -> Tensor:
+        levels = self._doubled_levels.index_select(0, words.int().flatten()).view(torch.int8).float()
+        levels = levels.view(-1, *self._sides).mul_(rows)
+        return multiply_factors(left, right).addcmul_(levels, columns)
 
     def view_scales(self, message: Tensor) -> Tensor:
         """Return a view of the row and column quantization scales in a message,
@@ -113,7 +128,7 @@ class LowBitQuantizer:
         sent_columns = torch.threshold(columns, step * SMALLEST_COLUMN, 0.0)
         scales = torch.cat([sent_rows, sent_columns], 2).bfloat16()
         if self._bits == 1:
-            levels = torch.copysign(self._levels[0, 0], tiles, out=scratch)
+            levels = torch.copysign(self._half, tiles, out=scratch)
         else:
             levels = torch.div(tiles, rows, out=scratch).div_(columns)
             levels.floor_().add_(0.5).clamp_(-self._top, self._top)
@@ -171,8 +186,16 @@ def orthonormalize(rows: Tensor) -> Tensor:
     rows = rows.double()
     gram = rows @ rows.mT
     gram.diagonal(dim1=1, dim2=2).mul_(1 + 1e-10).add_(1e-30)
-    rows = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L, rows, upper=False)
-    return rows.float()
+    # Transposed, since LAPACK stores columns: neither the rows nor the result are rearranged then.
+    rows = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L.mT, rows.mT, upper=True, left=False)
+    return rows.mT.float()
+
+
+def multiply_factors(left: Tensor, right: Tensor) -> Tensor:
+    """Return the float32 tiles ``left @ right``."""
+    tiles = left.new_empty(*left.shape[:2], right.shape[2])
+    # MKL writes in strides, which is slow unless zeroing has brought the memory into the cache.
+    return tiles.zero_().baddbmm_(left, right) if tiles.is_cpu else torch.bmm(left, right, out=tiles)
 
 
 def to_exponents(powers: Tensor) -> Tensor:
