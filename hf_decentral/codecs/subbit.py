@@ -33,7 +33,9 @@ _LARGEST_TILE, _SMALLEST_CHUNK = 1 << 25, 1 << 21  # elements; factors weigh les
 _LOWEST_RANK, _HIGHEST_RANK = 4, 16
 _BITS_PER_SIGN = 4  # the rank grows until a message is this many times as large as its signs
 _LARGEST_FACTOR = 7
-_ITERATIONS = 2
+# The first of two iterations reads only every fourth row, if that leaves enough of them. On real gradients
+# this enlarges the residual by less than 1 %, and leaving that iteration out by 10 %.
+_LARGEST_STRIDE, _ROWS_PER_RANK = 4, 16
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
 _SMALLEST_ROW, _SMALLEST_COLUMN = 2.0**-80, 2.0**-40
 _RIDGE = 1e-3  # of the leading direction; rounding can make weaker ones linearly dependent
@@ -52,8 +54,8 @@ class SubBitFormat(TileFormat):
     takes_turn = True
 
     def scale_chunk_size(self, size: int) -> int:
-        """Enlarge the chunks as ``int1`` does, and so that a CPU's can hold large tiles."""
-        return max(LowBitFormat(1).scale_chunk_size(size), _SMALLEST_CHUNK)
+        """Enlarge the chunks a little to save kernels, and so that a CPU's can hold large tiles."""
+        return max(size * 4 // 3, _SMALLEST_CHUNK)
 
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
         """Choose the highest rank that fits the period; thin matrices take 4 bits, as in ``int1``."""
@@ -109,6 +111,7 @@ class SubBitQuantizer:
     def __init__(self, period: int, rank: int, height: int, width: int, device: torch.device) -> None:
         self._period, self._rank, self._height, self._width = min(period, height), rank, height, width
         self._fields = _count_field_bytes(period, rank, height, width)
+        self._first_stride = min(max(height // (_ROWS_PER_RANK * rank), 1), _LARGEST_STRIDE)
         self._rows = torch.arange(0, height, self._period, device=device)
         places, words = 2 ** torch.arange(8, device=device), torch.arange(256, device=device)[:, None]
         self._places = places.float()
@@ -155,8 +158,7 @@ class SubBitQuantizer:
         _, _, columns, signs, units, words, _ = torch.split(message, self._fields, 1)
         factors = self._integers.index_select(0, words.int().flatten()).view(len(message), self._rank, -1)
         left, right = factors.mul_(low_bit.from_exponents(units)[:, None]).tensor_split([self._height], 2)
-        with low_bit.without_autocast(message):
-            tiles = torch.bmm(left.mT, right * power_of_two)
+        tiles = low_bit.multiply_factors(left.mT, right * power_of_two)
         sent = self._signs.index_select(0, signs.int().flatten()).view(len(message), -1, self._width)
         sent.mul_(self.view_scales(message).float()[:, :, None])
         sent.mul_(low_bit.from_exponents(columns)[:, None])
@@ -169,10 +171,12 @@ class SubBitQuantizer:
         # Rows and columns count as if they had one size. Scaling the factors saves passes over the tiles.
         rows, columns = low_bit.fit_row_column_scales(rest, scratch)
         weights = used / rows.mT
-        right = basis + self._noise
-        for _ in range(_ITERATIONS):
-            left = low_bit.orthonormalize((right.div_(columns) @ rest.mT).mul_(weights))
-            right = (left.mul_(weights) @ rest).div_(columns)
+        right = basis
+        for stride in self._first_stride, 1:
+            sample, sample_weights = rest[:, ::stride], weights[:, :, ::stride]
+            left = right.add(self._noise).div_(columns) @ sample.mT
+            left = low_bit.orthonormalize(left.mul_(sample_weights))
+            right = (left.mul_(sample_weights) @ sample).div_(columns)
         basis.copy_(low_bit.orthonormalize(right))
         # Each factor takes the root of a direction's strength, so both round strong directions most finely.
         roots = right.mul_(basis).sum(2, keepdim=True).abs_().sqrt_()

@@ -8,6 +8,7 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
 
+from hf_decentral.codecs import subbit
 from hf_decentral.codecs.formats import build_format
 from hf_decentral.codecs.link_choice import LinkChooser
 from hf_decentral.codecs.subbit import SubBitFormat
@@ -31,7 +32,7 @@ class Sender:
         return self.codec.decode(self.message)[0]
 
 
-def oracle(x, basis, first):
+def oracle(x, basis, first, stride):
     """Return a tile after quantization and the next basis, in float64 and with Householder's QR."""
 
     def moduli(x):
@@ -48,8 +49,9 @@ def oracle(x, basis, first):
 
     rows, columns = moduli(x)
     even = x / rows / columns
-    start = basis + noise(0, RANK, WIDTH).double().T / 10 / WIDTH**0.5
-    basis, strengths = qr(even.T @ qr(even @ even.T @ even @ start)[0])
+    for sample in even[::stride], even:
+        basis = sample.T @ qr(sample @ (basis + noise(0, RANK, WIDTH).double().T / 10 / WIDTH**0.5))[0]
+    basis, strengths = qr(basis)
     right = rounded(basis * strengths.sqrt() * columns.T)
     gram = (right.T / columns**2) @ right
     left = x / columns**2 @ right @ (gram + gram.max() / 1000 * torch.eye(RANK)).inverse()
@@ -59,12 +61,14 @@ def oracle(x, basis, first):
     return sent, basis
 
 
-def test_it_follows_the_float64_oracle():
+@pytest.mark.parametrize("stride", [1, 4])
+def test_it_follows_the_float64_oracle(stride, monkeypatch):
+    monkeypatch.setattr(subbit, "_ROWS_PER_RANK", HEIGHT // RANK // stride)
     send, basis = Sender(), 0
     for seed, first in enumerate((0, 1, 2, 3, 1, 2), 10):
         x = noise(seed) * torch.logspace(-3, 3, HEIGHT)[:, None]
         total = x.double() + send.residual[0]
-        expected, basis = oracle(total, basis, first)
+        expected, basis = oracle(total, basis, first, stride)
         decoded = send(x).double()
         # A scale or factor on the border between two values may round the other way, and changes its row.
         assert decoded.isclose(expected, rtol=1e-6, atol=0).all(1).sum() >= HEIGHT - 1
@@ -98,6 +102,14 @@ def test_small_rows_and_columns_arrive_and_frozen_ones_stay_zero():
     sent = torch.stack([send(x) for _ in range(16 * K)])
     assert not sent[:, 3].any() and not sent[:, :, 5].any()
     assert all(((sent.mean(0) - x).norm(dim=axis) <= 0.2 * x.norm(dim=axis)).all() for axis in (0, 1))
+
+
+@pytest.mark.parametrize("used", [[1], [1, 2, 3], [1, 2, 4]])
+def test_an_embedding_s_few_rows_arrive_though_the_first_iteration_skips_them(used, monkeypatch):
+    monkeypatch.setattr(subbit, "_ROWS_PER_RANK", 1)
+    x = torch.zeros(HEIGHT, WIDTH)
+    x[used] = noise(1)[used]
+    assert (Sender()(x) - x).norm() < 0.2 * x.norm()
 
 
 def test_an_unused_tile_sends_zeros_and_remembers_a_spike():
