@@ -252,9 +252,8 @@ def init_worker_context(settings: WorkloadSettings) -> WorkerContext:
         )
     machine = workers if started else local
     device = _CPU
-    if (
-        torch.cuda.is_available() and torch.cuda.device_count() >= machine
-    ):  # every worker can have its own GPU
+    # Use GPUs only if every worker can have its own.
+    if torch.cuda.is_available() and torch.cuda.device_count() >= machine:
         device = torch.device("cuda", worker if started else int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
     else:
