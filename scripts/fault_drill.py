@@ -2,8 +2,22 @@
 
     python scripts/fault_drill.py --hosts 3 --kill 0@10 --steps 30 --json drill.json
     python scripts/fault_drill.py --topology ring --stop 1@5 --join 1@15
+    python scripts/fault_drill.py --hosts 4 --kill 3@3 donor@5 --join 3@6
 
 Faults may be repeated. The exit status is 1 if a host failed by itself or no host finished.
+
+Steps mostly sleep, and hosts restart with their imports done. A --join happens early if no step completes for
+comm_timeout + 8 seconds. The JSON holds:
+
+    finished            slot, validation loss, steps and weight checksum of each host that finished
+    step_seconds        the median step
+    recovery_seconds    the longest time beyond that median, from the first fault on
+    lost_seconds        the total of those times
+    repeated_steps      steps that a host began twice
+    replicas_equal      whether weights, moments and learning rate were equal on all hosts at every step
+    equivalent_steps    steps in which an undisturbed run reads as many tokens
+    usage               memory, threads and open files of the last host, for each quarter of the run
+    events              faults and changes of the group, with their times
 """
 
 from __future__ import annotations
