@@ -3,6 +3,8 @@
     python scripts/compare_stragglers.py
 
 Every cell gets the same search over learning rate and momentum, and is then measured on other seeds.
+Periods and server arguments are not tuned. The task is short and communication is nearly free, so local steps
+gain nothing; and the shards are random, so the slow worker's data is hardly missed.
 """
 
 from __future__ import annotations

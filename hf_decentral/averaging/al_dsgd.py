@@ -5,6 +5,9 @@ pulls change the workers' mean, and a leader sends its parameters once more to e
 
 The paper also cycles through several graphs and gives leaders a larger mixing weight; here that is left to
 the topology.
+
+The plugin and the Trainer take the loss from ``backward``. One noisy loss decides who leads, and on unequal
+data it says little about the global loss.
 """
 
 from __future__ import annotations

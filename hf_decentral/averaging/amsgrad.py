@@ -1,6 +1,9 @@
 """Decentralized AMSGrad, whose second moments are averaged across the workers.
 
 If each worker scaled its steps by its own second moment, they could agree on a point that is not an optimum.
+
+The largest second moment never decays and has no bias correction, so one large early gradient shrinks all
+later steps: warm the rate up. Clipping acts on the gradient, and SGD's weight decay on the step, as in AdamW.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Local steps with a pull towards a mean that all workers share, which may arrive late."""
+"""Local steps with a pull towards a mean that all workers share, which may arrive late.
+
+The pull discards a part of the steps that were taken while the mean was in flight.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,10 @@ def blend(fragments: int, keep: float) -> Averaging:
     """Return an averaging method that averages one slice (fragment) of the parameters per round, and blends
     the result into the local values: ``x <- keep x + (1 - keep) average(sent)``.
 
+    With one fragment and a delay this is DaSGD (arXiv 2006.00441, from its abstract). With ``keep=0`` it has
+    the even traffic of DreamDDP (arXiv 2502.11058, from the authors' code). But ``bucket_mb`` decides what a
+    fragment holds, not a profiled schedule of layers, and the exchange does not overlap with backward.
+
     Args:
         fragments: number of equal parts of each bucket, which are averaged in turn.
         keep: weight of the worker's current parameters when the average arrives.
@@ -47,6 +54,9 @@ def pullback(alpha: float, beta: float) -> Averaging:
     ``x`` towards a shared model ``z`` (the anchor) that follows their mean with momentum ``v``.
 
     ``v <- beta v + mean(sent) - z;  z += v;  x += alpha (z - x)``
+
+    The rule follows the authors' code, except that the first pull waits for the first mean, and ``v`` is not
+    rescaled when the learning rate changes.
 
     Args:
         alpha: strength of the pull.
@@ -72,8 +82,9 @@ def palsgd(eta: float, rate: float, momentum: float) -> Averaging:
     """Return the averaging method PALSGD: DiLoCo that also pulls the parameters ``x`` towards the last
     synchronized model (the anchor) after every step, by ``x += lr eta (anchor - x)``.
 
-    The paper (arXiv 2504.18454) replaces randomly chosen steps by a pull; this applies the expected pull in
-    every step.
+    The paper (arXiv 2504.18454) warms up with All-Reduce and then replaces random steps by a pull. This
+    applies the expected pull of the authors' code in every step, and differs noticeably from DiLoCo only
+    where ``lr * eta * period`` nears 1, far above the defaults.
 
     Args:
         eta: strength of the pull.

@@ -3,6 +3,17 @@
 A method is a generator over one bucket: it yields what to send, receives the result, and returns the new
 parameters. The exchange between its first ``yield`` and its end overlaps with compute. :func:`plain` is the
 shortest example.
+
+The orders, with the gradient ``g`` and the mixing matrix ``M``::
+
+    atc    x <- M (x - lr g(x))
+    cta    y = M x;  x <- y - lr g(y)
+    awc    x <- M x - lr g(x)
+
+ATC and CTA are one sequence, observed after or before the average. On a curvature ``h`` they are stable for
+``lr h < 2``, but AWC only for ``lr h < 1 + l``, where ``l`` is the smallest eigenvalue of ``M``. An exchange
+that overlaps with ``p`` local steps needs ``(1 - lr h)^p > -l``, which is why ``oldsgd`` makes its topology
+``lazy``. Exact means of pairs or of all workers do not need that.
 """
 
 from __future__ import annotations
@@ -90,6 +101,12 @@ _DEFAULT_CHECK = combine_plan_checks()
 
 def plain(x: Tensor, round: Round, state: State) -> Exchange:
     """Average the parameters, ``x_i <- sum_j w_ij x_j`` (D-PSGD: Lian et al. 2017, arXiv 1705.09056).
+
+    On unequal data the workers settle at a distance from the optimum that is proportional to the learning
+    rate; ``gradient_tracking`` and ``d2`` remove that bias. Local steps between the rounds add to it.
+
+    A late average replaces what was sent, and keeps the steps taken meanwhile. Under plain SGD the workers'
+    mean is then the model of a parameter server, as ``od_sgd`` and ``lasgd`` assume; under Adam it is not.
 
     Args:
         x: ``[W, P]``, one row for each worker of this process.

@@ -2,6 +2,9 @@
 
 Both methods move ``x_i`` by ``gamma sum_j w_ij (C_j - C_i)``, where ``C_j`` is what worker ``j``'s neighbours
 decode. These moves sum to zero whatever the compression error, so the workers' mean is kept.
+
+Each bucket is encoded separately, so results depend slightly on ``bucket_mb``, except in 16 bits and with
+``low_rank``. An All-Reduce cannot sum the messages: on ``complete`` each worker sends its own to all others.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ def deepsqueeze(codec: Codec, gamma: float = 1.0) -> Averaging:
 
     ``v = x + d;  d <- v - C(v);  x_i <- x_i + gamma (sum_j w_ij C_j - C_i)``
 
-    Use it with accurate codecs only, since each round adds its compression error to the parameters.
+    Use it with accurate codecs only, since each round adds its compression error to the parameters. Unlike
+    :func:`choco` it keeps a single vector, and works with rounds that never repeat.
 
     Args:
         gamma: consensus step size; 1 for accurate codecs, smaller for coarser ones.
@@ -78,7 +82,7 @@ def choco(codec: Codec, gamma: float) -> Averaging:
     parameter-sized vectors for each round of the topology's period.
 
     Args:
-        gamma: consensus step size; 1 for exact codecs, smaller for coarser ones.
+        gamma: consensus step size; 1 for exact codecs. Coarser ones diverge unless it is smaller.
     """
     check_fraction_in_range(_GAMMA_ADVICE, gamma=gamma)
 

@@ -1,4 +1,8 @@
-"""Delay compensation: correct a gradient for the average that arrived after it was computed."""
+"""Delay compensation: correct a gradient for the average that arrived after it was computed.
+
+The squared gradient stands for the curvature. That is a poor estimate near the optimum, where gradients are
+small and noisy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""DecentLaM: heavy-ball momentum of the local step plus the averaging, so that momentum adds no bias."""
+"""DecentLaM: heavy-ball momentum of the local step plus the averaging, so that momentum adds no bias.
+
+The averaging enters the momentum divided by the learning rate, so a change of the rate rescales it.
+"""
 
 from __future__ import annotations
 

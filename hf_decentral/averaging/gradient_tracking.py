@@ -24,6 +24,9 @@ def gradient_tracking() -> Averaging:
     1607.03218) with ``lr y = -(u + c)``. That holds for a changing rate too, since ``c`` is kept in units of
     the gradient. With a constant rate it reaches the exact optimum for any data split and any rounds; the
     correction also acts in idle rounds. Each message holds two vectors.
+
+    The noise of a batch enters twice, so early in training and on equal data a plain average does better.
+    After a lost message the corrections no longer sum to 0.
     """
     prepare = make_zero_state_initializer("correction", copy_parameters=True)
     return Averaging(

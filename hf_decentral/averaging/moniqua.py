@@ -34,7 +34,7 @@ def moniqua(bits: float, bound: float) -> Averaging:
 
     Args:
         bits: 8 or 4.
-        bound: about four times the largest difference between neighbours.
+        bound: about four times the largest difference between neighbours. A larger one rounds more coarsely.
 
     Raises:
         SettingsError: ``bits`` is not 8 or 4, or ``bound`` is not positive.

@@ -64,6 +64,8 @@ def slowmo(beta: float, alpha: float) -> Averaging:
     ``u <- beta u + (anchor - mean) / lr;  anchor <- anchor - alpha lr u``. With ``beta = 0, alpha = 1`` it is
     local SGD.
 
+    Much momentum with a long period overshoots. The authors' code has a round in every 48th step.
+
     Args:
         beta: momentum, 0 or more and below 1.
         alpha: outer learning rate.
@@ -97,6 +99,12 @@ def diloco(rate: float, momentum: float, codec: Codec | None = None) -> Averagin
     """Return the averaging method DiLoCo (Douillard et al. 2023, arXiv 2311.08105): an outer Nesterov step
     whose gradient is the last synchronized model (the anchor) minus the workers' mean.
 
+    ``D = anchor - mean;  u <- momentum u + D;  anchor -= rate (D + momentum u);  x <- anchor``
+
+    Long runs take periods of hundreds of steps. The loss suffers from many workers, and from long periods
+    early in training. A compressed message goes to each other worker, so ``int4`` divides the bytes of ``n``
+    workers by ``15 / n``, and saves nothing from 16 on.
+
     Args:
         rate: outer learning rate.
         momentum: outer Nesterov momentum.
@@ -119,6 +127,9 @@ def sparseloco(density: float, rate: float, decay: float) -> Averaging:
     compressor ``C`` replaces outer momentum.
 
     ``e_i <- decay e_i + anchor - x_i;  q_i = C(e_i);  e_i -= q_i;  anchor -= rate mean q``
+
+    The 2-bit quantizer and the encoding of indices are not the paper's; see :class:`BlockTopK`. By default a
+    round sends 0.29 bits per parameter to each other worker. It moves few parameters, so runs must be long.
 
     Args:
         density: fraction of each 64 x 64 block that ``C`` keeps, in 2 bits per element.
@@ -147,6 +158,9 @@ def noloco(rate: float, momentum: float) -> Averaging:
     ``m <- mu m + rate (sum_j w_ij x_j - anchor_i);  anchor <- anchor + m``. The paper sends the anchor and
     the local update separately. Here both have the same learning rate, so only their sum, the parameters
     ``x``, is sent.
+
+    The workers never share one model, so evaluate their mean. Long periods and unequal data let the anchors
+    drift. The authors' code has a round in every 50th step.
 
     Args:
         rate: outer learning rate.
@@ -178,6 +192,9 @@ def streaming_diloco(
     The new anchor is mixed with the worker's current parameters: ``(1 - alpha) anchor + alpha x``. Each
     parameter bucket is cut into equal fragments. A fragment's average is applied ``delay`` steps (an argument
     of ``decentralize``) after it was sent.
+
+    The paper's fragments are sets of layers; here ``bucket_mb`` decides what they hold. ``int4`` sends
+    integers with error feedback, where the paper has 4-bit floats.
 
     Args:
         fragments: number of parts, which are synchronized in turn.

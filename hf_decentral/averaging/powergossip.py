@@ -1,4 +1,8 @@
-"""PowerGossip: neighbours exchange a low-rank approximation of their difference, found by power iteration."""
+"""PowerGossip: neighbours exchange a low-rank approximation of their difference, found by power iteration.
+
+Bytes grow with the sides of a matrix instead of its area, but a round waits for two latencies per neighbour.
+Differences that spread over many directions shrink slowly, unless the rank is raised.
+"""
 
 from __future__ import annotations
 

@@ -26,6 +26,9 @@ def push_sum() -> Averaging:
 
     Before mixing, the optimizer's change of ``x_i`` is added to ``n_i``, only once even if the round is
     restarted.
+
+    ``topology.custom(matrix, push=True)`` takes such weights. A worker that sends more than it receives gets
+    a weight near zero, and a noisy ratio. The weight of a lost message is never recovered.
     """
     return Averaging(
         _run_push_sum_round,

@@ -22,6 +22,10 @@ def quantimed(bits: int, epsilon: float) -> Averaging:
 
     ``x_i += epsilon sum_{j != i} w_ij (Q(x_j) - x_i)``
 
+    The rule follows the paper's abstract; its deadline exists only in the simulator. The rounding noise adds
+    up, so prefer ``int8`` for training. Scales and random numbers belong to a bucket, and thus depend on
+    ``bucket_mb``. Parameters must be finite: keep a mask of ``-inf`` in a buffer.
+
     Args:
         bits: 8 or 4. ``Q`` is unbiased, so the mean of the workers is kept in expectation.
         epsilon: consensus step size; a smaller one lets in less rounding noise.

@@ -1,4 +1,11 @@
-"""Quasi-global momentum and Adam, whose moments follow the averaged update instead of local gradients."""
+"""Quasi-global momentum and Adam, whose moments follow the averaged update instead of local gradients.
+
+They are for unequal data, where local moments would carry each worker off in its own direction.
+
+QG-DAdam normalizes the update, and so needs care. Let the rate fall to zero, or the workers never settle.
+Clip gradients, since a norm far above 1 drowns the moments. Warm the rate up, since the first steps are ten
+times as long as Adam's. SGD's weight decay acts as in AdamW.
+"""
 
 from __future__ import annotations
 

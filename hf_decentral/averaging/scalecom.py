@@ -1,4 +1,8 @@
-"""ScaleCom: sparse updates at indices that a rotating leader chooses, so that their sum stays sparse."""
+"""ScaleCom: sparse updates at indices that a rotating leader chooses, so that their sum stays sparse.
+
+It relies on similar updates: on unequal data the leader's choice says little about the others, whose
+residuals then wait long. Indices are chosen in each bucket, so they depend on ``bucket_mb``.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Methods with two iterates: the model holds the one at which gradients are taken, the state the other.
 
 ``u`` is the update of the local optimizer, ``-lr g`` for SGD.
+
+Parameters in half precision are sent in float32. The rule of ``anytime`` follows a third party's summary, and
+the other two follow their papers' abstracts; the default betas of ``dadam3`` are not from its paper.
 """
 
 from __future__ import annotations
@@ -66,6 +69,8 @@ def anytime(power: float) -> Averaging:
 
     ``w += a_t u;  x += (w - x) a_t / (a_1 + ... + a_t)``, then both are averaged. The state is ``w - x``.
 
+    It is meant for convex losses. The steps of ``w`` grow with ``t``, so longer runs need a smaller rate.
+
     Args:
         power: the exponent in ``a_t = t^power``, the weight of step ``t`` in the running mean.
     """
@@ -95,6 +100,8 @@ def optimistic() -> Averaging:
     computed at ``x``, one optimizer update ``u`` ahead of the iterate ``y`` that the matrix ``M`` mixes.
 
     ``y <- M (y + u);  x <- y + u``
+
+    On a bilinear game this converges where descent-ascent spirals outwards; see scripts/examples/gan.py.
     """
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:

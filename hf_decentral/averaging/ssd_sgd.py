@@ -32,6 +32,9 @@ def ssd_sgd(b: float) -> Averaging:
     The extrapolation is subtracted from what is sent, so only true gradients move the average, like the model
     on the paper's parameter server.
 
+    The rule follows the authors' code without warm-up and momentum, and sends a period's gradients as one
+    sum. The extrapolation grows by ``1 + lr b`` in each step, so keep ``lr * b * period`` well below 1.
+
     Args:
         b: weight of the extrapolation.
     """

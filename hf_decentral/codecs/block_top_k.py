@@ -1,4 +1,9 @@
-"""Top-k of each 64 x 64 block, with two bits per value and Elias-Fano encoded indices."""
+"""Top-k of each 64 x 64 block, with two bits per value and Elias-Fano encoded indices.
+
+A value is a sign and one of its block's two magnitudes: the means of the kept magnitudes below and above
+their average. Vectors and thin matrices have longer blocks of up to 4,096 elements, and under FSDP2 each
+shard has its own blocks.
+"""
 
 from __future__ import annotations
 

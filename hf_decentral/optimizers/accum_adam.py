@@ -40,8 +40,8 @@ class AccumAdam(Optimizer):
         weight_decay: L2 penalty, added to the gradient.
         accum: steps in a window, at least 1. With 1 this is ``torch.optim.Adam``.
         horizon: the unit in which the moments decay. With ``"windows"``, as published, they decay once per
-            window and so average over ``accum`` times as many steps as in Adam; that suits long runs.
-            ``"steps"`` raises the betas to the power ``accum`` to match Adam; that suits short runs.
+            window and so average over ``accum`` times as many steps as in Adam.
+            ``"steps"`` raises the betas to the power ``accum`` to match Adam.
         foreach: update all tensors with few kernels; None leaves the choice to torch (yes on GPUs).
 
     State of each parameter: ``step``, ``exp_avg``, ``exp_avg_sq`` and ``accum_grad`` (the window's mean so

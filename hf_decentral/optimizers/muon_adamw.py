@@ -1,4 +1,9 @@
-"""Muon for a whole model: matrices by Muon, everything else by AdamW, in one torch optimizer."""
+"""Muon for a whole model: matrices by Muon, everything else by AdamW, in one torch optimizer.
+
+Muon steps along the orthogonalized momentum, which does not commute with averaging. Under gossip on unequal
+data a bias therefore remains, however small the noise. Averaging the momentum too would remove it, at twice
+the bytes (arXiv 2510.01377).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A deadline on the compute time of a step, as in QuanTimed-DSGD (arXiv 1907.10595)."""
+"""A deadline on the compute time of a step, as in QuanTimed-DSGD (arXiv 1907.10595).
+
+A slow worker steps with the mean gradient of the ``floor(batch * deadline / its time)`` samples that it has
+finished, or with 0. A fast one takes no more than its batch. The training loss and the check for NaN use the
+whole batch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Measure how the workers' disagreement affects their mean; see docs/algorithms/spread.md."""
+"""Measure how the workers' disagreement affects their mean.
+
+The mean of D-PSGD follows the gradient of the loss smoothed by noise with the workers' covariance, up to
+third powers of their spread (arXiv 2306.02913, from the authors' poster). Here the loss is smoothed over the
+workers and their mirror images, which have the first three moments of that Gaussian and need no sampling.
+
+The effective learning rate follows the abstract of arXiv 2112.01433. It describes the mean's step under plain
+synchronous SGD; for other algorithms it only compares gradients.
+
+A measurement costs five gradients per worker, and does not change the training.
+"""
 
 from __future__ import annotations
 

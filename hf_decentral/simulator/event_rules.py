@@ -1,4 +1,9 @@
-"""Asynchronous algorithms as rules for gradient and message events; see docs/algorithms/own_pace.md."""
+"""Asynchronous algorithms as rules for gradient and message events.
+
+On unequal data, SwarmSGD and the servers weigh a worker's data by its number of steps. ADSGD does not, and in
+LayUp a slow worker gathers push-sum weight, which about cancels that bias. At one learning rate those two
+move the mean further per gradient than D-PSGD, so tune each method before comparing them.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +29,10 @@ class AsyncMessagingAlgorithm(PairwiseGossipSimulator):
     """Base class of simulated asynchronous algorithms whose workers send one-way messages.
 
     A message holds its tensors by reference, so neither sender nor receiver may modify them.
+
+    Messages queue on the sending host's uplink and the receiving host's downlink, and a step cannot end
+    before those of the previous one have arrived. Messages to a dead worker are dropped. Checkpoints hold
+    those in flight, so resuming is exact.
     """
 
     # The attributes of a subclass to checkpoint; their names are stored as keys.
@@ -121,6 +130,10 @@ class AsyncMessagingAlgorithm(PairwiseGossipSimulator):
 class SwarmSGD(AsyncMessagingAlgorithm):
     """Non-blocking SwarmSGD: a worker accumulates local steps privately, while other workers may average with
     a published copy of its parameters.
+
+    After ``period`` steps it averages its copy with a random neighbour's, and adds the steps to its own. The
+    copies are evaluated, and a period of 1 gives AD-PSGD. The rule follows a third party's code, without
+    quantization.
     """
 
     saved_attributes = ("_start", "_delta")
@@ -156,6 +169,10 @@ class SwarmSGD(AsyncMessagingAlgorithm):
 class LatestNeighbourModelGossip(AsyncMessagingAlgorithm):
     """Asynchronous decentralized SGD (ADSGD): a worker averages with the newest model received from each
     neighbour, takes a step, and sends the result to its neighbours.
+
+    ``x_i <- w_ii x_i + sum_j w_ij newest_ij - lr g_i``, where ``w`` is the mean of the topology's rounds.
+    With exact gradients its fixed point is that of synchronous gossip, whatever the speeds. The rule follows
+    a review of the paper.
     """
 
     saved_attributes = ("_newest",)
@@ -194,6 +211,11 @@ class LatestNeighbourModelGossip(AsyncMessagingAlgorithm):
 class LayerwisePushGossip(AsyncMessagingAlgorithm):
     """Layer-wise asynchronous gossip, modelled on the LayUp algorithm: each layer is updated right after its
     backward pass and sent to a random neighbour.
+
+    The sender halves the layer's weight ``w_i``, and the receiver sets
+    ``x_j <- (w_j x_j + w_i x_i) / (w_j + w_i);  w_j += w_i``. A layer is a module with parameters, and takes
+    a share of backward by its size. Gradients are taken at the parameters of the step's start. The rule
+    follows the paper's abstract.
     """
 
     saved_attributes = ("_weights",)
@@ -242,6 +264,13 @@ class LayerwisePushGossip(AsyncMessagingAlgorithm):
 class ParameterServer(AsyncMessagingAlgorithm):
     """An asynchronous parameter server, modelled on lock-free DPSGD. It applies the workers' updates once a
     set number of them, the quorum, have arrived.
+
+    Under ``server(QUORUM, RATE, THREADS)`` each of ``n`` workers fetches the model ``z``, and sends the sum
+    of ``period`` steps. The server sets ``z += RATE / n * sum(updates)``, and replies to their senders. It
+    has a host and link of its own, and ``z`` is evaluated. ``server(n, 1, 1)`` is local SGD.
+
+    The rule follows the paper's abstract. Threads save no time here: they only make each gradient miss the
+    worker's last ``THREADS - 1`` steps.
     """
 
     saved_attributes = ("model", "_fetched", "_recent", "_waiting", "_version")
@@ -310,6 +339,9 @@ class ParameterServer(AsyncMessagingAlgorithm):
 class DecayingLRParameterServer(ParameterServer):
     """An asynchronous parameter server whose learning rate decays with time t to tolerate growing delays: as
     1/t, 1/(t log t) or 1/(t log t log log t).
+
+    Each gradient is applied as it arrives. The rule follows a third party's formalization, without its
+    projection. The simulator's own delays come from compute times and links, and do not grow.
     """
 
     def init_state(self, *arguments: Any) -> None:

@@ -6,6 +6,9 @@ by then. Pairs average in the order of their times, so that workers never wait f
 
 The exchange overlaps with the gradient computation and starts once both links are free. The pair averages
 when both have finished.
+
+Nothing bounds the age of a slow worker's gradient, so very unequal speeds need a smaller rate. Every worker
+is assumed to have its own link, which flatters pairs where workers share a host.
 """
 
 from __future__ import annotations

@@ -94,7 +94,7 @@ class MetricsPoint:
         sent_bytes: the mean number of bytes that a worker has sent so far.
         seconds: the simulated time so far; None if the run does not simulate time.
         sharpness, sam_error, effective_lr, gossip_noise: measures of how the workers' disagreement affects
-            training, recorded only with ``diagnostics=True``; see docs/algorithms/spread.md.
+            training, recorded only with ``diagnostics=True``; see :mod:`hf_decentral.simulator.diagnostics`.
     """
 
     step: int

@@ -64,6 +64,10 @@ def above(distance: float, topology: Topology) -> Topology:
     decide alike, from an estimate that is one step old: see :mod:`hf_decentral.engine.schedule`. It must be
     the outermost combinator.
 
+    The distance is in units of the parameters: try twice the ``consensus_distance`` of a run without it. Too
+    large a value costs most early in training. The estimate sends 2 kB in every step, so tiny models gain
+    nothing.
+
     Raises:
         SettingsError: ``distance`` is negative or not finite, or ``topology`` has a threshold already.
     """

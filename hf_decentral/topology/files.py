@@ -18,7 +18,10 @@ _COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?]).*")  # not a spreadsheet's #DIV/0!
 
 
 def read_topology(path: Path, workers: int | None) -> Topology:
-    """Read a topology from an edge list (``.edgelist``) or from mixing matrices (other extensions)."""
+    """Read a topology from an edge list (``.edgelist``) or from mixing matrices (other extensions).
+
+    Text may be UTF-8 or UTF-16, up to 16 MiB. A ``.csv`` has no header, and may use decimal commas.
+    """
     import numpy as np
     import torch
 

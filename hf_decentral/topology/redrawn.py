@@ -33,6 +33,8 @@ def random_ring(workers: int, hosts: Hosts = None, seed: int = 0) -> Topology:
 
     All weights are 1/3. A round multiplies the squared differences by ``(n / 3 - 1) / (n - 1)`` in
     expectation, whereas a fixed ring mixes ever more slowly as it grows. ``hosts`` is ignored.
+
+    In time every pair of machines needs a connection, and slow links are used as often as fast ones.
     """
     fixed = ring(workers)(0)
 
@@ -52,6 +54,9 @@ def random_groups(workers: int, hosts: Hosts = None, size: int = 4, seed: int = 
 
     Leftover workers enlarge some groups. The topology cycles through a few fixed random groupings, since each
     distinct group needs its own process group for All-Reduce. ``hosts`` is ignored.
+
+    A ring All-Reduce in a group waits for ``2 (size - 1)`` latencies, whatever the number ``n`` of workers. A
+    round multiplies the squared differences by ``(n / size - 1) / (n - 1)`` in expectation.
     """
     if size < 3:
         raise out_of_range_error("size", size, "3 or more", "use random_matching for pairs")

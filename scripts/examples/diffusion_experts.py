@@ -4,6 +4,7 @@
 
 Each simulated worker sees one cluster. Its expert is never sent; only the router is averaged.
 Reduced form: points on a circle, with the quadrants as clusters.
+The rule follows a third party's notes on the paper.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@
     python scripts/examples/dimat.py
 
 Four workers on a ring start from different weights. Reduced form: synthetic data and no BatchNorm.
+As in the authors' code, units are matched by the correlation of their activations.
 """
 
 from __future__ import annotations

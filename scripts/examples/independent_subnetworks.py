@@ -4,6 +4,7 @@
 
 Hidden units are repartitioned in each round, and slices are written back, not averaged.
 Reduced form: synthetic data, no biases, and workers that take turns in one process.
+The rule follows the authors' code. Layers are normalized by the batch, also in evaluation.
 """
 
 from __future__ import annotations

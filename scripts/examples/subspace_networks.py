@@ -4,6 +4,7 @@
 
 The first stage writes only to a subspace of the residual stream, so it sends coordinates in that subspace.
 Reduced form: a fixed basis, and two stages of one block in one process.
+The rule follows the authors' later code. It constrains the architecture, which this easy task does not show.
 """
 
 from __future__ import annotations

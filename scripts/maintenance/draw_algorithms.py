@@ -1,6 +1,6 @@
-"""Draw the curves of docs/algorithms: validation loss over steps and over bytes sent, from the simulator.
+"""Draw each algorithm's validation loss over steps and over bytes sent, from the simulator.
 
-    python scripts/maintenance/draw_algorithms.py                        # all pages: ten minutes on two cores
+    python scripts/maintenance/draw_algorithms.py                        # all algorithms
     python scripts/maintenance/draw_algorithms.py --only slowmo choco    # some of them
 
 Each picture has the algorithm beside D-PSGD on the same topology and beside SGD with the mean of all in every
@@ -32,7 +32,7 @@ WORKERS, TOPOLOGY, SKEW, SEED = 16, "ring", 0.1, 0
 DASHES = ("-", "--", "-.", ":")  # curves that lie upon each other stay visible
 TICKS = (0.1, 0.2, 0.3, 0.5, 1, 2, 3)
 COLOURS = 64  # of a picture's palette, which makes the files small
-CURVES = Path(__file__).resolve().parents[2] / "docs" / "algorithms" / "curves"
+CURVES = Path("runs/curves")
 
 
 class Line(NamedTuple):
@@ -45,7 +45,7 @@ class Line(NamedTuple):
 
 
 MEAN = Line("mean of all in every step", "dpsgd", "complete")
-# Pages that compare something else than one algorithm with dpsgd.
+# Pictures that compare something else than one algorithm with dpsgd.
 SPECIAL: Mapping[str, tuple[Line, ...]] = {
     "dpsgd": (
         Line("dpsgd, atc", "dpsgd"),
@@ -69,7 +69,7 @@ SPECIAL: Mapping[str, tuple[Line, ...]] = {
 
 
 def lines(name: str) -> tuple[Line, ...]:
-    """Return the curves that the plot of an algorithm's page compares."""
+    """Return the curves that an algorithm's picture compares."""
     return SPECIAL.get(name) or (Line(name, name), Line("dpsgd", "dpsgd"), MEAN)
 
 
@@ -139,17 +139,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    pages = sorted(
-        name for name in {*algorithms.names(), *SPECIAL} if (CURVES.parent / f"{name}.md").exists()
-    )
-    parser.add_argument("--only", nargs="+", choices=pages, default=pages, metavar="NAME", help="pages")
+    names = sorted({*algorithms.names(), *SPECIAL})
+    parser.add_argument("--only", nargs="+", choices=names, default=names, metavar="NAME", help="algorithms")
     parser.add_argument("--steps", type=int, default=300, help="optimizer steps of each run")
     parser.add_argument("--problem", choices=problems.names(), help="another one than the digits")
     parser.add_argument("--output-dir", type=Path, default=CURVES, help="folder of the pictures")
     arguments = parser.parse_args()
     arguments.output_dir.mkdir(parents=True, exist_ok=True)
     run = runner(problem(arguments.problem), arguments.steps)
-    for name in tqdm(arguments.only, desc="pages", unit="page"):
+    for name in tqdm(arguments.only, unit="picture"):
         draw({line.label: run(line) for line in lines(name)}, arguments.output_dir / f"{name}.png")
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import inspect
+from importlib import import_module
 
 import pytest
 import torch
@@ -14,19 +15,18 @@ from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import order_of
 
 WORKERS, STEPS = 4, 6
-PAGES = Path(__file__).resolve().parents[2] / "docs" / "algorithms"
-# What is chosen, scaled or sent in turn bucket by bucket, with the page that tells of it.
+# What is chosen, scaled or sent in turn bucket by bucket, with the module that tells of it.
 BY_BUCKET = {
-    "blend": "anchor",
-    "choco": "choco",
-    "deepsqueeze": "deepsqueeze",
-    "int4": "choco",
-    "int8": "deepsqueeze",
-    "quantimed": "deadlines",
-    "random_k": "choco",
+    "blend": "anchored",
+    "choco": "compressed",
+    "deepsqueeze": "compressed",
+    "int4": "compressed",
+    "int8": "compressed",
+    "quantimed": "quantimed",
+    "random_k": "compressed",
     "scalecom": "scalecom",
-    "streaming_diloco": "streaming_diloco",
-    "top_k": "choco",
+    "streaming_diloco": "outer",
+    "top_k": "compressed",
 }
 SHAPES = ((12, 24), (24,), (7, 40), (1,), (40, 6))
 
@@ -72,6 +72,6 @@ def test_another_size_of_buckets_is_the_same_method(method: str) -> None:
 
 
 @pytest.mark.parametrize("method", BY_BUCKET)
-def test_where_the_size_of_buckets_matters_the_page_says_so(method: str) -> None:
+def test_where_the_size_of_buckets_matters_the_module_says_so(method: str) -> None:
     assert apart(method) > 1e-7
-    assert "`bucket_mb`" in (PAGES / f"{BY_BUCKET[method]}.md").read_text(encoding="utf-8")
+    assert "`bucket_mb`" in inspect.getsource(import_module(f"hf_decentral.averaging.{BY_BUCKET[method]}"))

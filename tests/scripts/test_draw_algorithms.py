@@ -1,4 +1,4 @@
-"""The curves of the algorithms' pages can be drawn."""
+"""The curves of the algorithms can be drawn."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def draw(*words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_small_pictures_of_two_pages(tmp_path: Path):
+def test_small_pictures_of_two_algorithms(tmp_path: Path):
     pytest.importorskip("matplotlib")
     output = draw(
         "--only", "dpsgd", "slowmo", "--problem", "logistic", "--steps", "20", "--out", str(tmp_path)
@@ -36,7 +36,7 @@ def test_small_pictures_of_two_pages(tmp_path: Path):
     assert (tmp_path / "dpsgd.png").read_bytes() != (tmp_path / "slowmo.png").read_bytes()
 
 
-def test_a_page_that_is_none():
+def test_a_misspelt_name_is_refused():
     pytest.importorskip("matplotlib")
     output = draw("--only", "slomo")
     assert output.returncode == 2 and "slowmo" in output.stderr

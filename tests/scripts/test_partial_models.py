@@ -1,4 +1,4 @@
-"""Float64 oracles and short runs of the examples in docs/algorithms/partial_models.md."""
+"""Float64 oracles and short runs of the examples whose workers hold different models or parts of one."""
 
 import copy
 import runpy

@@ -1,4 +1,4 @@
-"""Oracles in float64: the rules of algorithms.md on quadratics, with matrices."""
+"""Oracles in float64: the algorithms' rules on quadratics, with matrices."""
 
 from __future__ import annotations
 
