@@ -1,6 +1,6 @@
 # Models that do not fit one GPU: 2 machines with 4 GPUs each. Every machine is one worker that shares the model among
-# its GPUs (FSDP2), and gradients travel between the machines in 4 bits. Copy this file to both, set machine_rank to
-# 0 and 1, main_process_ip to the address of machine 0, and name the layers of your model.
+# its GPUs (FSDP2), and gradients cross the network in 4 bits. Copy this file to both, and name the layers of your model.
+# Only `accelerate launch` needs machine_rank (0 and 1) and main_process_ip (the address of machine 0).
 compute_environment: LOCAL_MACHINE
 distributed_type: FSDP
 num_machines: 2

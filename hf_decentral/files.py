@@ -1,4 +1,8 @@
-"""Read configuration files, write results atomically, and size tables for their output."""
+"""Read configuration files, write results atomically, and size tables for their output.
+
+Recipes, launch files, cluster files and prices are YAML or JSON, in UTF-8, UTF-16 or UTF-32. A repeated key
+gives a warning, and its last value is used. Size, nesting and values (with aliases expanded) are limited.
+"""
 
 from __future__ import annotations
 

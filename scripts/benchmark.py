@@ -3,7 +3,7 @@
     python scripts/benchmark.py --hosts 4 --link 200mbit --step-seconds 0.6 --variants none,ddp,aer
     torchrun --nproc-per-node 4 scripts/benchmark.py --variants none,ddp,aer,complete
 
-This is the same as `hf-decentral bench`. docs/benchmark.md explains the columns.
+This is the same as `hf-decentral bench`. --help explains the columns.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ of a full pass's time does not shrink with its rows, as on a GPU that the batch 
     alone               the fastest host computes the whole batch, in a plain loop
     allreduce:speed     a DecentralizedTrainer, as TOPOLOGY[+AVERAGING]:BALANCE; gossip's adamw is AccumAdamW
     hivemind:0.5        hivemind.Optimizer on loopback, as hivemind[+delayed]:MATCHMAKING_SECONDS
+
+In the result, ratio and median_ratio compare the mean and the median step with the first variant's, and
+weight_difference is the largest difference from its final weights. idle is the share of time outside forward
+and backward. rows are each host's in the last step, and changes counts how often they changed.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Averaging would send the whole model, which a slow link cannot do before the launcher kills the run. So the
 mean is computed at load time, and only if the run does not resume each replica. Such a folder has no file
 that ``from_pretrained`` reads. Its manifest lists the files of all processes, including those on other disks.
+
+``push_to_hub``, ``--average_last`` and a subclass's ``save_model`` skip such a checkpoint, and save hooks see
+one worker's weights.
 """
 
 from __future__ import annotations

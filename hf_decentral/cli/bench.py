@@ -35,6 +35,24 @@ class BenchCommand(BenchmarkSettings):
     Reports step time, bytes sent, wait time and memory. All methods share one run, in alternating blocks.
     Without a launcher the workers are started here, on shaped network namespaces or on loopback; under
     torchrun or accelerate launch the workers of that run are measured.
+
+    Compare with ddp_tuned, since a small model hardly overlaps in DDP's default buckets. ddp_powersgd:4 sets
+    PowerSGD's rank, and post_local_sgd:8 a period. hsdp and +fsdp shard inside each host, and +whole sends
+    one bucket. decent_dp is the package of the paper's authors, from the extra "rivals". Formats below 4 bits
+    need --shapes real or scaled. Without netem, --latency uses a relay that cannot fill a fast link.
+
+    The columns, with their keys in --json:
+
+    "step, ms" (step_seconds) is the slowest worker's median over blocks; low and high are its quartiles.
+    "DDP / it" (ratio_to_ddp) is above 1 if it beats DDP. "it / compute" (ratio_to_compute) compares with the
+    variant none, and "it / limit" (ratio_to_limit) with computing or sending, whichever takes longer.
+
+    "sent, MB" (sent_bytes) is a step's traffic of the host that sends most, with framing on emulated links;
+    under NCCL only our variants count it. "waited, ms" (waited_seconds) is that of the worker that waits
+    longest. "hidden" (hidden_share) is the share of the sending time in which no worker waited.
+
+    "extra, MB" (extra_memory_bytes) is the peak memory above none, too small to see below 50 MB of
+    parameters. With --memory it is "extra / parameters" (memory_above_local).
     """
 
     def run(self) -> None:

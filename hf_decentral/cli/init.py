@@ -11,7 +11,7 @@ from hf_decentral.config.options import option
 from hf_decentral.experiments.bundled import copy_bundled_files
 from hf_decentral.files import write_json
 
-_TWO_MACHINES = "hf-decentral launch --machines 2 scripts/examples/train.py --output_dir runs/first"
+_TWO_MACHINES = "hf-decentral launch --ssh HOST scripts/examples/train.py --output_dir runs/first"
 _ONE_MACHINE = (
     "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/examples/train.py "
     "--output_dir runs/gossip"
@@ -38,6 +38,6 @@ class InitCommand:
         lines = [f"{self.folder}: " + ", ".join(f"{len(names)} {kind}" for kind, names in result.items())]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]
         lines += ["Try:", f"  cd {shlex.quote(str(self.folder.absolute()))}", f"  {_ONE_MACHINE}"]
-        lines += ["Or, with the same files on a second machine:", f"  {_TWO_MACHINES}"]
+        lines += ["Or, with a second machine that ssh reaches:", f"  {_TWO_MACHINES}"]
         console.out("\n".join(lines), highlight=False)
         write_json(self.json, result)

@@ -23,7 +23,7 @@ class LaunchCommand:
 
     `hf-decentral launch --ssh HOST train.py ARGS` starts the other machine too, and needs only its ssh port.
     `hf-decentral launch --machines 2 train.py ARGS` prints the command for it instead. The script needs no
-    change. Gradients cross the network in 4 bits; with --optim accumadam the workers gossip.
+    change. Gradients are sent in as few bits as the link needs; with --optim accumadam the workers gossip.
 
     Outside the ssh tunnel nothing is authenticated or encrypted: use a private network.
     """
@@ -74,7 +74,7 @@ class LaunchCommand:
         "allreduce (the default), or for gossip aer, ring, ...", "", metavar="NAME", **_SETTINGS_PANEL
     )
     averaging: str = option(
-        "plain, bf16, int8, int4, int2, int1, subbit, ... Default: int4; plain with a named topology.",
+        "auto, plain, bf16, int8, int4, int2, int1, subbit, ... Default: auto; plain with a named topology.",
         "",
         metavar="NAME",
         **_SETTINGS_PANEL,

@@ -44,7 +44,15 @@ class PlanCommand(PlanSettings):
     --step-seconds 0.245
 
     The first line says what to launch. Decentralized configurations need more steps for All-Reduce's loss;
-    --prices replaces the measured step ratios with your own.
+    --prices replaces the measured step ratios with your own. The most specific name wins: aer+int4, aer,
+    gossip+int4, gossip.
+
+    The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %
+    of the fastest count as equal; of those it prefers All-Reduce, then the more exact format, then faster
+    mixing. It passes over a row that, within the uncertainty, could be slower than a safer All-Reduce. If
+    --balance speed saves 3 % or more, all rows assume it.
+
+    The rows of --json are described by help(hf_decentral.timing.Prediction).
     """
 
     def run(self) -> None:

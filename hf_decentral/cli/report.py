@@ -12,7 +12,19 @@ from hf_decentral.files import make_console, write_json
 
 @dataclass(frozen=True)
 class ReportCommand:
-    """Compare finished GPT-2 or translation runs with the first one: quality, time and bytes."""
+    """Compare finished GPT-2 or translation runs with the first one: quality, time and bytes.
+
+    Scores and losses are those of the final model, as mean and standard deviation over seeds. A loss is
+    "level" with the baseline's within 0.5 %, or if the sign differs between seeds. p is a paired bootstrap
+    over the test sentences for each seed: it leaves out variation between seeds, and proves no equality.
+
+    A step's time is the median over logging intervals. Times leave out validation and checkpoints, but
+    include the gossip exchange that these wait for. Bytes are worker 0's; for DDP, what a ring sends.
+
+    The JSON has methods (mean, sd and values of each figure), runs, times (measured or computed), verdict,
+    warnings and paper. similar_cluster is the link on which GPT-2 124M on A100s would spend the same share of
+    a DDP step on transfers.
+    """
 
     folders: list[Path] = option(
         "Run folders, the baseline first; or the folder of a reproduce or demo.", MISSING, positional=True

@@ -14,7 +14,8 @@ class ReproduceCommand(ReproduceSettings):
     """Train All-Reduce and its alternatives on one task, and compare them with each other and with the paper.
 
     Repeat the command to continue after an interruption: finished runs are kept. For several hosts it prints
-    the commands to run there, and reports once they have finished.
+    the commands to run there, and reports once they have finished. Each run takes a port, from 29500 upwards,
+    and a folder with its log.txt and job.json. With --seconds, each fits its schedule to its measured speed.
     """
 
     def run(self) -> None:

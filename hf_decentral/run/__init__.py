@@ -7,6 +7,10 @@ names a topology, averaging or algorithm. If nothing names a topology, a stock o
 
 --optim and the settings (--topology, --averaging, --hosts, ...) may also come before SCRIPT. Put them there
 if the script has flags of the same names, or rejects them.
+
+Settings follow os.execv and forks such as notebook_launcher's, and Python subprocesses until the worker has
+a process group. They do not reach `python -c`, or workers that multiprocessing spawns. gloo and NCCL use the
+interface that reaches the other hosts, unless GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME names one.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Such a loop assumes equal replicas: it never calls ``plugin.averaged``, and may save from one process only.
 So the replicas are averaged where loops evaluate and save, and a warning reports what this misses. No hooks
 are put on the model, which the script may copy, pickle or compile.
+
+A worker that evaluates or saves waits for the others to do so from the same lines: until they are past that
+call, or once for 30 s (at most a quarter of ``comm_timeout``).
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Corpora are distributed as raw TSV, where a quote is an ordinary character, while pandas and spreadsheets
 quote TSV as they quote CSV. Reading one as the other silently merges lines or changes sentences, and
 `csv.Sniffer` cannot tell them apart.
+
+The separator is a tab, comma, semicolon or ``|``. With commas and semicolons, quotes follow RFC 4180. With
+the others, quotes are text unless the whole file is quoted consistently; if both readings fit, a warning
+says which was taken. Empty rows, repeated headers and Excel's ``sep=`` line are skipped. Lines above the
+header and missing cells give a warning, and surplus cells are an error.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Find the data files of a folder, and infer their splits from their names."""
+"""Find the data files of a folder, and infer their splits from their names.
+
+Pretraining reads .txt, .jsonl and .parquet files, and Markdown beside a .txt; failing those, the other
+tables; failing those, Markdown. A file without a split in its name is training text.
+
+Pairs come from tables, else from one file for each language, else from .txt files, which go second if they
+are named as a split. A file without a split in its name counts only if no file is named "train".
+
+Hidden files, READMEs and licences are ignored. Empty and other files are skipped with a warning.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Load what only `datasets` reads: datasets on the Hub, saved datasets, and dataset cards."""
+"""Load what only `datasets` reads: datasets on the Hub, saved datasets, and dataset cards.
+
+An id is ``OWNER/NAME`` or ``OWNER/NAME:CONFIG``. Well-known corpora such as wmt14 and c4 need no owner.
+"""
 
 from __future__ import annotations
 
@@ -91,9 +94,7 @@ def _reraise_as_data_error(name: str, config: str | None) -> Iterator[None]:
         # Its list of available configurations is on the second line.
         cause = " ".join(str(error).splitlines()[:2]) or "no reason given"
         if Path(name).exists():
-            advice = (
-                f"check its files and the configuration; {get_docs_page_path('data.md')} lists the formats"
-            )
+            advice = f"check its files and the configuration; see {get_docs_page_path('reproducing.md')}#data"
         elif "/" not in name:
             advice = f"there is no such folder, and an id needs its owner: OWNER/{name}"
         else:

@@ -2,6 +2,11 @@
 
 The loaders of `datasets` infer types (the word "None" becomes null, "007" becomes 7), take every quote in a
 TSV for syntax, and name no line in their errors.
+
+A ``.json`` file may also hold ``{"data": [...]}``, or the default output of pandas' ``to_json``. Only such a
+single object must fit in memory. Numbers are read as written, but a column without any text in its first
+1,000 rows is an error. Unicode is not normalized. A file is refused if a line of a table exceeds 2^24
+characters, a JSON row 2^26, or a single JSON object 2^30.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Detect replicas that should be equal but have drifted, from a small fingerprint of each parameter."""
+"""Detect replicas that should be equal but have drifted, from a small fingerprint of each parameter.
+
+Drift that a checkpoint finds is repaired in the next step, so that saving on a signal sends no weights. The
+check at the end of a Trainer's run only warns, except with a lighthouse. Parameters that DDP ignores are
+left out, and nothing is checked under ``join_uneven_inputs``.
+"""
 
 from __future__ import annotations
 
