@@ -1,30 +1,48 @@
-"""The pages of the documentation: links lead somewhere, Python runs, and tables are complete."""
+"""The manual is short, its references lead somewhere, its commands parse, and its tables follow the code."""
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import shlex
 from pathlib import Path
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
-from hf_decentral import averaging, topology
-from hf_decentral.cli.app import build_app
-from hf_decentral.files import get_docs_page_path
+from hf_decentral import averaging, errors
+from hf_decentral.cli.app import VERBS, build_app
+from hf_decentral.codecs.formats import FORMATS
+from hf_decentral.config.settings import NAMES, Settings, parse_setting
+from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
+from hf_decentral.launch.settings import make_settings_environment
+from hf_decentral.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
+from hf_decentral.trainer.arguments import DecentralizedArguments
+from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
 
-ROOT = Path(__file__).resolve().parent.parent
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-TOPOLOGIES, AVERAGING = (ROOT / "docs" / name for name in ("topologies.md", "averaging.md"))
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+WORDS, README_LINES = 22_000, 130
+
+
+def test_the_manual_is_short() -> None:
+    assert sum(len(read_page(page).split()) for page in PAGES) <= WORDS
+    assert len(read_page(PAGES[0]).splitlines()) <= README_LINES
+
+
+def make_anchor(heading: str) -> str:
+    return re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
 
 
 def anchors(page: Path) -> set[str]:
     """What a link may name behind its #: the headings, as the common forges make them."""
     headings = re.findall(r"^#+ (.*)$", page.read_text(encoding="utf-8"), flags=re.M)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return set(map(make_anchor, headings))
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize(
+    "page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
+)
 def test_its_links_lead_somewhere(page: Path) -> None:
     text = re.sub(r"```.*?```", "", page.read_text(encoding="utf-8"), flags=re.S)
     for link in re.findall(r"\]\(([^)\s]+)\)", text):
@@ -44,46 +62,75 @@ def test_every_path_that_they_name_is_there() -> None:
             r"(?<![\w/])((?:scripts|accelerate_configs|hf_decentral|docs)/[\w./]*)", page.read_text("utf-8")
         )
     }
-    assert len(named) > 30
-    # A page may show where a file of the reader's own would stand.
-    missing = {path for path in named if not (ROOT / path.rstrip(".")).exists()}
-    assert missing <= {"hf_decentral/averaging/part_way.py"}, missing
+    assert named and not {path for path in named if not (ROOT / path.rstrip(".")).exists()}
 
 
-def test_every_page_that_the_code_cites_is_there() -> None:
-    folders = ("hf_decentral", "scripts", "accelerate_configs")
-    sources = [path for name in folders for end in ("py", "yaml") for path in (ROOT / name).rglob(f"*.{end}")]
-    text = "\n".join(path.read_text(encoding="utf-8") for path in sources)
-    cited = set(re.findall(r"(?:docs/|get_manual_path\(.)([\w/]+\.md)", text))
-    assert len(cited) > 5
-    assert not {name for name in cited if not get_docs_page_path(name).is_file()}
+def test_the_readme_links_to_every_page() -> None:
+    assert not [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name}" not in read_page(PAGES[0])]
 
 
-@pytest.mark.parametrize("page", [TOPOLOGIES, AVERAGING], ids=lambda page: page.stem)
-def test_its_python_runs(page: Path) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", page.read_text(encoding="utf-8"), flags=re.S)
-    assert blocks
-    for code in blocks:
-        exec(compile(code, page.name, "exec"), {"__name__": "page"})
+def test_every_page_and_section_that_the_code_cites_is_there() -> None:
+    folders = ("hf_decentral", "scripts", "accelerate_configs", "startup", "tests")
+    files = [path for name in folders for path in (ROOT / name).rglob("*")]
+    files = [path for path in files if path.suffix in (".py", ".yaml", ".sbatch")]
+    citation = re.compile(r"""(?:docs/|get_docs_page_path\(.)([\w/]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?""")
+    cited = [
+        (str(path.relative_to(ROOT)), name, make_anchor(anchor or title))
+        for path in (*files, ROOT / "Makefile", ROOT / "pyproject.toml")
+        for name, anchor, title in citation.findall(path.read_text(encoding="utf-8"))
+    ]
+    assert cited and not [
+        (source, name, anchor)
+        for source, name, anchor in cited
+        if not (DOCS / name).is_file() or (anchor and anchor not in anchors(DOCS / name))
+    ]
 
 
-def test_the_commands_about_topologies_run() -> None:
-    (block,) = re.findall(r"```bash\n(.*?)```", TOPOLOGIES.read_text(encoding="utf-8"), flags=re.S)
-    for command in block.splitlines():
-        result = CliRunner().invoke(build_app(), shlex.split(command, comments=True)[1:])
+def test_every_command_accepts_its_flags() -> None:
+    app = typer.main.get_command(build_app())
+    for page in PAGES:
+        assert set(re.findall(r"`hf-decentral (\w+)", read_page(page))) <= set(VERBS), page
+    typed = [words for page in PAGES for words in read_commands(page)]
+    typed += map(shlex.split, re.findall(r"`hf-decentral (launch .*?)`", read_page("two_machines.md")))
+    assert typed
+    for verb, *arguments in typed:
+        app.commands[verb].make_context(verb, arguments, **app.context_settings)  # parses without running
+
+
+def test_the_examples_about_topologies_run() -> None:
+    [code] = read_blocks("topologies.md", "python")
+    exec(code, {"__name__": "page"})
+    for words in read_commands("topologies.md"):
+        result = CliRunner().invoke(build_app(words[0]), words)
         assert result.exit_code == 0, result.output
 
 
-def test_every_topology_is_in_both_tables() -> None:
-    text = TOPOLOGIES.read_text(encoding="utf-8")
-    choice, speed = text.split("## Mixing speed")
-    for name in topology.names():
-        assert f"| `{name}`" in choice, name
-        assert re.search(rf"^\|.*`{name}`.*\|", speed, flags=re.M), name
+def test_the_table_of_settings_has_the_defaults_of_the_code(monkeypatch) -> None:
+    for variable, value in make_settings_environment({}).items():
+        monkeypatch.setenv(variable, value)
+    usual, launched = Settings(), default_to_all_reduce(resolve_settings({}))
+    rows = {name: cells for names, *cells in read_table("settings.md", "topology") for name in names}
+    assert set(rows) == set(NAMES)
+    applied_later = {"join_timeout": JOIN_TIMEOUT}
+    for name, (default, with_launch, _) in rows.items():
+        for settings, [shown] in ((usual, default or [None]), (launched, with_launch or default or [None])):
+            assert parse_setting(name, shown) == (getattr(settings, name) or applied_later.get(name)), name
+    assert float(rows["comm_timeout"][-1][0]) == LIGHTHOUSE_COMM_TIMEOUT
 
 
-def test_every_codec_is_in_its_table() -> None:
-    text = AVERAGING.read_text(encoding="utf-8").split("## Compressed gossip")[1]
-    named = set(re.findall(r"`(\w+)[(`]", "\n".join(re.findall(r"^\|.*$", text, flags=re.M))))
-    assert named == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
-    assert named <= set(averaging.names())
+def read_first_column(page: str, member: str) -> set[str]:
+    return {name for names, *_ in read_table(page, member) for name in names}
+
+
+def test_the_tables_have_every_format_error_and_flag_of_the_trainer() -> None:
+    assert read_first_column("averaging.md", "int1") | {"auto"} == {*FORMATS, "auto"}
+    codecs = {name.partition("(")[0] for name in read_first_column("averaging.md", "fp16")}
+    assert codecs == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
+    assert codecs <= set(averaging.names())
+    classes = [value for value in vars(errors).values() if isinstance(value, type)]
+    raised = {kind.__name__ for kind in classes if errors.DecentralizedError in kind.__mro__[1:]}
+    assert read_first_column("troubleshooting.md", "PeerLost") == raised
+    flags = {
+        f"--{field.name}" for field in dataclasses.fields(DecentralizedArguments) if field.name not in NAMES
+    }
+    assert flags <= read_first_column("your_script.md", "--optim")

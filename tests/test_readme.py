@@ -12,11 +12,8 @@ from pathlib import Path
 
 import pytest
 import torch
-import typer
 from transformers import GPT2LMHeadModel
 
-from hf_decentral.cli.app import VERBS, build_app
-from hf_decentral.optimizers import algorithms
 from tests import warm
 from tests.scripts.launches import environment
 
@@ -36,10 +33,6 @@ def measure_accuracy(model):
     digits = example["DIGITS"]
     predictions = model.eval()(tokens).logits[:, digits:-1].argmax(-1)
     return (predictions == tokens[:, -digits:]).float().mean().item()
-
-
-def test_the_readme_is_short():
-    assert len(README.splitlines()) <= 150
 
 
 @pytest.mark.parametrize(
@@ -75,21 +68,8 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
         assert json.loads((last / "decentral.json").read_text())["topology"] == "aer"
 
 
-def test_every_command_accepts_its_flags():
-    assert set(re.findall(r"hf-decentral (\w+)", README)) <= set(VERBS)
-    app = typer.main.get_command(build_app())
-    typed = [words[1:] for words in COMMANDS if words[0] == "hf-decentral"]
-    assert typed
-    for verb, *arguments in typed:
-        app.commands[verb].make_context(verb, arguments)  # parses without running
-
-
 def test_every_make_target_exists():
     targets = [words[1] for words in COMMANDS if words[0] == "make"]
     assert targets
     ended = subprocess.run(["make", "--dry-run", *targets], cwd=ROOT, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
-
-
-def test_the_number_of_algorithms_is_current():
-    assert f"[{len(algorithms.names())} algorithms](docs/algorithms/README.md)" in README

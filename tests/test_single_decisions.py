@@ -24,8 +24,6 @@ def test_every_front_end_takes_every_setting():
     assert {"topology", *SettingsKwargs.__annotations__} == set(NAMES)
     flags = {field.name: field for field in fields(DecentralizedTrainingArguments)}
     assert all(flags[setting].default is None and flags[setting].metadata["help"] for setting in NAMES)
-    table = (ROOT / "docs" / "settings.md").read_text().partition("## ")[0]
-    assert not [setting for setting in NAMES if f"`{setting}`" not in table]
 
 
 def test_a_setting_is_declared_twice_in_one_file():

@@ -1,4 +1,4 @@
-"""The published times beside the model's: the arithmetic by hand, and the gains on the page."""
+"""The published times beside the model's: the arithmetic by hand, and the predicted gains."""
 
 from __future__ import annotations
 
@@ -19,7 +19,6 @@ from tests.warm import PYTHON
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "scripts" / "paper_times.py"
-PAGE = ROOT / "docs" / "planner.md"
 
 
 @pytest.fixture(scope="module")
@@ -110,15 +109,13 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
     return run.stdout, folder
 
 
-def test_the_page_has_these_gains(told: tuple[str, Path]):
-    lines, page = told[0].splitlines(), PAGE.read_text(encoding="utf-8")
-    shown = re.search(r"gain of (\d+) % for GPT-2 \(published: (\d+) %\), (.*)", page)
-    gains = [(shown[1], shown[2]), *re.findall(r"(\d+) % on [^(]*\((\d+) %\)", shown[3])]
+def test_the_predicted_and_published_gains(told: tuple[str, Path]):
+    lines, gains = told[0].splitlines(), [(9, 6), (48, 64), (14, 27)]
     rows = ("AER | float32; 200 and", "32 A40.*base.*one ring", "64 T4.*ResNet-50")
     for row, (model, published) in zip(rows, gains, strict=True):
         (cells,) = [line.split("|") for line in lines if re.search(row.replace("|", r"\|"), line)]
-        assert float(cells[-2].strip(" %")) == pytest.approx(int(model), abs=0.6)
-        assert float(cells[-3].strip(" %")) == pytest.approx(int(published), abs=0.6)
+        assert float(cells[-2].strip(" %")) == pytest.approx(model, abs=0.6)
+        assert float(cells[-3].strip(" %")) == pytest.approx(published, abs=0.6)
 
 
 def test_the_file_has_what_the_table_has(script: ModuleType, told: tuple[str, Path]):

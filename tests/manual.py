@@ -1,0 +1,39 @@
+"""Read the examples, commands and tables of a page, given by its name in docs/ or by its path."""
+
+import re
+import shlex
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+DOCS = ROOT / "docs"
+
+
+def read_page(page):
+    return (DOCS / page).read_text(encoding="utf-8")
+
+
+def read_blocks(page, language):
+    return re.findall(rf"```{language}\n(.*?)```", read_page(page), flags=re.S)
+
+
+def find_example(page, name):
+    """Return the page's one block of Python that uses ``name``."""
+    [code] = [code for code in read_blocks(page, "python") if name in code]
+    return code
+
+
+def read_commands(page):
+    """Return the words after ``hf-decentral`` of each command in the page's blocks, also under torchrun."""
+    text = "".join(read_blocks(page, "bash")).replace("\\\n", " ")
+    lines = re.findall(r"(?:^hf-decentral|-m hf_decentral\.cli) (.*)", text, flags=re.M)
+    return [shlex.split(line, comments=True) for line in lines]
+
+
+def read_table(page, member):
+    """Return the rows of the table with ``member`` in its first column; a cell lists its code spans."""
+    tables = [
+        [[re.findall(r"`(.*?)`", cell) for cell in row.split("|")[1:-1]] for row in table.splitlines()[2:]]
+        for table in re.findall(r"(?:^\|.*\n)+", read_page(page), flags=re.M)
+    ]
+    [rows] = [rows for rows in tables if any(member in row[0] for row in rows)]
+    return rows
