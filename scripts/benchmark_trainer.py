@@ -9,6 +9,7 @@ Each block trains the same model on random tokens, and records the slowest worke
     stock               transformers' Trainer under DDP
     alone               transformers' Trainer on each worker, without any communication
     allreduce+int4      a DecentralizedTrainer, as TOPOLOGY[+AVERAGING]; allreduce+bf16 is torch's bf16 hook
+    allreduce+auto      chooses anew in each block, in five more steps that are not counted
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ from transformers import (
     set_seed,
 )
 
+from hf_decentral.allreduce.choice import TIMED_STEPS
 from hf_decentral.bench.launch import exit_on_signals, run_workers
+from hf_decentral.codecs.formats import list_choices
 from hf_decentral.errors import LaunchError, exit_without_traceback, out_of_range_error
 from hf_decentral.experiments.launchers import emulate_hosts
 from hf_decentral.files import write_json
@@ -103,8 +106,10 @@ def build_model(args: Arguments) -> Any:
 def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder: str) -> float:
     """Train one block, and return the median step time of the slowest worker in seconds."""
     model = build_model(args)
+    topology, _, averaging = variant.partition("+")
+    choosing = 1 + TIMED_STEPS if list_choices(averaging) else 0
     common = {
-        "output_dir": folder, "max_steps": args.steps, "report_to": "none", "disable_tqdm": True,
+        "output_dir": folder, "max_steps": choosing + args.steps, "report_to": "none", "disable_tqdm": True,
         "per_device_train_batch_size": args.batch_size, "save_strategy": "no", "logging_strategy": "no",
         "optim": args.optim, "use_cpu": should_use_cpu(), "log_level": "error",
     }  # fmt: skip
@@ -115,13 +120,12 @@ def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder
             trainer.accelerator.prepare_model = lambda model, **_: model  # not wrapped in DDP
     else:
         hosts = ",".join("1" * PartialState().num_processes) if args.apart else None
-        topology, _, averaging = variant.partition("+")
         ours = DecentralizedTrainingArguments(
             **common, topology=topology, averaging=averaging or "plain", hosts=hosts
         )
         trainer = DecentralizedTrainer(model, ours, train_dataset=data, callbacks=[timer])
     trainer.train()
-    return float(max(messages.gather(median(timer.seconds[args.warmup :]))))
+    return float(max(messages.gather(median(timer.seconds[choosing + args.warmup :]))))
 
 
 def rerun_on_emulated_hosts(link: str, args: Arguments) -> None:

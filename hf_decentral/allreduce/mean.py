@@ -9,9 +9,8 @@ runner      CollectivePipeline, which raises for a lost worker, or a lighthouse'
 
 from __future__ import annotations
 
-import os
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Protocol
@@ -19,11 +18,13 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from hf_decentral.allreduce.choice import TIMED_STEPS, FormatChooser, RunConditions
 from hf_decentral.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
+from hf_decentral.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.codecs import formats
-from hf_decentral.codecs.tiles import FinishedStep, GradientChunk, Shapes, TileFormat
-from hf_decentral.log import PREFIX, print_status, warn_once
-from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
+from hf_decentral.codecs.tiles import GradientChunk, Shapes
+from hf_decentral.log import warn_once
+from hf_decentral.transport.collectives import Steps, WorkerPosition
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
@@ -59,12 +60,15 @@ class HostMean:
 
     Attributes:
         averaging: the current format.
+        chosen: the format that has replaced the configured one, or an empty string.
+        get_conditions: is asked when a format is chosen.
         reducers: each unit's chunks and residuals.
     """
 
     def __init__(self, averaging: str, runner: Runner, in_order: bool = False, compiles: bool = True) -> None:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
-        self._configured, self._waited = averaging, 0.0
+        self._configured = averaging
+        self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
         if caution := formats.get_caution(averaging):
             warn_once(caution)
@@ -93,14 +97,18 @@ class HostMean:
 
     def _build_reducer(self, unit: str) -> QuantizedReducer:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
-        dtype = torch.bfloat16 if self.averaging == "bf16" else torch.float32
-        reducer = self.reducers[unit] = QuantizedReducer(shapes, self._format, position, device, numel, dtype)
-        if self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda"):
+        reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype)
+        self.reducers[unit] = reducer
+        if self._should_compile(unit) and self.averaging != formats.AUTO_FORMAT:  # it may choose no quantizer
             reducer.compile_quantizers()
         if self._in_order:
             order = {name: index for index, name in enumerate(shapes)}
             reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
         return reducer
+
+    def _should_compile(self, unit: str) -> bool:
+        _, device, numel = self._plans[unit]
+        return self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda")
 
     # ---- a step ----
 
@@ -117,6 +125,8 @@ class HostMean:
         Args:
             fill: writes their values, in the background before the next chunk is read.
         """
+        if self._timer is not None:
+            self._timer.record_gradients(list(gradients.values()))
         if fill is None:
             self._add_backlog(gradients)
         else:
@@ -164,21 +174,24 @@ class HostMean:
         checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
         for reducer in self.reducers.values():
             reducer.finish_step(checksums)
-        if self._chooser is not None:
-            waited, hosts = self._runner.waited_seconds - self._waited, self._runner.position.hosts
-            chosen = self._chooser(FinishedStep(waited, hosts, own[0].device, self._count_bits, self._gather))
-            self._waited = self._runner.waited_seconds
-            if chosen is not None:
-                with while_planning():
-                    self.set_format(chosen)
-                if os.environ.get("LOCAL_RANK", "0") == "0":
-                    print_status(f"{PREFIX} for the measured link, gradients are now sent in {chosen}.")
+        if self._timer is None:
+            return
+        self._timer.finish_step(own[0].device)
+        if len(self._timer.steps) >= TIMED_STEPS:
+            chosen = self._choose_format(self._timer, gather_shards)
+            with while_planning():
+                self.set_format(chosen)
 
     # ---- the format ----
 
     def set_format(self, averaging: str) -> None:
         """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
+        before = self._format
         self._select_format(averaging)
+        if before is not None and self._format == before:
+            for unit in filter(self._should_compile, self._plans):
+                self.reducers[unit].compile_quantizers()
+            return
         rest, self._stored = self._stored, {}
         for unit in self._plans:
             _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
@@ -187,46 +200,40 @@ class HostMean:
             if formats.is_gradient_only(averaging):
                 rest = reducer.load_residuals(rest, estimates_state=False)
         residuals = {key: x for key, x in rest.items() if not get_param_name_from_state_key(key) and x.any()}
-        _add_by_name(self._carried, residuals)
+        # On the CPU, since the next step's activations may need the device's memory.
+        _add_by_name(self._carried, {name: x.cpu() for name, x in residuals.items()})
 
     def _select_format(self, chosen: str | None) -> None:
         name = self._configured if chosen is None else chosen
         formats.check_all_reduce_averaging(name)
-        fmt = formats.build_format(name) if formats.is_quantized(name) else None
-        self.averaging, self._format, self._is_chosen = name, fmt, chosen is not None
-        measures = chosen is None and self._runner.position.hosts > 1
-        self._chooser = fmt.make_chooser() if fmt and measures else None
-        self._waited = self._runner.waited_seconds if self._chooser else 0.0
+        self._format, self._dtype = build_wire_format(name)
+        self.averaging, self.chosen, runner = name, chosen or "", self._runner
+        measures = formats.list_choices(name) and runner.position.hosts > 1
+        self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
 
-    def _count_bits(self, fmt: TileFormat) -> int:
-        return sum(chunk.message_bits for own in self.reducers.values() for chunk in own.plan_chunks(fmt))
+    def _choose_format(self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]) -> str:
+        reducers, compiles = list(self.reducers.values()), self._should_compile(self._unit)
 
-    def _gather(self, row: Tensor) -> Tensor:
-        _, hosts, _, inside = self._runner.position
-        rows = row.new_empty(hosts * inside * len(row), *row.shape[1:])
+        def run(reductions: Iterable[Steps]) -> None:
+            for collectives in reductions:
+                self._runner.submit(collectives, reducers[0].checksum)
+            self._runner.wait()
 
-        def exchange() -> Steps:
-            received = yield CollectiveRequest(CollectiveKind.GATHER, row)
-            if inside > 1:
-                received = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, received)
-            rows.copy_(received)
-
-        self._runner.submit(exchange(), row)
-        self._runner.wait()
-        return rows
+        position, conditions = self._runner.position, self.get_conditions()
+        chooser = FormatChooser(timer, reducers, position, run, gather_shards, conditions, compiles)
+        return chooser.choose(self.averaging)
 
     # ---- checkpoints ----
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's residuals by parameter name, and any other state under keys with a colon."""
-        state = {key: x for reducer in self.reducers.values() for key, x in reducer.copy_residuals().items()}
+        reducers = self.reducers.values() if self._format else ()
+        state = {key: x for reducer in reducers for key, x in reducer.copy_residuals().items()}
         for kept, suffix in ((self._stored, ""), (self._accumulated, ""), (self._carried, _CARRIED)):
             _add_by_name(state, {name + suffix: x.clone() for name, x in kept.items()})
         if self._format and self._format.takes_turn:
             state |= {_TURN + unit: torch.tensor([turn]) for unit, turn in self._turns.items()}
-        if self._is_chosen:
-            state[_FORMAT + self._configured] = torch.tensor([*self.averaging.encode()], dtype=torch.uint8)
-        return state
+        return state | encode_choice(self._configured, self.chosen)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Restore what :meth:`state_dict` returned. A change of format is restored only if both runs were
@@ -235,8 +242,8 @@ class HostMean:
         Raises:
             CheckpointError: a residual of another size than its parameter.
         """
-        before, chosen = self.averaging, state.get(_FORMAT + self._configured)
-        self._select_format(None if chosen is None else bytes(chosen.tolist()).decode())
+        before = self.averaging
+        self._select_format(decode_choice(self._configured, state) or None)
         rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}
         for unit in self._plans:
             reducer = self.reducers[unit] if self.averaging == before else self._build_reducer(unit)
@@ -255,6 +262,16 @@ class HostMean:
         """Free all plans and residuals."""
         self.reducers, self._plans = {}, {}
         self.load_state_dict({})
+
+
+def encode_choice(configured: str, chosen: str) -> dict[str, Tensor]:
+    """Return the part of a :class:`HostMean`'s state that holds its chosen format, if there is one."""
+    return {_FORMAT + configured: torch.tensor([*chosen.encode()], dtype=torch.uint8)} if chosen else {}
+
+
+def decode_choice(configured: str, state: Mapping[str, Tensor]) -> str:
+    """Return the format that a state holds in place of the configured one, or an empty string."""
+    return bytes(state[key].tolist()).decode() if (key := _FORMAT + configured) in state else ""
 
 
 def split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:

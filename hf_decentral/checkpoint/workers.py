@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -23,6 +24,8 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
+from hf_decentral.codecs.formats import list_choices
+from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler, describe_workers
 from hf_decentral.workers.parameters import all_finite, to_local
@@ -177,14 +180,47 @@ def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
 
 
 def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
-    """Return the entries of a manifest that are the same in all checkpoints of a run."""
+    """Return the entries of a manifest that describe the run."""
+    chosen = plugin.handler.tally.chosen_formats
     return {
         "version": 1,
         "workers": plugin.handler.config.workers,
         "processes": plugin.accelerator.num_processes,
         "topology": plugin.topology,
         "averaging": plugin.averaging,
+        **({"chosen_formats": chosen} if any(chosen) else {}),
     }
+
+
+def agree_on_saved_formats(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> list[str]:
+    """Return each model's gradient format in a checkpoint, if this run could have chosen it. Collective.
+
+    The manifest has them, since the workers' files are not read on another number of hosts or after a rescue.
+    """
+    if not (choices := list_choices(plugin.averaging)):
+        return []
+    saved = manifest.get("chosen_formats")
+    if not isinstance(saved, list):
+        fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
+        saved = [fixed.gradient_format] * len(plugin.handler.models)
+    return [name if name in choices else "" for name in plugin.handler.gather(saved)[0]]
+
+
+def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:
+    """Load each model's residuals, and its format from :func:`agree_on_saved_formats`."""
+    if not any(formats):
+        plugin.handler.load_state_dict(residuals)
+        return
+    from hf_decentral.allreduce import choice, mean  # only quantized runs load them
+
+    choices = (mean.encode_choice(plugin.averaging, name) for name in formats)
+    plugin.handler.load_state_dict(
+        [a | b for a, b in zip_longest(choices, residuals, fillvalue=dict[str, Any]())]
+    )
+    if kept := ", ".join(filter(None, plugin.handler.tally.chosen_formats)):
+        choice.announce(
+            f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
+        )
 
 
 def restore_worker_states(
@@ -207,10 +243,11 @@ def restore_worker_states(
     check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
     plugin.restore_auto_topology(state["optimizers"], exact)
+    formats = agree_on_saved_formats(plugin, manifest)
 
     def load_on_rank() -> None:
         apply_state(state, exact)
-        plugin.handler.load_state_dict(state.get("owed", ()) if exact else ())
+        load_handler_state(plugin, state.get("owed", ()) if exact else (), formats)
 
     run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partly_loaded_checkpoint(folder))
     if not exact and plugin.accelerator.is_main_process:

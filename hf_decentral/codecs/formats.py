@@ -5,6 +5,7 @@ Settings, handlers, the planner, benchmarks and experiments all read this table.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,7 +15,9 @@ from hf_decentral.names import import_object, parse_call_expression
 if TYPE_CHECKING:
     from hf_decentral.codecs.tiles import TileFormat
 
-PLAIN = "plain"
+PLAIN, AUTO_FORMAT = "plain", "auto"
+AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
+"""The formats among which ``auto`` chooses, the most exact first."""
 
 
 class RelativeStepsToConverge(NamedTuple):
@@ -48,6 +51,9 @@ class GradientFormat(NamedTuple):
         arguments: the names of that function's optional arguments, which are positive integers.
         caution: where its loss is not known to be All-Reduce's. Such a format warns of that at the start, and
             the planner compares it only on request.
+        choices: the dotted path of the values among which a run chooses if the argument is left out, the most
+            exact first.
+        slack: the share by which a more exact choice may lengthen a step.
     """
 
     step_ratio: RelativeStepsToConverge
@@ -59,6 +65,8 @@ class GradientFormat(NamedTuple):
     home: str = ""
     arguments: tuple[str, ...] = ()
     caution: str = ""
+    choices: str = ""
+    slack: float = 0.03
 
 
 FORMATS = {
@@ -101,8 +109,11 @@ FORMATS = {
         arguments=("k",),
         caution="subbit can end above All-Reduce's loss. It was measured only in short runs of small models: "
         "compare it with int4 before a long run, above all in pre-training or without AdamW.",
+        choices=".codecs.subbit.PERIODS",
+        slack=0.1,  # here fewer bits cost loss
     ),
 }
+_AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen
 QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
 """The bits of each quantized format."""
 
@@ -116,22 +127,42 @@ def strip_arguments(averaging: str) -> str:
 
 
 def is_quantized(averaging: str | None) -> bool:
-    """Return whether ``averaging`` names a quantized gradient format."""
-    return averaging is not None and strip_arguments(averaging) in QUANTIZED
+    """Return whether ``averaging`` names a quantized gradient format, or begins in one, as ``auto`` does."""
+    return averaging is not None and _get_row(averaging).bits is not None
 
 
 def is_gradient_only(averaging: str) -> bool:
     """Return whether ``averaging`` names a gradient format that gossip lacks."""
-    return strip_arguments(averaging) in GRADIENT_ONLY
+    return _get_row(averaging).gossip_fallback is not None
 
 
 def is_gradient_format(averaging: str) -> bool:
     """Return whether All-Reduce has this format. Gossip's ``int4(0.5)`` is none."""
-    return averaging in FORMATS or bool(_get_row(averaging).arguments)
+    return averaging in (*FORMATS, AUTO_FORMAT) or bool(_get_row(averaging).arguments)
 
 
 def _get_row(averaging: str) -> GradientFormat:
-    return FORMATS.get(strip_arguments(averaging), FORMATS[PLAIN])
+    name = strip_arguments(averaging)
+    return _AUTO_ROW if name == AUTO_FORMAT else FORMATS.get(name, FORMATS[PLAIN])
+
+
+def list_choices(averaging: str) -> tuple[str, ...]:
+    """Return the formats among which a run chooses, the most exact first; none if ``averaging`` is fixed."""
+    if averaging in FORMATS and (path := FORMATS[averaging].choices):
+        return tuple(f"{averaging}({value})" for value in import_object(path))
+    return AUTO_CHOICES if averaging == AUTO_FORMAT else ()
+
+
+def get_slack(averaging: str) -> float:
+    """Return the share by which a more exact choice may lengthen a step."""
+    return _get_row(averaging).slack
+
+
+def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
+    """Return the most exact choice of ``averaging`` that is about as fast as any, given their step times."""
+    known = {name: seconds[name] for name in list_choices(averaging) if name in seconds}
+    limit = (1 + get_slack(averaging)) * min(known.values())
+    return next(name for name, own in known.items() if own <= limit)
 
 
 def get_caution(averaging: str) -> str:
@@ -188,7 +219,7 @@ def check_all_reduce_averaging(averaging: str) -> None:
     if not is_gradient_format(averaging):
         raise SettingsError(
             f"averaging={averaging!r} was given with topology='allreduce'",
-            f"All-Reduce sends gradients in one of these formats: {', '.join(FORMATS)}",
+            f"All-Reduce sends gradients in one of these formats: {', '.join(FORMATS)}, or {AUTO_FORMAT}",
             "leave averaging out, or name a topology such as 'aer'",
         )
 

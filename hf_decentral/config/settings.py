@@ -67,8 +67,8 @@ class Settings:
         parse=make_choice_parser(lambda: HORIZONS),
     )
     averaging: str = option(
-        f"What is sent. All-Reduce takes {', '.join(FORMATS)}; gossip takes those down to 4 bits, and "
-        "methods such as top_k(0.01).",
+        f"What is sent. All-Reduce takes {', '.join(FORMATS)}, or auto, which chooses among the first four "
+        "by measurement; gossip takes those four, and methods such as top_k(0.01).",
         PLAIN,
         parse=parse_averaging,
     )

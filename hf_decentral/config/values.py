@@ -8,6 +8,7 @@ from typing import Any
 from hf_decentral import averaging, topology
 from hf_decentral.averaging.rules import parse_per_parameter_rules
 from hf_decentral.codecs.formats import (
+    AUTO_FORMAT,
     GRADIENT_ONLY,
     check_gossip_averaging,
     is_gradient_only,
@@ -92,7 +93,8 @@ def parse_averaging(name: str, value: Any) -> str:
     method, rules = parse_per_parameter_rules(str(value))
     if is_gradient_only(method) and not rules:
         return normalize_format_name(method)
-    if (base := method.partition("(")[0].strip()) not in (known := [*averaging.TABLE, *GRADIENT_ONLY]):
+    known = [*averaging.TABLE, *GRADIENT_ONLY, AUTO_FORMAT]
+    if (base := method.partition("(")[0].strip()) not in known:
         raise unknown_name_error("averaging", base, known)
     for each in (method, *(rule.averaging for rule in rules)):
         check_gossip_averaging(each, "with rules for some parameters")

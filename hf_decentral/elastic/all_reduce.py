@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from statistics import fmean
@@ -16,6 +16,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
+from hf_decentral.allreduce.choice import RunConditions
+from hf_decentral.allreduce.mean import decode_choice
 from hf_decentral.elastic.buffers import PersistentBuffers
 from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients, get_or_create_grad
 from hf_decentral.elastic.group import GroupBrokenError, MessageTag
@@ -183,10 +185,13 @@ class ElasticAllReduce(ElasticHandler):
         if self._mean is None or self._mean.group is not group:
             self._mean = None  # frees its buffers first
             whole = group.size == self.elastic.slots  # compiling for another size would prolong a recovery
+            averaging = "".join(self.tally.chosen_formats) or self.config.averaging
             with self._membership.extend_stall_deadline():
                 self._mean = GradientAverager(
-                    group, self._params, self.config.averaging, whole, self._membership.wait_for_jobs
+                    group, self._params, averaging, whole, self._membership.wait_for_jobs
                 )
+            conditions = self.tally.get_link_rate(), self.tally.is_balanced
+            self._mean.host_mean.get_conditions = partial(RunConditions, *conditions)
         return self._mean
 
     def _try_average_gradients(self, loss: float) -> tuple[GradientAverager, list[Tensor] | None]:
@@ -202,6 +207,8 @@ class ElasticAllReduce(ElasticHandler):
         (first_hosts_buffers,) = self._membership.wait_for_jobs([sending])
         # Inside the attempt, since a format that measures the link communicates.
         mean.host_mean.finish_step(while_planning=self._membership.extend_stall_deadline)
+        if mean.host_mean.chosen:
+            self.tally.chosen_formats = [mean.host_mean.chosen]
         self._warn_if_learning_rates_differ([note.learning_rate for note in mean.notes])
         return mean, first_hosts_buffers
 
@@ -273,6 +280,11 @@ class ElasticAllReduce(ElasticHandler):
             drift, self._step, describe_hosts(differing), describe_host(slots[0])
         )
         return drift.names
+
+    def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
+        """Restore a chosen format, but no residuals. A host that has joined keeps its group's format."""
+        if not self.joined:
+            self.tally.chosen_formats = [decode_choice(self.config.averaging, next(iter(state), {}))]
 
     def leave(self) -> None:
         """Leave the run, and free the copy of the gradients."""

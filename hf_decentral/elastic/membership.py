@@ -262,6 +262,7 @@ class HostMembership:
             self.group.close()
             if cause:
                 self._leave_if_join_caused_failures(cause)
+            self.status.chosen_format = "".join(self._tally.chosen_formats)
             self._monitor.request_new_group(between_steps, self._waiting_since)
             asked = time.monotonic()
             plan = self._wait_for_group_plan(began)
@@ -348,6 +349,8 @@ class HostMembership:
         address = split_host_port(status.store)[0]
         self.wait_for_jobs([group.start_connecting(plan.donor.store, plan.group_id, address)])
         self._measure_or_reuse_link_speed(plan)
+        # Also for survivors, since a failure may have let only some of them finish choosing.
+        self._tally.chosen_formats = [plan.donor.chosen_format]
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
         status.loaded, differs = 0, self._compare_data(plan)

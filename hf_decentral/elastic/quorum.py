@@ -43,6 +43,7 @@ class HostStatus:
     loaded: int = 0  # the step of the checkpoint that it has started from, until it first joins
     compute_seconds: float = 0.0  # of a step without its waits, for the report
     link: list[Any] = field(default_factory=list)  # as measured when the run began
+    chosen_format: str = ""  # of the gradients, once it was measured or loaded
     reached: dict[str, str] = field(default_factory=dict)  # by tested store: "", or why connecting failed
     failed_joins: dict[str, int] = field(default_factory=dict)  # by slot, as this host counted them
     data: str = "{}"  # the fingerprints of its data sets, in JSON

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -173,13 +174,17 @@ class AllReduceHandler(SyncHandler):
         return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
-        from hf_decentral.allreduce.hooks import QuantizedAllReduce  # only quantized runs load it
+        from hf_decentral.allreduce.choice import RunConditions
+        from hf_decentral.allreduce.hooks import QuantizedAllReduce  # only quantized runs load them
 
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
+        hosts, tally = self.find_worker_hosts(), self.tally
         reducer = create_and_track_process_groups(
-            partial(QuantizedAllReduce, config.averaging, self.find_worker_hosts(), timeout, config.mesh)
+            partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
+        users = _count_link_users(hosts)
+        reducer._mean.get_conditions = lambda: RunConditions(tally.get_link_rate() / users, tally.is_balanced)
         self._reducers[unwrap_compiled(model)] = reducer
         return reducer
 
@@ -246,6 +251,7 @@ class AllReduceHandler(SyncHandler):
     @_disable_dynamo
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._warn_if_step_in_no_sync(optimizer)
+        self._record_chosen_formats()
         if self.quantized_all_reduces:
             return  # it counts its own bytes
         for p in get_trainable_params(optimizer):
@@ -303,6 +309,10 @@ class AllReduceHandler(SyncHandler):
         residuals = iter(state)
         for reducer in self.quantized_all_reduces:
             reducer.load_state_dict(next(residuals, {}))
+        self._record_chosen_formats()
+
+    def _record_chosen_formats(self) -> None:
+        self.tally.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
 
 
 class _CommHookState:
@@ -337,6 +347,13 @@ class _CommHookState:
 def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:
     if (alive := method_ref()) is not None:
         alive(model_ref())
+
+
+def _count_link_users(hosts: Hosts) -> float:
+    """Return how many senders' bytes cross the busiest link. On unequal hosts each worker is a sender."""
+    sizes = list(Counter(hosts or ()).values())
+    workers = sum(sizes)
+    return max(size * (workers - size) for size in sizes) / (workers - 1) if len(set(sizes)) > 1 else 1.0
 
 
 def may_span_multiple_hosts(hosts: Hosts) -> bool:

@@ -76,6 +76,7 @@ class StepStatistics:
             begins.
         ring_leaves: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
         link: the bandwidth between hosts, measured before training.
+        chosen_formats: the gradient format that was chosen for each model; empty strings until then.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's rows in the recent steps, if batches are balanced.
@@ -93,9 +94,14 @@ class StepStatistics:
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
         self.link: LinkBandwidth | None = None
+        self.chosen_formats: list[str] = []
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.reset()
+
+    def get_link_rate(self) -> float:
+        """Return the bits per second between hosts, or 0 if they were not measured."""
+        return self.link.bits_per_second if self.link else 0.0
 
     def reset(self) -> None:
         """Reset the step count, times and traffic to zero."""

@@ -17,7 +17,7 @@ FILES = ("cluster", "write_cluster")
 _PREFIX = "DECENTRAL_"
 _ELASTIC = ("lighthouse", "slot", "slots")
 # Only a worker sees the settings in the script's arguments and code, so it applies this default itself.
-_DEFAULT = {f"{_PREFIX}DEFAULT_AVERAGING": "int4"}
+_DEFAULT = {f"{_PREFIX}DEFAULT_AVERAGING": "auto"}
 
 
 def parse_name_value_settings(assignments: Sequence[str]) -> dict[str, str]:

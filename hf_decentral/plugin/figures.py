@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
+from hf_decentral.codecs.formats import AUTO_CHOICES
 from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
 from hf_decentral.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.transport.link_test import LinkBandwidth
@@ -36,6 +37,7 @@ class RunSummary:
         data_differences: how the machines' data differ.
         follows_speeds: whether the shares came from measured speeds.
         memory_full: the hosts or workers whose memory held no second pass.
+        chosen_format: the gradient format that the run chose, or took from a checkpoint.
     """
 
     unit: str
@@ -53,6 +55,7 @@ class RunSummary:
     data_differences: Sequence[str] = ()
     follows_speeds: bool = False
     memory_full: Sequence[int] = ()
+    chosen_format: str = ""
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -136,6 +139,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
     rows = {
+        "format": summary.chosen_format and f"{summary.chosen_format}, once it was chosen",
         "sent": _describe_sent_bytes(summary, known),
         "of which": _describe_model_averaging_traffic(known),
         "start": _describe_transfers(known),
@@ -262,10 +266,14 @@ def _explain_missing_gain(summary: RunSummary, metrics: Mapping[str, float]) -> 
     if metrics["ddp_step_seconds_min"] / step >= _NOTICEABLE:
         return ""
     waited, rate = metrics["wait_share"], summary.link.bits_per_second / 8
+    seconds = max(totals.seconds for unit in summary.totals for totals in unit)
+    if waited >= _LITTLE_WAITING and metrics.get("paused_seconds", 0.0) > waited * seconds / 2:
+        return "most of the waiting was the pause for lost or joining hosts"
     if waited < _LITTLE_WAITING:
+        cause = f"computing takes {1 - waited:.0%} of a step, so fewer bytes gain little"
+        was_compared = summary.chosen_format in AUTO_CHOICES
         return (
-            f"computing takes {1 - waited:.0%} of a step, so fewer bytes gain little; "
-            "try --topology allreduce --averaging plain, which is exact"
+            cause if was_compared else f"{cause}; try --topology allreduce --averaging plain, which is exact"
         )
     # The fastest host idles for this part of the computing; then that explains half of the mean wait.
     if not summary.shares and 1 - 1 / metrics.get("slowest_factor", 1) > waited:

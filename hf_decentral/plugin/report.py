@@ -216,6 +216,7 @@ class RunReport:
             with _suppress_errors():
                 if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
                     run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
+                    run = replace(run, chosen_format=", ".join(filter(None, self._tally.chosen_formats)))
                     figures = compute_run_metrics(run := self._add_batch_shares_to_summary(run))
                     self._result = figures, format_report(run, figures)
         return self._result[0]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.codecs.formats import AUTO_CHOICES, AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.handlers.base import describe_workers
@@ -47,6 +47,9 @@ def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
 
 def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
     plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
+    if name == AUTO_FORMAT:
+        first = f"average gradients by All-Reduce, in {AUTO_CHOICES[-1]} between hosts"
+        return f"{first} until {name} has chosen a format" if several_hosts else plain
     if strategy.quantizes_gradients and several_hosts:
         return f"average gradients by All-Reduce, in {name} between hosts"
     if strategy.quantizes_gradients:

@@ -13,6 +13,8 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import LocalStepInfo, State
 from hf_decentral.codecs.formats import (
+    AUTO_CHOICES,
+    AUTO_FORMAT,
     FORMATS,
     GRADIENT_ONLY,
     PLAIN,
@@ -252,7 +254,7 @@ def _list_gradient_formats(profile: ClusterProfile, asked: Sequence[str]) -> lis
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
     hooks = [name for name in unquantized if run_trial_exchange(name, get_parameter_dtype(profile)).share < 1]
     usable = [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
-    formats = dict.fromkeys(filter(is_gradient_format, asked))
+    formats = dict.fromkeys(filter(is_gradient_format, [*asked, *AUTO_CHOICES * (AUTO_FORMAT in asked)]))
     return [fmt for name in usable for fmt in formats if strip_arguments(fmt) == name]
 
 

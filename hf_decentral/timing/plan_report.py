@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hf_decentral import pictures
-from hf_decentral.codecs.formats import is_gradient_only
+from hf_decentral.codecs.formats import AUTO_FORMAT, choose_most_exact, is_gradient_only
 from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
 
@@ -57,6 +57,7 @@ def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
     hidden = len(plan.rows) - len(rows)
     return [
         *_suggest_int4_all_reduce(plan),
+        *_describe_auto_choice(plan),
         *_describe_gossip_break_even(plan),
         *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
@@ -97,6 +98,14 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
         f"start with {format_launch_flags(safe)} (x {safe.speedup_over_allreduce:.2f}), which "
         f"keeps All-Reduce's loss, and compare: the advice assumes x {ratio:.3g} steps for your model"
     ]
+
+
+def _describe_auto_choice(plan: PlanResult) -> list[str]:
+    """Return what ``--averaging auto`` would choose, if its quantized formats were compared."""
+    seconds = {row.codec: row.step_seconds for row in plan.rows if row.topology == "allreduce"}
+    if not {"int8", "int4"} <= seconds.keys():
+        return []
+    return [f"--averaging auto, the default of launch, would take {choose_most_exact(AUTO_FORMAT, seconds)}"]
 
 
 def _describe_gossip_break_even(plan: PlanResult) -> list[str]:

@@ -65,7 +65,7 @@ class PlanSettings:
         'Steps to the same loss, relative to All-Reduce, in YAML or JSON: {"gossip": 1.1}.', metavar="FILE"
     )
     topology: str | None = _run_option("Compare only these: 'aer,every(8, ring)'.", metavar="LIST")
-    averaging: str | None = _run_option("Compare only these: plain,int4,int1.", metavar="LIST")
+    averaging: str | None = _run_option("Compare only these: auto,int1,subbit.", metavar="LIST")
     json: Path | None = _output_option("Write all rows to this JSON file.")
     png: Path | None = _output_option("Plot step time against the number of workers.")
     write: Path | None = _output_option("Write a file for `accelerate launch`.")

@@ -256,11 +256,15 @@ class ElasticTrainerPatches:
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
         """Skip loading the saved random state: a joining host is seeded from its index and the step."""
 
-    def _finalize_training(self, finalize: Method, *args: Any, **kwargs: Any) -> Any:
+    def _finalize_training(
+        self, finalize: Method, trial: Any, samples: float, *args: Any, **kwargs: Any
+    ) -> Any:
         if self._handler.joined:
             state = self._trainer.state
             self._handler.finish_training(state.global_step if state.global_step >= state.max_steps else None)
-        return finalize(*args, **kwargs)
+        if self._trainer.args.max_steps > 0:  # the Trainer then counts only this host's batches
+            samples *= self._handler.elastic.slots
+        return finalize(trial, samples, *args, **kwargs)
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the mean of the hosts' weights."""

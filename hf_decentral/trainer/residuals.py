@@ -23,7 +23,7 @@ class QuantizationResidualCache:
 
     def store(self, handler: SyncHandler, optimizer: Optimizer | None) -> None:
         """Copy the quantization residuals to the CPU, if the next ``train()`` reuses the last optimizer."""
-        self._kept = {}
+        self._kept, self._general = {}, {}
         if getattr(optimizer, "optimizer", optimizer) not in handler.optimizers:
             return
         for prepared, state in zip(handler.models, handler.state_dict(), strict=False):
@@ -34,17 +34,23 @@ class QuantizationResidualCache:
                 named = dict(model.module.named_parameters())
                 self._general = {key: tensor for key, tensor in state.items() if key.startswith(":")}
                 for key, tensor in state.items():
-                    if (name := get_param_name_from_state_key(key) or key) in named and name in state:
+                    if (name := get_param_name_from_state_key(key) or key) in named:
                         self._kept.setdefault(named[name], {})[key.removeprefix(name)] = tensor.cpu()
 
     def restore(self, handler: SyncHandler, model: nn.Module) -> None:
         """Load the kept quantization residuals, except those of parameters that were replaced or resized."""
-        kept, self._kept = self._kept, {}
+        kept, general, self._kept, self._general = self._kept, self._general, {}, {}
         state = {
             name + suffix: tensor
             for name, p in model.named_parameters()
-            if p in kept and kept[p][""].numel() == p.numel() * (2 if p.is_complex() else 1)
+            if p in kept and _has_residual_for(p, kept[p])
             for suffix, tensor in kept[p].items()
         }
-        if state:
-            handler.load_state_dict([state | self._general])
+        if state or general:
+            handler.load_state_dict([state | general])
+
+
+def _has_residual_for(p: Tensor, kept: dict[str, Tensor]) -> bool:
+    """Return whether ``kept`` has a residual of this parameter's size, of any format."""
+    residual = kept.get("", kept.get(":0:carried"))
+    return residual is not None and residual.numel() == p.numel() * (2 if p.is_complex() else 1)

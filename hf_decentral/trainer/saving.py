@@ -175,9 +175,11 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     )
     fits = path.is_file() and (not manifest or checkpoint.has_same_world_size(plugin, manifest))
     checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
+    formats = checkpoint.agree_on_saved_formats(plugin, manifest)
 
     def apply_state() -> None:
-        plugin.handler.load_state_dict(torch.load(path, "cpu", weights_only=True) if fits else ())
+        residuals = torch.load(path, "cpu", weights_only=True) if fits else ()
+        checkpoint.load_handler_state(plugin, residuals, formats)
 
     run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
 

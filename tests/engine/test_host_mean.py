@@ -39,13 +39,6 @@ class RowsInTurn(tiles.TileFormat):
     def make_quantizer(self, height, width, device):
         return self
 
-    def make_chooser(self):
-        def choose(step):
-            assert step.count_bits(self) >= 32 * SIDE**2
-            return f"rows({int(step.gather(torch.tensor([[2.0 + dist.get_rank()]])).max())})"
-
-        return choose
-
     def encode(self, tiles, residual, turn):
         message, rows = torch.zeros_like(tiles), slice(turn % self.k, None, self.k)
         message[:, rows] = residual.add_(tiles)[:, rows]
@@ -102,8 +95,6 @@ def check_changes(kind, hosts, first, changes):
     mean, average = make_caller(kind, first, hosts)
     rank, workers, means, total = dist.get_rank(), dist.get_world_size(), [], 0
     for step, change in enumerate([None, None, *changes, "plain"]):
-        if step == 1 and first == "rows":
-            assert mean.averaging == f"rows({workers + 1})"
         if change:
             mean.set_format(change)
         gradients, state = noise(step, workers, SIDE, SIDE), mean.state_dict()
@@ -132,8 +123,8 @@ def change_formats(rank, hosts):
     means = []
     for kind in ("ddp", "fsdp", "group"):
         means.append(check_changes(kind, hosts, "int1", ["int8", "int4", "int2", "int1", "int4", None]))
-        means.append(turns := check_changes(kind, hosts, "rows", [None]))
-        assert not (turns[1] * turns[2]).any()  # other rows in each step, the same on all hosts
+        means.append(turns := check_changes(kind, hosts, "rows", ["rows(3)"]))
+        assert not (turns[0] * turns[1]).any()  # other rows in each step, the same on all hosts
     return torch.cat(means)
 
 

@@ -129,7 +129,7 @@ def test_a_dry_run_with_elastic_names_the_lighthouse_and_the_slots(typed):
 @pytest.mark.parametrize(
     ("named", "in_script", "expected"),
     [
-        ({}, {}, ("allreduce", "int4")),
+        ({}, {}, ("allreduce", "auto")),
         ({"averaging": "int8"}, {}, ("allreduce", "int8")),
         ({}, {"averaging": "plain"}, ("allreduce", "plain")),
         ({"topology": "ring"}, {}, ("ring", "plain")),

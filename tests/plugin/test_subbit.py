@@ -8,7 +8,6 @@ import torch
 from torch import nn
 
 from hf_decentral.bench.variants import parse_variant
-from hf_decentral.codecs import link_choice
 from hf_decentral.codecs.formats import FORMATS
 from hf_decentral.errors import SettingsError
 from hf_decentral.log import warn_once
@@ -22,7 +21,7 @@ from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes
 # The link is really measured, but the result does not depend on this machine's load.
-hides_everything = patch.object(link_choice, "_HIDING_SHARE", 1e9)
+hides_everything = patch("hf_decentral.codecs.formats.get_slack", lambda _: 1e9)
 
 
 @hides_everything
@@ -96,10 +95,10 @@ def leaves_and_returns(rank, store):
     return sent, test_training.weights(model)
 
 
-def test_under_a_lighthouse_each_group_chooses_k():
+def test_under_a_lighthouse_a_new_group_keeps_k():
     (sent, first), (_, second) = hosts.run(2, leaves_and_returns)
     assert torch.equal(first, second)
-    assert 1.5 * sent[2] < sent[6] and 1.5 * sent[11] < sent[15]
+    assert 1.5 * sent[2] < sent[6] and 1.5 * sent[2] < min(sent[11], sent[15])
 
 
 @patch.object(runs, "model", wide_gpt2)

@@ -71,8 +71,9 @@ def test_planted_faults_are_caught(python):
 @needs_namespaces
 @needs_sshd
 def test_one_and_two_gpus_train_alike_directly_and_through_ssh(machines):
-    assert "goes through ssh" not in launch(machines, "worker.py select_no_gpu")
-    quantized = f"--balance 1,1 {TRAIN} --output_dir out"
+    plain_ddp = launch(machines, "worker.py select_no_gpu")
+    assert "goes through ssh" not in plain_ddp and plain_ddp.count("auto chose") == 1
+    quantized = f"--averaging int4 --balance 1,1 {TRAIN} --output_dir out"
     bar = launch(machines, quantized)
     direct = read_equal_weights(machines)
     for host in (0, 1):

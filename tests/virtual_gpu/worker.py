@@ -44,8 +44,10 @@ def select_no_gpu() -> None:
     dist.init_process_group("nccl")
     dist.barrier()
     model = DistributedDataParallel(torch.nn.Linear(64, 64).to(GPU), device_ids=[GPU])
-    model(torch.full((1, 64), float(dist.get_rank()), device=GPU)).sum().backward()
-    assert model.module.weight.grad.mean().item() == pytest.approx(1, abs=0.05)
+    for _ in range(7):  # beyond the choice of a format
+        model.zero_grad()
+        model(torch.full((1, 64), float(dist.get_rank()), device=GPU)).sum().backward()
+        assert model.module.weight.grad.mean().item() == pytest.approx(1, abs=0.05)
 
 
 def communicate() -> None:

@@ -1,0 +1,173 @@
+"""Choose a gradient format once, from the link and the first steps, for ``auto`` and ``subbit``.
+
+Those steps are sent in the smallest candidate. Each worker then predicts its step in every candidate, and all
+decide by the slowest worker's times. To try them instead could take minutes a step on a slow link, and steps
+with rows of other lengths differ by more than the formats do.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hf_decentral.allreduce import step_model
+from hf_decentral.allreduce.reduction import QuantizedReducer
+from hf_decentral.codecs import formats
+from hf_decentral.launched import read_launch_info
+from hf_decentral.log import PREFIX, format_seconds, format_with_unit, print_status
+from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
+from hf_decentral.transport.layout import get_staged_backend
+from hf_decentral.transport.link_test import measure_link_bandwidth
+from hf_decentral.transport.processes import compute_ring_traffic_factor
+
+TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
+_SUGGESTED, _WORTH_SUGGESTING = ("int1", "subbit"), 0.1  # the latter is a share of a step
+_COMPILED_WORK = 0.6  # of the eager quantizer's time, by scripts/maintenance/quantizer_cost.py
+_SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
+_COPIES_IN_FLIGHT = 4  # of a message, in the buffers of an exchange between two hosts
+
+
+class RunConditions(NamedTuple):
+    """What a run knows beyond its gradients.
+
+    Attributes:
+        link_rate: the bits per second between hosts; 0 to have them measured.
+        is_balanced: whether rows move from slower to faster workers.
+    """
+
+    link_rate: float = 0.0
+    is_balanced: bool = False
+
+
+@dataclass
+class FormatChooser:
+    """Makes the choice, between two steps.
+
+    Attributes:
+        timer: has timed the steps so far.
+        reducers: hold this process's gradients, in the format of those steps.
+        run: runs generators of collectives to their end.
+        gather_shards: joins a tensor of all processes that share this worker's model.
+        conditions: those of the run.
+        compiles: whether a chosen quantizer will be compiled.
+    """
+
+    timer: step_model.StepTimer
+    reducers: Sequence[QuantizedReducer]
+    position: WorkerPosition
+    run: Callable[[Iterable[Steps]], None]
+    gather_shards: Callable[[Tensor], Tensor]
+    conditions: RunConditions
+    compiles: bool
+
+    def __post_init__(self) -> None:
+        self._like = self.reducers[0].checksum
+        self._shards = len(self.gather_shards(self._like))
+
+    def choose(self, averaging: str) -> str:
+        """Return the same format on all workers, and say why. Collective."""
+        rate = self._find_largest([self.conditions.link_rate])[0] or self._measure_link_rate()
+        seconds = self._predict(averaging, formats.list_choices(averaging), rate)
+        chosen = formats.choose_most_exact(averaging, seconds)
+        times = ", ".join(f"{format_seconds(own)} in {name}" for name, own in seconds.items())
+        line = (
+            f"{averaging} chose {chosen}, the most exact format within {formats.get_slack(averaging):.0%} of "
+            f"the fastest: at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
+        )
+        if chosen == formats.AUTO_CHOICES[-1]:
+            line += _describe_savings(seconds[chosen], self._predict(averaging, _SUGGESTED, rate))
+        announce(line)
+        return chosen
+
+    def _predict(self, averaging: str, names: Sequence[str], rate: float) -> dict[str, float]:
+        """Return the slowest worker's step time in each format that all workers can use."""
+        step = min(self.timer.steps)
+        # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
+        balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
+        scale = balanced / step.seconds if self.conditions.is_balanced else 1.0
+        step = step.scaled(scale)
+        per_byte = 8 * self._shards * compute_ring_traffic_factor(self.position.hosts) / rate
+        timed_work = scale * self._estimate_work(averaging)
+        # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
+        overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
+
+        def predict(name: str) -> float:
+            work = self._estimate_work(name)
+            transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
+            if overlaps:
+                return step_model.predict_step_seconds(step, timed_work, work, transfer)
+            return step.seconds + work + transfer
+
+        own = [predict(name) if self._can_use(name, averaging) else math.inf for name in names]
+        return {name: x for name, x in zip(names, self._find_largest(own), strict=True) if x < math.inf}
+
+    def _estimate_work(self, name: str) -> float:
+        seconds = step_model.measure_work_seconds(self.reducers, name, self.position)
+        if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
+            seconds *= _COMPILED_WORK
+        if self._like.is_cpu:
+            copies = compute_ring_traffic_factor(self.position.hosts) / self.position.workers_per_host
+            seconds += _SOCKET_SECONDS_PER_BYTE * copies * step_model.count_message_bytes(self.reducers, name)
+        return seconds
+
+    def _can_use(self, name: str, current: str) -> bool:
+        fmt, device = step_model.build_wire_format(name)[0], self._like.device
+        if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
+            return False  # bf16 is as exact as DDP for them, in half the bytes
+        if device.type != "cuda":
+            return not (fmt and fmt.needs_float64 and device.type == "mps")
+        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+        spare = max(0, within_reach - torch.cuda.max_memory_allocated(device))
+        return self._estimate_peak_bytes(name) - self._estimate_peak_bytes(current) <= spare
+
+    def _estimate_peak_bytes(self, name: str) -> float:
+        """Return the memory for residuals and messages, if all gradients queue for the link at once."""
+        residuals = formats.is_quantized(name) * step_model.count_message_bytes(self.reducers, formats.PLAIN)
+        messages = _COPIES_IN_FLIGHT * step_model.count_message_bytes(self.reducers, name)
+        return (residuals + messages) / self.position.workers_per_host
+
+    def _measure_link_rate(self) -> float:
+        def average_(values: Tensor) -> None:
+            part = values[: math.ceil(len(values) / self._shards)]  # a model's shards share the link
+            reducer = QuantizedReducer({"": part.shape}, None, self.position, part.device)
+            self.run(reducer.iter_all_reduce_collectives(chunk, {"": part}) for chunk in reducer.chunks)
+            values[:1] = self.gather_shards(values[:1]).mean()
+
+        (size,) = self._find_largest([step_model.count_message_bytes(self.reducers, formats.PLAIN)])
+        link = measure_link_bandwidth(average_, self.position.hosts, int(size), self._like.device)
+        return link.bits_per_second
+
+    def _find_largest(self, numbers: Sequence[float]) -> list[float]:
+        """Return the maximum of each number over all processes."""
+        return self._gather(numbers).amax(0).tolist()
+
+    def _gather(self, numbers: Sequence[float]) -> Tensor:
+        row = self._like.new_tensor([numbers])
+        rows = row.new_empty(self.position.hosts * self.position.workers_per_host, len(numbers))
+
+        def exchange() -> Steps:
+            received = yield CollectiveRequest(CollectiveKind.GATHER, row)
+            if self.position.workers_per_host > 1:
+                received = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, received)
+            rows.copy_(received)
+
+        self.run([exchange()])
+        return self.gather_shards(rows)
+
+
+def _describe_savings(seconds: float, smaller: Mapping[str, float]) -> str:
+    savings = {name: 1 - own / seconds for name, own in smaller.items()}
+    worth = [f"{x:.0%} with --averaging {name}" for name, x in savings.items() if x >= _WORTH_SUGGESTING]
+    return f" You could save {' or '.join(worth)}, but compare the loss." if worth else ""
+
+
+def announce(line: str) -> None:
+    """Print a line once in each terminal of the run."""
+    if os.environ.get("LOCAL_RANK", "0") == "0" and not read_launch_info().attached:
+        print_status(f"{PREFIX} {line}")

@@ -1,0 +1,141 @@
+"""``averaging="auto"``: what it chooses, that all workers agree, and that a resume keeps the choice."""
+
+import io
+from contextlib import redirect_stderr
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral import QuantizedAllReduce
+from hf_decentral.allreduce import step_model
+from hf_decentral.allreduce.choice import RunConditions
+from hf_decentral.allreduce.step_model import TimedStep, predict_step_seconds
+from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.codecs.formats import choose_most_exact
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.errors import SettingsError
+from hf_decentral.transport.link_test import LinkBandwidth
+from tests.engine.test_all_reduce_faults import noise
+from tests.engine.test_host_mean import SIDE, make_caller
+from tests.plugin import loops
+from tests.plugin.test_low_bit import SWITCH, continued, weights, wide_mlp
+from tests.processes import run
+from tests.trainer import runs
+
+takes_the_most_exact = patch("hf_decentral.codecs.formats.get_slack", lambda _: 1e9)
+
+
+def test_the_most_exact_format_within_three_percent_is_taken_and_none_below_four_bits():
+    seconds = {"int1": 0.1, "int4": 1.0, "int8": 1.01, "bf16": 1.029, "plain": 1.031}
+    assert choose_most_exact("auto", seconds) == "bf16"
+
+
+@pytest.mark.parametrize(
+    ("timed_work", "work", "transfer", "expected"),
+    [(0, 0, 2, 10.5), (0, 0, 8, 16), (2, 2, 0, 10.5), (2, 0, 0, 8.5), (0, 4, 4, 14)],
+)
+def test_only_the_last_backward_pass_hides_a_transfer(timed_work, work, transfer, expected):
+    step = TimedStep(10, [(8, 0.75), (10, 0.25)])
+    assert predict_step_seconds(step, timed_work, work, transfer) == expected
+
+
+def test_it_implies_all_reduce_and_gossip_refuses_it():
+    assert resolve_settings({"averaging": "auto"}, {}).topology == "allreduce"
+    assert resolve_settings({"topology": SWITCH, "averaging": "auto"}, {}).strategy.gossip_averaging == "int4"
+    for wrong in ({"topology": "ring"}, {"averaging": "auto(2)"}, {"averaging": "auto; *.bias: own"}):
+        with pytest.raises(SettingsError, match="auto"):
+            resolve_settings({"averaging": "auto"} | wrong, {})
+
+
+LINKS = {
+    RunConditions(1e6): "plain",
+    RunConditions(4e4): "bf16",
+    RunConditions(2e4): "int8",
+    RunConditions(1e3): "int4",
+    RunConditions(2e4, is_balanced=True): "int4",  # the slow worker's step will shrink
+    RunConditions(): "plain",  # the real link is measured
+}
+
+
+def choose_on_links(rank, hosts, kinds):
+    now, choices = 0.0, []
+    step_model.read_clock_after_device_sync = lambda device: now
+    for kind in kinds:
+        mean, average = make_caller(kind, "auto", hosts)
+        for conditions in LINKS:
+            mean.load_state_dict({})
+            mean.get_conditions, error = partial(RunConditions, *conditions), 0
+            with redirect_stderr(io.StringIO()) as output:
+                for step, computing in enumerate((9e4, 3e4, 1e3, 1e3, 6e4, 1e3)):  # compiling, evaluating
+                    now += computing / (1 if rank == 1 else 10)
+                    gradients = noise(step, len(hosts), SIDE, SIDE)
+                    error += average(gradients[rank]) - gradients.mean(0)
+            assert mean.averaging != "plain" or error.abs().max() < 1e-4  # the residuals have arrived
+            if rank == 0:
+                (line,) = output.getvalue().splitlines()
+                assert f"chose {mean.averaging}" in line
+                assert ("int1" in line) == (conditions.link_rate == 1e3)
+            choices.append(mean.averaging)
+    model = DistributedDataParallel(nn.Linear(SIDE, SIDE, dtype=torch.bfloat16))
+    (reducer := QuantizedAllReduce("auto", hosts)).attach(model)
+    for _ in range(5):
+        now += 1e3
+        model(torch.eye(SIDE, dtype=torch.bfloat16)).sum().backward()
+    return [*choices, reducer._mean.averaging]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("hosts", "kinds"), [((0, 1), ("fsdp", "group")), ((0, 0, 1, 1), ("ddp",))])
+def test_unequal_workers_agree_on_what_the_link_carries(hosts, kinds):
+    expected = [*LINKS.values()] * len(kinds) + ["bf16"]
+    assert run(len(hosts), choose_on_links, hosts, kinds) == [expected] * len(hosts)
+
+
+@patch.object(loops, "model", wide_mlp)
+def resume(rank, folder, hosts="1,1"):
+    r = loops.Run("allreduce", averaging="auto", hosts=hosts, seed=3)
+    r.accelerator.load_state(folder)
+    return continued(r)[0], r.plugin.handler.tally.chosen_formats
+
+
+@patch.object(loops, "model", wide_mlp)
+def save_and_resume(rank, folder):
+    for averaging, kept in (("auto", "int4"), ("int4", "int4"), ("int8", "int8"), ("int1", "")):
+        r = loops.Run("allreduce", averaging=averaging, hosts="1,1")
+        r.plugin.handler.tally.link = LinkBandwidth(10.0, False)
+        r.train(5, noisy=False)
+        r.accelerator.save_state(f"{folder}/{averaging}")
+        whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
+        assert formats == [kept] and torch.equal(whole, again) == bool(kept)
+    assert resume(rank, f"{folder}/auto", "2")[1] == []
+
+
+@pytest.mark.processes
+def test_a_loop_keeps_a_chosen_or_given_format_also_on_more_hosts(tmp_path):
+    run(2, save_and_resume, str(tmp_path))
+    assert [formats for _, formats in run(3, resume, f"{tmp_path}/auto", "1,1,1")] == [["int4"]] * 3
+
+
+@takes_the_most_exact
+def train_and_resume(rank, folder):
+    results, how = [], {"topology": "allreduce", "averaging": "auto", "hosts": "1,1"}
+    for checkpoint in (None, f"{folder}/0/checkpoint-5"):  # it holds the residuals of int4
+        output_dir = f"{folder}/{len(results)}"
+        trainer = runs.trainer(output_dir, save_strategy="steps", save_steps=5, max_steps=7, **how)
+        with redirect_stderr(io.StringIO()) as output:
+            trainer.train(resume_from_checkpoint=checkpoint)
+        assert rank or output.getvalue().count(" plain, ") >= 2  # in the choice's line and in the report
+        results.append(weights(trainer.model))
+    assert list(trainer.plugin.handler.state_dict()[0]) == [":format after auto"]
+    return results
+
+
+@pytest.mark.processes
+def test_the_trainer_resumes_exactly_from_the_step_of_the_change(tmp_path):
+    results = run(2, train_and_resume, str(tmp_path))
+    assert all(torch.equal(own, results[0][0]) for both in results for own in both)
+    assert read_manifest(tmp_path / "0/checkpoint-5")["chosen_formats"] == ["plain"]
