@@ -95,9 +95,8 @@ def main(folder: str, *command: str) -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
     errors = _OutputRelay(2)
-    output = (
-        errors if os.path.sameopenfile(1, 2) else _OutputRelay(1)
-    )  # one relay keeps the order of the lines
+    # One relay keeps the order of the lines.
+    output = errors if os.path.sameopenfile(1, 2) else _OutputRelay(1)
     worker = subprocess.Popen(command, stdout=output.writer, stderr=errors.writer)
     threading.Thread(target=_kill_group_when_launcher_exits, args=(folder,)).start()
     threading.Thread(target=_forward_signal_from_file, args=(folder,), daemon=True).start()

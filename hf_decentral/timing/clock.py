@@ -96,9 +96,8 @@ class SimulatedClock:
         self._cluster, self._seed, self._order = cluster, seed, Order(order)
         self._times: Vector = np.zeros(workers)
         self._arrived: Vector = np.zeros(workers)  # end of each worker's latest exchange
-        self._begins: deque[Vector] = deque(
-            [self._times], maxlen=late_by + 1
-        )  # start times of the latest exchanges
+        # Start times of the latest exchanges.
+        self._begins: deque[Vector] = deque([self._times], maxlen=late_by + 1)
 
     @property
     def workers(self) -> int:

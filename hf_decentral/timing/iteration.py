@@ -162,9 +162,8 @@ class StepTimeSimulator:
     def _simulate_gradient_averaging(self, begin: Vector, computing: Vector, costs: RoundCosts) -> Vector:
         """Return when each worker has computed its gradients and averaged them during backward, ``[W]``."""
         computed, backward = begin + computing, (1 - self._work.forward_share) * computing
-        full = (
-            computed[:, None] - backward[:, None] * self._backward_fraction_after_bucket
-        )  # each bucket, `[W, buckets]`
+        # When each bucket is full, `[W, buckets]`.
+        full = computed[:, None] - backward[:, None] * self._backward_fraction_after_bucket
         if self._method.topology is None:
             return np.maximum(computed, self._compute_all_reduce_end_time(full.max(axis=0).tolist(), costs))
         encoded = arrived = decoded = np.full_like(begin, -np.inf)

@@ -286,10 +286,8 @@ def _make_recommendation(
         )
     reason, passed_over = _explain_why_all_reduce_wins(others), ""
     reduced = [row for row in predictions if row.topology == ALLREDUCE]
-    chain = [
-        pick_best_prediction(predictions),
-        pick_best_prediction(reduced),
-    ]  # each must beat the next one, whatever the uncertainty
+    # Each must beat the next one, whatever the uncertainty.
+    chain = [pick_best_prediction(predictions), pick_best_prediction(reduced)]
     if is_gradient_only(chain[-1].codec):
         chain.append(pick_best_prediction([row for row in reduced if not is_gradient_only(row.codec)]))
     for row, kept in pairwise(dict.fromkeys((*chain, baseline))):
@@ -336,10 +334,8 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
 
 SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
 _COARSEST = min((name for name in QUANTIZED if not FORMATS[name].caution), key=QUANTIZED.__getitem__)
-_SCALING_FORMATS = (
-    get_gossip_compatible_averaging(_COARSEST),
-    _COARSEST,
-)  # the coarsest of gossip, and of all
+# The coarsest of gossip, and of all.
+_SCALING_FORMATS = (get_gossip_compatible_averaging(_COARSEST), _COARSEST)
 
 
 class ScalingPoint(NamedTuple):

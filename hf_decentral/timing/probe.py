@@ -297,9 +297,8 @@ class LinkProbe:
         actions = [partial(self._timer.exchange, pattern) for pattern in patterns]
         once = float(self._timer.time_transfer(partial(actions[0], MIN_RATE_BYTES), 1).max())
         fits = MIN_RATE_BYTES * budget_seconds / once / _TARGET_REPEATS / len(actions)
-        ascending = choose_message_sizes(
-            self._clamp_message_size(fits / 2)
-        )  # all sizes sum to about twice the largest
+        # All sizes sum to about twice the largest.
+        ascending = choose_message_sizes(self._clamp_message_size(fits / 2))
         rows, latest = self._time_message_sizes(actions, ascending, budget_seconds, label)
         return fit_link_estimate(rows, self._compute_host_rates(latest, ascending[-1]))
 
@@ -352,9 +351,8 @@ class LinkProbe:
             return 1.0
         at = _pick_largest_affordable_message(link, budget_seconds / 2)
         both = self._time_exchange(pattern, at, budget_seconds / 2, "two at once")
-        return max(
-            0.5, (both - link.latency) / (2 * _compute_transmission_seconds(link, at))
-        )  # two are never faster than one
+        # Two are never faster than one.
+        return max(0.5, (both - link.latency) / (2 * _compute_transmission_seconds(link, at)))
 
     def _measure_one_worker_bandwidth_share(self, link: LinkEstimate, budget_seconds: float) -> float:
         """Measure the fraction of a host's network rate that one of its workers reaches on its own."""

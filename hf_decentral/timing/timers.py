@@ -201,9 +201,8 @@ class StepPhaseTimer:
 
     def _store_step_record(self, timestamps: _PendingStepTimestamps) -> None:
         since = partial(self._timer.elapsed_seconds, timestamps.started)
-        local = self._timer.elapsed_seconds(
-            timestamps.began, timestamps.ended
-        )  # first, since it waits for the last event
+        # Read this first, since it waits for the last event.
+        local = self._timer.elapsed_seconds(timestamps.began, timestamps.ended)
         self._records.append(
             StepPhaseTimes(
                 since(timestamps.began),
