@@ -3,7 +3,8 @@
     python scripts/maintenance/subbit_loss.py TEXT --formats plain "subbit(32)" --rates 1e-4 --seeds 0 1 2
 
 TEXT is a file of plain text. A pretrained causal model is fine-tuned on it; with --scratch, a tiny GPT-2 is
-pre-trained. The vocabulary is cut to the commonest tokens, and the global batch is the same on any hosts.
+pre-trained. With --model google-t5/t5-small it is a file of English-German pairs. The vocabulary is cut (see
+small_tasks.py), and the global batch is the same on any number of hosts.
 """
 
 from __future__ import annotations
@@ -13,18 +14,27 @@ from copy import deepcopy
 from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import mean
 from typing import Any, NamedTuple
 
 import torch
 import transformers
+from small_tasks import (
+    BLOCK,
+    IGNORED,
+    VOCABULARY,
+    Rows,
+    load_causal_task,
+    load_translation_task,
+    select,
+    split,
+)
 from torch import Tensor
 
 from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.codecs.formats import PLAIN, resolve_look_ahead_setting
+from hf_decentral.errors import exit_without_traceback
 
-BLOCK, VOCABULARY, HELD_OUT = 64, 2048, 128
 OPTIMIZERS: dict[str, Any] = {
     "adamw": partial(torch.optim.AdamW, weight_decay=0.0, fused=True),
     "adafactor": partial(transformers.Adafactor, scale_parameter=False, relative_step=False),  # the Trainer's
@@ -38,28 +48,6 @@ class Run(NamedTuple):
     seed: int
     hosts: int
     format: str
-
-
-def load(args: argparse.Namespace) -> tuple[Any, Tensor]:
-    """Return the model, and the text as blocks of tokens. All rare tokens become the last one."""
-    tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
-    ids = torch.tensor(tokenizer(args.text.read_text(encoding="utf-8"))["input_ids"])
-    counts = ids.bincount(minlength=VOCABULARY)
-    kept = counts.argsort(descending=True, stable=True)[:VOCABULARY]
-    renumbered = torch.full_like(counts, VOCABULARY - 1).scatter_(0, kept, torch.arange(VOCABULARY))
-    blocks = renumbered[ids].unfold(0, BLOCK, BLOCK)
-    if args.scratch:
-        torch.manual_seed(0)
-        config = transformers.GPT2Config(
-            vocab_size=VOCABULARY, n_positions=BLOCK, n_embd=128, n_layer=2, n_head=2, bos_token_id=0,
-            eos_token_id=0, activation_function="gelu_pytorch_tanh",
-        )  # fmt: skip
-        return transformers.GPT2LMHeadModel(config), blocks
-    model = transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
-    for weight in {model.get_input_embeddings().weight, model.get_output_embeddings().weight}:
-        weight.data[:VOCABULARY] = weight.data[kept]
-    model.resize_token_embeddings(VOCABULARY)
-    return model, blocks
 
 
 def make_optimizers(model: Any, run: Run, look_ahead: float | None) -> list[torch.optim.Optimizer]:
@@ -80,30 +68,31 @@ def make_optimizers(model: Any, run: Run, look_ahead: float | None) -> list[torc
 
 
 def average_gradients(
-    model: Any, batch: Tensor, network: SimulatedAllReduce, stacked: dict[str, Tensor]
+    model: Any, batch: Rows, network: SimulatedAllReduce, stacked: dict[str, Tensor]
 ) -> None:
     """Give each host a part of the batch, and leave the mean that they decode in the model's gradients."""
-    params = list(model.parameters())
-    for host, ids in enumerate(batch.chunk(len(network.workers))):
-        own = torch.autograd.grad(model(ids, labels=ids).loss, params)
+    params, hosts = list(model.parameters()), len(network.workers)
+    for host, part in enumerate(split(batch, len(batch["labels"]) // hosts)):
+        share = hosts * part["labels"].ne(IGNORED).sum() / batch["labels"].ne(IGNORED).sum()
+        own = torch.autograd.grad(share * model(**part).loss, params)
         torch._foreach_copy_([gradients[host] for gradients in stacked.values()], own)
     network.reduce_(stacked)
     for p, gradients in zip(params, stacked.values(), strict=True):
         p.grad = gradients[0]
 
 
-def train(model: Any, blocks: Tensor, run: Run, args: argparse.Namespace) -> float:
+def train(model: Any, rows: Rows, run: Run, args: argparse.Namespace) -> float:
     """Train without dropout, with clipping and a linear schedule; return the bits per parameter."""
     optimizers = make_optimizers(model.eval(), run, args.look_ahead)
     schedules = [transformers.get_linear_schedule_with_warmup(own, 10, args.steps) for own in optimizers]
     stacked = {name: p.new_empty(run.hosts, *p.shape) for name, p in model.named_parameters()}
     network = None if run.format == PLAIN else SimulatedAllReduce(run.format, stacked.items())
-    order = torch.randperm(len(blocks), generator=torch.Generator().manual_seed(run.seed))
-    for batch in blocks[order[: args.steps * args.batch]].split(args.batch):
+    order = torch.randperm(len(rows["labels"]), generator=torch.Generator().manual_seed(run.seed))
+    for batch in split(select(rows, order[: args.steps * args.batch]), args.batch):
         if network:
             average_gradients(model, batch, network, stacked)
         else:
-            model(batch, labels=batch).loss.backward()
+            model(**batch).loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         for stepped in (*optimizers, *schedules):
             stepped.step()
@@ -113,32 +102,41 @@ def train(model: Any, blocks: Tensor, run: Run, args: argparse.Namespace) -> flo
     return float(sum(chunk.message_bits for chunk in network.workers[0].chunks) / model.num_parameters())
 
 
+def format_scores(scores: dict[str, float]) -> str:
+    return ", ".join(f"{name} {value:.4f}" for name, value in scores.items())
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("text", type=Path)
     parser.add_argument("--model", default="EleutherAI/pythia-14m")
     parser.add_argument("--scratch", action="store_true")
+    parser.add_argument("--untouched", action="store_true", help="also score the model before training")
     parser.add_argument("--formats", nargs="+", default=[PLAIN, "subbit(32)"])
     parser.add_argument("--optimizer", choices=[*OPTIMIZERS, "muon"], default="adamw")
     parser.add_argument("--rates", nargs="+", type=float, default=[2e-4])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0], help="of the order of the data")
     parser.add_argument("--hosts", nargs="+", type=int, default=[2])
     parser.add_argument("--steps", type=int, default=200)
-    parser.add_argument("--batch", type=int, default=4, help=f"blocks of {BLOCK} tokens on all hosts")
+    parser.add_argument(
+        "--batch", type=int, default=4, help=f"blocks of {BLOCK} tokens, or pairs, on all hosts"
+    )
     parser.add_argument("--look_ahead", type=float, help="for AdamW; by default the format's")
     args = parser.parse_args()
     if any(args.batch % hosts for hosts in args.hosts):
         parser.error(f"--batch {args.batch} must be a multiple of --hosts {args.hosts}")
     torch.set_flush_denormal(True)  # sharp attention has many, and they are slow
-    initial, blocks = load(args)
-    if len(blocks) < (needed := HELD_OUT + args.steps * args.batch):
-        parser.error(f"{args.text} has {len(blocks)} blocks of tokens, and these steps need {needed}")
+    if transformers.AutoConfig.from_pretrained(args.model).is_encoder_decoder:
+        task = load_translation_task(args.model, args.text, args.steps * args.batch)
+    else:
+        task = load_causal_task(args.model, args.text, args.steps * args.batch, args.scratch)
+    if args.untouched:
+        print(f"untouched: {format_scores(task.evaluate(task.model.eval()))}", flush=True)
     for run in map(Run._make, product([args.optimizer], args.rates, args.seeds, args.hosts, args.formats)):
-        bits = train(model := deepcopy(initial), blocks[HELD_OUT:], run, args)
-        with torch.no_grad():
-            loss = mean(float(model(ids, labels=ids).loss) for ids in blocks[:HELD_OUT].split(16))
-        print(f"{run}: {bits:.3f} bits, loss {loss:.4f}", flush=True)
+        bits = train(model := deepcopy(task.model), task.rows, run, args)
+        print(f"{run}: {bits:.3f} bits, {format_scores(task.evaluate(model))}", flush=True)
 
 
 if __name__ == "__main__":
-    main()
+    with exit_without_traceback():
+        main()

@@ -1,0 +1,116 @@
+"""Training tasks with a cut vocabulary, so that one CPU core fine-tunes a pretrained model in minutes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from statistics import mean
+from typing import Any, NamedTuple
+
+import torch
+import transformers
+from torch import Tensor
+
+from hf_decentral.errors import DataError
+from hf_decentral.text import bleu, load_pairs
+
+BLOCK, VOCABULARY, HELD_OUT = 64, 2048, 128
+LONGEST_SENTENCE, TEST_PAIRS, IGNORED = 24, 512, -100
+
+Rows = dict[str, Tensor]
+
+
+class Task(NamedTuple):
+    """A model, its training rows, and a function that scores a trained copy on other rows."""
+
+    model: Any
+    rows: Rows
+    evaluate: Callable[[Any], dict[str, float]]
+
+
+def select(rows: Rows, index: Tensor | slice) -> Rows:
+    return {key: column[index] for key, column in rows.items()}
+
+
+def split(rows: Rows, size: int) -> list[Rows]:
+    return [select(rows, slice(start, start + size)) for start in range(0, len(rows["labels"]), size)]
+
+
+@torch.no_grad()
+def compute_loss(model: Any, rows: Rows) -> float:
+    return mean(float(model(**batch).loss) for batch in split(rows, 16))
+
+
+def cut_vocabulary(model: Any, kept: Tensor) -> Any:
+    """Keep only these tokens' embeddings, in this order."""
+    for weight in {model.get_input_embeddings().weight, model.get_output_embeddings().weight}:
+        weight.data[: len(kept)] = weight.data[kept]
+    model.resize_token_embeddings(len(kept))
+    return model
+
+
+def check_length(path: Path, rows: int, needed: int) -> None:
+    if rows < needed:
+        raise DataError(
+            f"{path} has {rows} rows", f"this run needs {needed}", "give more data or fewer steps"
+        )
+
+
+def load_causal_task(
+    name: str, path: Path, needed: int, scratch: bool = False, held_out: int = HELD_OUT
+) -> Task:
+    """Return a language model and a text file as blocks of tokens. All rare tokens become the last one.
+
+    Args:
+        scratch: take a tiny untrained GPT-2 instead of the pretrained model.
+    """
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    ids = torch.tensor(tokenizer(path.read_text(encoding="utf-8-sig"))["input_ids"])
+    check_length(path, len(ids) // BLOCK, held_out + needed)
+    counts = ids.bincount(minlength=VOCABULARY)
+    kept = counts.argsort(descending=True, stable=True)[:VOCABULARY]
+    renumbered = torch.full_like(counts, VOCABULARY - 1).scatter_(0, kept, torch.arange(VOCABULARY))
+    rows = dict.fromkeys(("input_ids", "labels"), renumbered[ids].unfold(0, BLOCK, BLOCK))
+    if scratch:
+        torch.manual_seed(0)
+        config = transformers.GPT2Config(
+            vocab_size=VOCABULARY, n_positions=BLOCK, n_embd=128, n_layer=2, n_head=2, bos_token_id=0,
+            eos_token_id=0, activation_function="gelu_pytorch_tanh",
+        )  # fmt: skip
+        model = transformers.GPT2LMHeadModel(config)
+    else:
+        model = cut_vocabulary(
+            transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32), kept
+        )
+    test = select(rows, slice(held_out))
+    return Task(model, select(rows, slice(held_out, None)), lambda own: {"loss": compute_loss(own, test)})
+
+
+def load_translation_task(name: str, path: Path, needed: int) -> Task:
+    """Return a T5 and a file's short English-German pairs. The vocabulary is cut to their tokens."""
+    tokenizer, needed = transformers.AutoTokenizer.from_pretrained(name), TEST_PAIRS + needed
+    pairs = load_pairs("en", "de", train=path, limit=8 * needed)["train"][:]
+    sides = [f"translate English to German: {text}" for text in pairs["source"]], pairs["target"]
+    padding = {"padding": "max_length", "truncation": True, "max_length": LONGEST_SENTENCE + 1}
+    ids = torch.tensor([tokenizer(texts, **padding)["input_ids"] for texts in sides])
+    short = (ids[:, :, -1] == tokenizer.pad_token_id).all(0).nonzero().flatten()[:needed]
+    check_length(path, len(short), needed)
+    # Sorted, so padding and the end of a sentence keep their ids, 0 and 1.
+    kept, (sources, targets) = ids[:, short, :-1].unique(return_inverse=True)
+    rows = {
+        "input_ids": sources,
+        "attention_mask": sources.sign(),
+        "labels": targets.where(targets > 0, IGNORED),
+    }
+    test, references = select(rows, slice(TEST_PAIRS)), [sides[1][k] for k in short[:TEST_PAIRS]]
+
+    def evaluate(model: Any) -> dict[str, float]:
+        translations = []
+        for batch in split(test, 64):
+            del batch["labels"]
+            generated = model.generate(**batch, max_new_tokens=LONGEST_SENTENCE)
+            translations += tokenizer.batch_decode(kept[generated], skip_special_tokens=True)
+        return {"loss": compute_loss(model, test), "BLEU": bleu(translations, references).score}
+
+    model = cut_vocabulary(transformers.AutoModelForSeq2SeqLM.from_pretrained(name), kept)
+    return Task(model, select(rows, slice(TEST_PAIRS, None)), evaluate)
