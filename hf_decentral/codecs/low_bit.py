@@ -35,12 +35,9 @@ class LowBitQuantizer:
     def __init__(self, bits: int, rank: int, height: int, width: int, device: torch.device) -> None:
         self._bits, self._rank, self._sides = bits, rank, [height, width]
         places = 2 ** torch.arange(0, 8, bits, device=device)
-        self._places = places.float()
+        self._places = (2 ** torch.arange(0, 16, bits, device=device)).float()  # packs two bytes at once
         self._top = (2**bits - 1) / 2  # the levels are -top, -top + 1, ..., top
-        doubled = torch.arange(256, device=device)[:, None] // places % 2**bits * 2 - (2**bits - 1)
-        # All levels of a byte in one integer, which a CPU looks up four times as fast as a row of floats.
-        self._doubled_levels = doubled.to(torch.int8).view(torch.int64 if bits == 1 else torch.int32)[:, 0]
-        self._half = self._places[0] / 2
+        self._levels = (torch.arange(256, device=device)[:, None] // places % 2**bits).float() - self._top
         draw = torch.Generator().manual_seed(0)
         self._sketch = torch.randn(rank, height, generator=draw, dtype=torch.float32, device="cpu").to(device)
 
@@ -84,11 +81,10 @@ class LowBitQuantizer:
         factors = factors.view(torch.int8).view(-1, self._rank, lines)
         left, right = self._dequantize_factors(exponents[:, None], factors)
         rows, columns = self._split_row_and_column_parts(self.view_scales(message)[:, None].float())
-        return left, right.mul_(power_of_two), rows.mul_(power_of_two / 2), columns, words
+        return left, right.mul_(power_of_two), rows.mul_(power_of_two), columns, words
 
     def _decode(self, left: Tensor, right: Tensor, rows: Tensor, columns: Tensor, words: Tensor) -> Tensor:
-        levels = self._doubled_levels.index_select(0, words.int().flatten()).view(torch.int8).float()
-        levels = levels.view(-1, *self._sides).mul_(rows)
+        levels = self._levels.index_select(0, words.int().flatten()).view(-1, *self._sides).mul_(rows)
         return multiply_factors(left, right).addcmul_(levels, columns)
 
     def view_scales(self, message: Tensor) -> Tensor:
@@ -128,13 +124,13 @@ class LowBitQuantizer:
         sent_columns = torch.threshold(columns, step * SMALLEST_COLUMN, 0.0)
         scales = torch.cat([sent_rows, sent_columns], 2).bfloat16()
         if self._bits == 1:
-            levels = torch.copysign(self._half, tiles, out=scratch)
+            digits = torch.ge(tiles, 0, out=scratch)
         else:
-            levels = torch.div(tiles, rows, out=scratch).div_(columns)
-            levels.floor_().add_(0.5).clamp_(-self._top, self._top)
-        words = (levels.view(-1, len(self._places)) @ self._places).add_(255 / 2).to(torch.uint8)
+            digits = torch.div(tiles, rows, out=scratch).div_(columns).floor_().add_(2).clamp_(0, 3)
+        words = (digits.view(-1, len(self._places)) @ self._places).to(torch.uint16)
         rows, columns = self._split_row_and_column_parts(scales.float())
-        tiles.addcmul_(levels.mul_(rows), columns, value=-1)
+        scaled_levels = torch.addcmul(columns * -self._top, digits, columns, out=scratch)
+        tiles.addcmul_(scaled_levels, rows, value=-1)
         return scales, words
 
     def _dequantize_factors(self, exponents: Tensor, factors: Tensor) -> tuple[Tensor, Tensor]:
@@ -193,9 +189,8 @@ def orthonormalize(rows: Tensor) -> Tensor:
 
 def multiply_factors(left: Tensor, right: Tensor) -> Tensor:
     """Return the float32 tiles ``left @ right``."""
-    tiles = left.new_empty(*left.shape[:2], right.shape[2])
-    # MKL writes in strides, which is slow unless zeroing has brought the memory into the cache.
-    return tiles.zero_().baddbmm_(left, right) if tiles.is_cpu else torch.bmm(left, right, out=tiles)
+    with without_autocast(left):
+        return torch.bmm(left, right)
 
 
 def to_exponents(powers: Tensor) -> Tensor:

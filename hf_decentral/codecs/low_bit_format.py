@@ -14,6 +14,7 @@ from hf_decentral.codecs.tiles import GradientChunk, GradientRowRange, TileForma
 
 _FACTOR_BITS = 8
 _LARGEST_TILE = 1 << 20  # elements; factors weigh less in large tiles
+_GPU_CHUNK = 1 << 25  # elements; a chunk takes over 100 kernels, whatever its size
 _LOWEST_RANK, _HIGHEST_RANK = 4, 32
 _OVERHEAD = 0.55  # bits per element for factors, scales and padding, which set the rank
 _WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
@@ -31,7 +32,10 @@ class LowBitFormat(TileFormat):
 
     def scale_chunk_size(self, size: int) -> int:
         """Enlarge the chunks, since one takes twice the operations of ``int4`` and a third of its bytes."""
-        return max(size * 4 // 3, 2 * min(size, tiles.SMALLEST_CHUNK))
+        if size <= tiles.LARGEST_ON_CPU:
+            return max(size * 4 // 3, 2 * min(size, tiles.SMALLEST_CHUNK))
+        # At least four chunks remain, so that sending still starts in the middle of backward.
+        return max(size * 4 // 3, min(size * 5 // 2, _GPU_CHUNK))
 
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
         """Choose the highest rank that fits the overhead, or 4 bits where factors would save few bytes."""

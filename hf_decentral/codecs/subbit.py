@@ -34,7 +34,7 @@ _LOWEST_RANK, _HIGHEST_RANK = 4, 16
 _BITS_PER_SIGN = 4  # the rank grows until a message is this many times as large as its signs
 _LARGEST_FACTOR = 7
 # The first of two iterations reads only every fourth row, if that leaves enough of them. On real gradients
-# this enlarges the residual by less than 1 %, and leaving that iteration out by 10 %.
+# this enlarges the residual by about 1 %, and leaving that iteration out by 10 %.
 _LARGEST_STRIDE, _ROWS_PER_RANK = 4, 16
 # Lower bounds of scales, whose products are then never subnormal: some devices would flush those to zero.
 _SMALLEST_ROW, _SMALLEST_COLUMN = 2.0**-80, 2.0**-40

@@ -26,7 +26,7 @@ SMALLEST_MATRIX = 1024  # elements; smaller tensors, and vectors, are not quanti
 SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
 SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
-_LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
+LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
 _WIDE = 64  # matrices with at least this many rows and columns can share a tile shape with little padding
 
 
@@ -222,7 +222,7 @@ def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
     """Return how many gradient elements to quantize and send at a time, for a model with ``numel``
     of them.
     """
-    return min(max(SMALLEST_CHUNK, numel // _CHUNKS_PER_MODEL), _LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK)
+    return min(max(SMALLEST_CHUNK, numel // _CHUNKS_PER_MODEL), LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK)
 
 
 def split_gradients_into_chunks(

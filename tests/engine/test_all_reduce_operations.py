@@ -49,7 +49,7 @@ def counted(rank, code):
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("code", "budget", "most"), [("int4", 1000, 4.35), ("int2", 2000, 2.6), ("int1", 2000, 1.6)]
+    ("code", "budget", "most"), [("int4", 1000, 4.35), ("int2", 1000, 2.6), ("int1", 1000, 1.6)]
 )
 def test_eager_operations_stay_in_their_budget_for_any_number_of_hosts(code, budget, most):
     (results,) = run_among(["int4", "int2", "int1"], 1, counted, code)

@@ -1,0 +1,37 @@
+"""The step that kernels.py counts, on meta tensors, which take no time."""
+
+import pytest
+import torch
+
+from hf_decentral.codecs.formats import build_format
+from hf_decentral.codecs.tiles import choose_chunk_size
+from tests.operations import Operations
+from tests.virtual_gpu.kernels import prepare_step
+
+
+class Kernels(Operations):
+    """Counts a foreach copy of tensors with gaps as a loop, as the virtual GPU does."""
+
+    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
+        if operation is torch.ops.aten._foreach_copy_.default and not all(map(is_dense, args[0] + args[1])):
+            self.counts["copy_"] += len(args[0]) - 1
+        return super().__torch_dispatch__(operation, types, args, kwargs)
+
+
+def is_dense(x):
+    return x.numel() == 1 + sum((size - 1) * step for size, step in zip(x.shape, x.stride(), strict=True))
+
+
+@pytest.mark.parametrize(("hosts", "most"), [(2, 600), (4, 1000)])
+def test_int1_and_its_look_ahead_stay_in_their_budget(hosts, most):
+    step = prepare_step("int1", hosts, torch.device("meta"))
+    for is_scaled in False, True:
+        with Kernels() as seen:
+            step(is_scaled)
+        print(hosts, "hosts:", seen.total, seen.counts.most_common(8))
+        assert 400 < seen.total <= most
+
+
+@pytest.mark.parametrize(("numel", "fewest"), [(14e6, 4), (124e6, 4), (355e6, 8), (7e9, 150)])
+def test_chunks_stay_small_enough_to_overlap_with_backward(numel, fewest):
+    assert numel / build_format("int1").scale_chunk_size(choose_chunk_size(int(numel))) > fewest
