@@ -19,11 +19,12 @@ from tests.engine.test_all_reduce_faults import Given, mean_of, noise, wrapped
 from tests.processes import run
 
 pytestmark = pytest.mark.processes
+CODES = "int4", "int1", "subbit(8)"
 
 
 def network(code: str = "int4") -> nn.Module:
     torch.manual_seed(0)
-    m, n = (256, 200) if code == "int1" else (100, 40)  # small matrices would be sent in 4 bits
+    m, n = (256, 200) if code != "int4" else (100, 40)  # small matrices would be sent in 4 bits
     return nn.Sequential(nn.Linear(24, m), nn.Tanh(), nn.Linear(m, n), nn.Tanh(), nn.Linear(n, 1))
 
 
@@ -81,15 +82,15 @@ def summed(rank: int, code: str, hosts: list[int] | None) -> tuple[torch.Tensor,
         reduced = reduced + torch.cat([p.grad.flatten() for p in model.parameters()])
         own = own + torch.cat([p.grad.flatten() for p in twin.parameters()])
     lost = coded.state_dict()
-    assert any(name.endswith("norms") for name in lost) == (code == "int1")
+    assert any(name.endswith("norms") for name in lost) == (code != "int4")
     return reduced, own, torch.cat([lost[name].flatten() for name, _ in twin.named_parameters()])
 
 
 @pytest.mark.parametrize("hosts", [None, [0, 0, 1, 1]])
-@pytest.mark.parametrize("code", ["int4", "int1"])
+@pytest.mark.parametrize("code", CODES)
 def test_nothing_is_lost_for_good(code, hosts):
     """All reduced gradients and what is owed make up the exact means, also when buckets are made anew."""
-    results = run_among(product(["int4", "int1"], [None, [0, 0, 1, 1]]), 4, summed, code, hosts)
+    results = run_among(product(CODES, [None, [0, 0, 1, 1]]), 4, summed, code, hosts)
     exact = sum(own.double() for _, own, _ in results) / 4
     owed = sum(lost.double() for _, _, lost in results) / 4
     assert owed.abs().max() > 1e-3
@@ -98,11 +99,12 @@ def test_nothing_is_lost_for_good(code, hosts):
 
 def on_three_hosts_of_two_workers(rank):
     hosts = [0, 0, 1, 1, 2, 2]
-    models, reducers = zip(*(wrapped("int1", Given((384, 256)), hosts) for _ in range(2)), strict=True)
-    mean_of(models[0], noise(rank, 384, 256))
-    reducers[1].load_state_dict(reducers[0].state_dict())
-    went_on, resumed = (mean_of(model, noise(6 + rank, 384, 256))[0] for model in models)
-    assert torch.equal(went_on, resumed)
+    for code in CODES[1:]:
+        models, reducers = zip(*(wrapped(code, Given((384, 256)), hosts) for _ in range(2)), strict=True)
+        mean_of(models[0], noise(rank, 384, 256))
+        reducers[1].load_state_dict(reducers[0].state_dict())
+        went_on, resumed = (mean_of(model, noise(6 + rank, 384, 256))[0] for model in models)
+        assert torch.equal(went_on, resumed)
     return summed(rank, "int4", hosts)
 
 
@@ -150,9 +152,9 @@ def poisoned(rank: int, code: str) -> tuple[list[bool], bool]:
     return finite, all(bool(lost.isfinite().all()) for lost in coded.state_dict().values())
 
 
-@pytest.mark.parametrize("code", ["int4", "int1"])
+@pytest.mark.parametrize("code", CODES)
 def test_a_gradient_that_is_not_finite_is_seen_by_all_and_stays_in_no_memory(code):
-    assert run_among(["int4", "int1"], 2, poisoned, code) == [([True, False, True, True], True)] * 2
+    assert run_among(CODES, 2, poisoned, code) == [([True, False, True, True], True)] * 2
 
 
 def flat(state: dict[str, torch.Tensor]) -> torch.Tensor:

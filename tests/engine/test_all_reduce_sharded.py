@@ -22,13 +22,14 @@ from tests.processes import run
 pytestmark = pytest.mark.processes
 RANKS = range(4)
 STEPS = 6
+CODES = "int4", "int1", "subbit(8)"
 
 
 def network(seed: int = 0, bias: bool = True, code: str = "int4") -> nn.Sequential:
     """Layers that two processes share evenly only without biases."""
     torch.manual_seed(seed)
     width = 101 if bias else 100
-    last = 400 if code == "int1" else 40  # small matrices would be sent in 4 bits
+    last = 400 if code in CODES[1:] else 40  # small matrices would be sent in 4 bits
     return nn.Sequential(
         nn.Linear(24, width, bias),
         nn.Tanh(),
@@ -137,14 +138,14 @@ def summed(rank: int, code: str) -> tuple[Tensor, Tensor]:
         model(batch(rank, step)).square().sum().backward()
         total = total + torch.cat([p.grad.to_local().flatten() for p in model.parameters()])
     residuals = coded.state_dict()
-    assert any(name.endswith("norms") for name in residuals) == (code == "int1")
+    assert any(name.endswith("norms") for name in residuals) == (code in CODES[1:])
     return total, torch.cat([residuals[name] for name, _ in model.named_parameters()])
 
 
-@pytest.mark.parametrize("code", ["int4", "int1"])
+@pytest.mark.parametrize("code", CODES)
 def test_nothing_is_lost_for_good(code):
     """All reduced gradients and what is owed make up the exact means, also over a checkpoint."""
-    results = run_among(["int4", "int1"], 4, summed, code)
+    results = run_among(CODES, 4, summed, code)
     means = exact_mean(network(bias=False, code=code), 5)
     for one, other in ((0, 2), (1, 3)):  # the same shards of both workers
         (reduced, owed), (also, also_owed) = results[one], results[other]
@@ -233,9 +234,9 @@ def poisoned(rank: int, code: str) -> tuple[list[bool], bool]:
     return finite, all(bool(lost.isfinite().all()) for lost in coded.state_dict().values())
 
 
-@pytest.mark.parametrize("code", ["int4", "int1"])
+@pytest.mark.parametrize("code", CODES)
 def test_a_gradient_that_is_not_finite_is_seen_by_all_and_stays_in_no_memory(code):
-    assert run_among(["int4", "int1"], 4, poisoned, code) == [([True, False, True, True], True)] * 4
+    assert run_among(CODES, 4, poisoned, code) == [([True, False, True, True], True)] * 4
 
 
 def refused(rank: int) -> list[str]:

@@ -30,11 +30,12 @@ def _masked(rank, code, mask):
 
 
 def _masks(rank):
-    return [_masked(rank, *case) for case in (("int4", SCATTERED), ("int1", ROWS), ("int1", SCATTERED))]
+    coarse = [(code, mask) for code in ("int1", "subbit(8)") for mask in (ROWS, SCATTERED)]
+    return [_masked(rank, *case) for case in (("int4", SCATTERED), *coarse)]
 
 
 def test_a_mask_is_kept_or_there_is_a_warning():
-    assert run(2, _masks) == [[(0, True), (0, True), (1, False)]] * 2
+    assert run(2, _masks) == [[(0, True), (0, True), (1, False), (0, True), (1, False)]] * 2
 
 
 def _hosts(rank):

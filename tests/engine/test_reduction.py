@@ -118,7 +118,7 @@ def test_means_and_residuals_add_up_to_the_gradients(code, workers):
         torch.testing.assert_close(sum(r[name] for r in residuals), x.sum(0).flatten(), rtol=0, atol=1e-4)
 
 
-@pytest.mark.parametrize("code", ["int1", "int4"])
+@pytest.mark.parametrize("code", ["int1", "int4", "subbit(32)"])
 def test_a_spike_does_not_return_after_a_resume_in_other_bits(code):
     named = [("w", torch.empty(2, 256, 256))]
     before = SimulatedAllReduce("int4" if code == "int1" else "int1", named)
