@@ -39,7 +39,7 @@ _CLEAR_PEAK = "5"  # see clear_refs in proc(5)
 # Options of mallopt(3); the large value is the highest to which glibc raises the threshold by itself.
 _TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
 _SMALL, _LARGE = 64 * 1024, 32 * 1024 * 1024
-_FIRST_STEPS = 3  # after building: DDP rebuilds its buckets, PowerSGD begins to compress
+_FIRST_STEPS = 3  # after building: DDP rebuilds its buckets, PowerSGD allocates its state
 
 
 def count_socket_sent_bytes() -> int:
@@ -147,7 +147,7 @@ class MeanStepMeasurement(NamedTuple):
 class VariantMeasurements:
     """One worker's timings and peak memory for one benchmarked training method."""
 
-    held_bytes: int = 0  # peak memory in a step
+    held_bytes: int | None = None  # peak memory in a step; None if not measured
     samples: list[MeanStepMeasurement] = field(default_factory=list)
     notes: dict[str, Any] = field(default_factory=dict)  # such as the bucket size that was chosen
 
@@ -316,7 +316,8 @@ def run_benchmark(settings: BenchmarkSettings) -> dict[str, Any]:
     bench = BenchmarkRunner(settings, world)
     if not settings.memory:
         bench.tune_ddp_bucket_size()
-    bench.measure_memory()
+    if not settings.time_only:
+        bench.measure_memory()
     if not settings.memory:
         for number in tqdm(range(settings.blocks), desc="blocks", disable=world.worker != 0 or None):
             bench.time_all_variants_once(number)

@@ -49,8 +49,7 @@ def report_result(settings: BenchmarkSettings, raw_results: Mapping[str, Any]) -
 
 
 def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> list[Case]:
-    """Return each benchmarked method's step time, traffic and memory, as a dict with the keys of
-    docs/benchmark.md.
+    """Return each benchmarked method's step time, traffic and memory, with the keys of ``COLUMNS``.
 
     Values that could not be measured are None.
 
@@ -61,11 +60,12 @@ def summarize_variants(raw_results: Mapping[str, Any], rates: Sequence[str]) -> 
     blocks = {
         name: _RepeatedVariantMeasurements(raw_results, name, rates) for name in raw_results["results"][0]
     }
+    has_memory = raw_results["results"][0]["none"][0] is not None
     return [
         {
             "variant": name,
             **_summarize_variant_timings(blocks[name], blocks["none"], blocks.get("ddp")),
-            "extra_memory_bytes": _compute_extra_memory_bytes(raw_results, name),
+            "extra_memory_bytes": _compute_extra_memory_bytes(raw_results, name) if has_memory else None,
             **raw_results["results"][0][name][2],
         }
         for name in blocks

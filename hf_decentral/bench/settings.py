@@ -193,12 +193,25 @@ class BenchmarkSettings(WorkloadSettings):
     warmup: int = option("Untimed steps at the start of each block.", 2)
     apart: bool = option("Let gossip treat every worker as a separate host.", False)
     memory: bool = option("Measure memory and not time: SGD on --memory-mb of parameters.", False)
+    time_only: bool = option(
+        "Skip the four steps that measure each variant's memory; for --blocks 1 on a very slow link.",
+        False,
+        kw_only=True,
+    )
     memory_mb: int = option("MiB of parameters in that measurement.", 256)
     json: str | None = option("Write the result there.", None, metavar="FILE")
     png: str | None = option("Draw the result there (needs matplotlib).", None, metavar="FILE")
     profile: str | None = option(
         "Write worker 0's Chrome trace of one extra block per variant there.", None, metavar="FOLDER"
     )
+
+    def check(self) -> None:
+        """Also raise if nothing is left to measure."""
+        super().check()
+        if self.memory and self.time_only:
+            raise SettingsError(
+                "--memory was given with --time-only", "each skips what the other measures", "leave one out"
+            )
 
     @property
     def variant_names(self) -> list[str]:

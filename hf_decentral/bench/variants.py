@@ -77,8 +77,8 @@ class VariantBuilderInputs:
         from torch.nn.parallel import DistributedDataParallel
 
         size = None if bucket_mb in ("", DEFAULT_BUCKET) else float(bucket_mb.removesuffix("mb"))
-        with manage_ddp():
-            return DistributedDataParallel(self.model, bucket_cap_mb=size)
+        with manage_ddp():  # the workers' models are equal, and a broadcast can take minutes on a slow link
+            return DistributedDataParallel(self.model, bucket_cap_mb=size, init_sync=False)
 
 
 def _build_ddp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
@@ -97,13 +97,10 @@ def _build_half_precision_ddp(hook_name: str, inputs: VariantBuilderInputs) -> W
 
 def _build_quantized_ddp(gradient_format: str, inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
     """Wrap the model in DDP with the quantized All-Reduce, or in plain DDP on a single host."""
-    from torch.nn.parallel import DistributedDataParallel
-
     from hf_decentral.allreduce.buckets import suggest_bucket_mb
     from hf_decentral.allreduce.hooks import QuantizedAllReduce
 
-    with manage_ddp():
-        wrapped = DistributedDataParallel(inputs.model, bucket_cap_mb=suggest_bucket_mb(inputs.model))
+    wrapped = inputs.wrap_in_ddp(f"{suggest_bucket_mb(inputs.model)}mb")
     hosts = [worker // inputs.workers_per_host for worker in range(inputs.workers)]
     if len(set(hosts)) == 1:
         return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
@@ -121,9 +118,14 @@ def _build_powersgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
 
     # On gloo the hook starts collectives from callbacks, so several buckets race and abort the process.
     wrapped = inputs.wrap_in_ddp("1000000mb" if next(inputs.model.parameters()).is_cpu else "")
-    # Its first steps are an ordinary All-Reduce; 2 is the fewest that it takes.
-    state = powerSGD_hook.PowerSGDState(None, int(inputs.argument or 1), start_powerSGD_iter=2)
-    wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    # Its state cannot outlast DDP's change of buckets. Until then torch would send whole gradients, which
+    # can take minutes on a slow link, so these steps compress without state.
+    make_state = partial(powerSGD_hook.PowerSGDState, None, int(inputs.argument or 1))
+    first, later = make_state(0, use_error_feedback=False, warm_start=False), make_state(2)
+    later.iter = later.start_powerSGD_iter
+    wrapped.register_comm_hook(
+        None, lambda _, bucket: powerSGD_hook.powerSGD_hook(first if first.iter < 2 else later, bucket)
+    )
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
 

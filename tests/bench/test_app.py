@@ -65,6 +65,14 @@ def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
     assert not [name for name in os.listdir(tmp_path) if ".part" in name]
 
 
+def test_time_only_reports_no_memory(tmp_path: Path):
+    words = [*VERB, *SHORT, "--hosts", "2", "--variants", "ddp_powersgd:2", "--time-only"]
+    _, case = measured(words, tmp_path / "step.json")[0]["cases"]
+    assert set(case) == KEYS and case["extra_memory_bytes"] is None and case["step_seconds"] >= 0.005
+    with pytest.raises(SettingsError, match="--time-only"):
+        run("bench", ["--memory", "--time-only"])
+
+
 def test_on_loopback_with_everything(tmp_path: Path):
     words = [*VERB, "--hosts", "2", "--workers_per_host", "1", "--model", "gpt2-nano", "--block_size", "8"]
     words += ["--warmup", "0", "--steps", "1", "--blocks", "1", "--variants", "ddp_tuned,ring,decent_dp:aer"]

@@ -100,6 +100,25 @@ def test_every_variant_trains_and_keeps_what_it_promises():
         assert apart[name] < apart["none"], name
 
 
+def sent_from_the_start(rank: int) -> float:
+    from hf_decentral.bench.measure import count_socket_sent_bytes
+    from hf_decentral.bench.variants import VariantBuilderInputs
+
+    before = count_socket_sent_bytes()
+    for variant in map(parse_variant, ("ddp_powersgd:2", "allreduce+subbit(32)")):
+        model = torch.nn.Linear(512, 512)
+        loop = variant.entry.make(VariantBuilderInputs(model, torch.optim.SGD, variant.argument, 1, 2))
+        for _ in range(4):
+            loop.module(torch.randn(4, 512)).sum().backward()
+    sent = count_socket_sent_bytes() - before
+    loop.close()
+    return sent / model.weight.nbytes
+
+
+def test_compressing_variants_never_send_a_whole_model():
+    assert all(0 < share < 0.2 for share in run(2, sent_from_the_start))
+
+
 def test_fsdp_inside_a_host_trains_as_whole_models_do():
     first, mate, other, _ = run(4, trained, ("none", "ddp", *SHARDED), 2)
     torch.testing.assert_close(torch.tensor(first["hsdp"]), torch.tensor(first["ddp"]))
