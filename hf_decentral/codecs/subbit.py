@@ -8,17 +8,14 @@ every product in decoding is exact, so all devices get the same bits.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
 from hf_decentral.codecs import low_bit
-from hf_decentral.codecs.link_choice import LinkChooser
 from hf_decentral.codecs.low_bit_format import LowBitFormat
 from hf_decentral.codecs.tiles import (
-    FinishedStep,
     GradientChunk,
     GradientRowRange,
     TileFormat,
@@ -47,7 +44,6 @@ class SubBitFormat(TileFormat):
 
     period: int = PERIODS[-1]
     rank: int = _LOWEST_RANK
-    follows_link: bool = False
 
     keeps_zeros = False
     needs_float64 = True
@@ -83,14 +79,10 @@ class SubBitFormat(TileFormat):
         norms = torch.linalg.vector_norm(residual, dim=(1, 2), keepdim=True) / self.period
         return {"norms": norms, "basis": residual.new_zeros(len(residual), self.rank, residual.shape[2])}
 
-    def make_chooser(self) -> Callable[[FinishedStep], str | None] | None:
-        """Let the link decide the period, unless one was given."""
-        return LinkChooser({f"subbit({k})": build(k) for k in PERIODS}) if self.follows_link else None
 
-
-def build(k: int | None = None) -> SubBitFormat:
-    """Return the format ``subbit(k)``. Without k it starts with the fewest signs, and measures the link."""
-    return SubBitFormat(follows_link=True) if k is None else SubBitFormat(k)
+def build(k: int = PERIODS[-1]) -> SubBitFormat:
+    """Return the format ``subbit(k)``. A run without k starts with the fewest signs."""
+    return SubBitFormat(k)
 
 
 def _count_field_bytes(period: int, rank: int, height: int, width: int) -> list[int]:

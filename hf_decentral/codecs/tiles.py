@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import product
@@ -67,24 +67,6 @@ class CompilableQuantizer(Protocol):
         """Compile for batches of each size in ``counts``, and return whether that worked."""
 
 
-class FinishedStep(NamedTuple):
-    """What a worker knows after a step's mean, for choosing a format by measurement.
-
-    Attributes:
-        waited_seconds: how long this worker waited for that mean.
-        hosts: the number of hosts.
-        device: the gradients' device.
-        count_bits: returns the message bits of this process's gradients in a format.
-        gather: joins all workers' tensors ``[1, n]``, which cross the gradients' link. Collective.
-    """
-
-    waited_seconds: float
-    hosts: int
-    device: torch.device
-    count_bits: Callable[[TileFormat], int]
-    gather: Callable[[Tensor], Tensor]
-
-
 class TileFormat(ABC):
     """A quantized gradient format. A subclass is a frozen dataclass, named by a row in ``formats.FORMATS``.
 
@@ -119,12 +101,6 @@ class TileFormat(ABC):
         with this residual. They are saved in checkpoints, and zeroed after an overflow.
         """
         return {}
-
-    def make_chooser(self) -> Callable[[FinishedStep], str | None] | None:
-        """Return None, or a function that is called after each step until it names the format to change to.
-        It must return the same on all workers.
-        """
-        return None
 
 
 @dataclass(frozen=True)

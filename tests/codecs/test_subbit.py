@@ -1,7 +1,4 @@
-"""Gradient tiles below one bit, and the choice of k."""
-
-from concurrent.futures import ThreadPoolExecutor
-from threading import Barrier
+"""Gradient tiles below one bit."""
 
 import numpy as np
 import pytest
@@ -10,9 +7,8 @@ from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausa
 
 from hf_decentral.codecs import subbit
 from hf_decentral.codecs.formats import build_format
-from hf_decentral.codecs.link_choice import LinkChooser
 from hf_decentral.codecs.subbit import SubBitFormat
-from hf_decentral.codecs.tiles import FinishedStep, compute_bits_per_element
+from hf_decentral.codecs.tiles import compute_bits_per_element
 from hf_decentral.errors import SettingsError
 from tests.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 
@@ -159,29 +155,3 @@ def test_k_is_one_positive_whole_number(name):
     with pytest.raises(SettingsError) as error:
         build_format(name)
     assert name in str(error.value)
-
-
-@pytest.mark.parametrize(("rate", "expected"), [(1e6, 2), (1e5, 8), (3e4, 32), (10, 32)])
-def test_unequal_workers_agree_on_the_most_signs_that_the_link_hides(rate, expected):
-    barrier, posted = Barrier(2, timeout=60), {}
-
-    def work(worker):
-        now, choices = 0.0, []
-
-        def gather(tensor):
-            nonlocal now
-            now += 0.4 + tensor.nbytes / rate / (100 if worker else 1)
-            posted[worker] = tensor
-            barrier.wait()
-            both = torch.cat([posted[0], posted[1]])
-            barrier.wait()
-            return both
-
-        chooser = LinkChooser({k: SubBitFormat(k) for k in (2, 8, 32)}, lambda: now)
-        for computing in (90, 30, 1, 1, 60):  # compiling first, and an evaluation last
-            now += computing / (1 if worker else 10) + 7
-            choices.append(chooser(FinishedStep(7, 2, CPU, lambda fmt: 8 * 320_000 // fmt.period, gather)))
-        return choices
-
-    with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(work, (0, 1))) == [[None] * 4 + [expected]] * 2
