@@ -125,14 +125,21 @@ def release_freed_memory() -> Iterator[None]:
     glibc normally caches freed memory, so parameters that were moved to a new buffer would count twice. After
     the block, caching is set to its maximum, so that timed steps are not slowed down.
     """
-    libc = ctypes.CDLL(None)
-    mallopt = getattr(libc, "mallopt", lambda option, value: 0)
-    mallopt(_MMAP_THRESHOLD, _SMALL)
+    _set_malloc_option(_MMAP_THRESHOLD, _SMALL)
     try:
         yield
     finally:
-        mallopt(_MMAP_THRESHOLD, _LARGE)
-        mallopt(_TRIM_THRESHOLD, 2 * _LARGE)
+        _cache_freed_memory()
+
+
+def _cache_freed_memory() -> None:
+    _set_malloc_option(_MMAP_THRESHOLD, _LARGE)
+    _set_malloc_option(_TRIM_THRESHOLD, 2 * _LARGE)
+
+
+def _set_malloc_option(option: int, value: int) -> None:
+    with suppress(AttributeError):  # only glibc has it
+        ctypes.CDLL(None).mallopt(option, value)
 
 
 class MeanStepMeasurement(NamedTuple):
@@ -281,7 +288,7 @@ class BenchmarkRunner:
         """
         settings = self.settings
         first = block_index * (settings.warmup + settings.steps)
-        if is_new_run:
+        if is_new_run and not settings.time_only:
             for k in range(_FIRST_STEPS):
                 run.step(first + k)
         sent = self._count_sent_bytes(run)
@@ -316,7 +323,9 @@ def run_benchmark(settings: BenchmarkSettings) -> dict[str, Any]:
     bench = BenchmarkRunner(settings, world)
     if not settings.memory:
         bench.tune_ddp_bucket_size()
-    if not settings.time_only:
+    if settings.time_only:
+        _cache_freed_memory()
+    else:
         bench.measure_memory()
     if not settings.memory:
         for number in tqdm(range(settings.blocks), desc="blocks", disable=world.worker != 0 or None):

@@ -194,7 +194,7 @@ class BenchmarkSettings(WorkloadSettings):
     apart: bool = option("Let gossip treat every worker as a separate host.", False)
     memory: bool = option("Measure memory and not time: SGD on --memory-mb of parameters.", False)
     time_only: bool = option(
-        "Skip the four steps that measure each variant's memory; for --blocks 1 on a very slow link.",
+        "For very slow links: measure no memory, and take no untimed steps but --warmup (keep 2 or more).",
         False,
         kw_only=True,
     )

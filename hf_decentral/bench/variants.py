@@ -118,13 +118,13 @@ def _build_powersgd(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
 
     # On gloo the hook starts collectives from callbacks, so several buckets race and abort the process.
     wrapped = inputs.wrap_in_ddp("1000000mb" if next(inputs.model.parameters()).is_cpu else "")
-    # Its state cannot outlast DDP's change of buckets. Until then torch would send whole gradients, which
-    # can take minutes on a slow link, so these steps compress without state.
+    # Its state cannot outlast DDP's change of buckets after the first step. torch would send whole gradients
+    # until then, which can take minutes on a slow link, so that step compresses without state.
     make_state = partial(powerSGD_hook.PowerSGDState, None, int(inputs.argument or 1))
     first, later = make_state(0, use_error_feedback=False, warm_start=False), make_state(2)
     later.iter = later.start_powerSGD_iter
     wrapped.register_comm_hook(
-        None, lambda _, bucket: powerSGD_hook.powerSGD_hook(first if first.iter < 2 else later, bucket)
+        None, lambda _, bucket: powerSGD_hook.powerSGD_hook(later if first.iter else first, bucket)
     )
     return WrappedModelAndOptimizer(wrapped, inputs.build_optimizer())
 
