@@ -32,6 +32,7 @@ from hf_decentral.workers.parameters import all_finite, to_local
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
+CHOSEN_FORMAT = "decentral_format.txt"  # in the stock checkpoint of a lighthouse's host with one worker
 logger = logging.getLogger(__name__)
 _partial_saves: set[str | None] = set()  # tokens of the saves that have lost a worker's file with its machine
 
@@ -192,14 +193,17 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
     }
 
 
-def agree_on_saved_formats(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> list[str]:
+def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[str]:
     """Return each model's gradient format in a checkpoint, if this run could have chosen it. Collective.
 
     The manifest has them, since the workers' files are not read on another number of hosts or after a rescue.
     """
     if not (choices := list_choices(plugin.averaging)):
         return []
+    manifest = read_manifest(folder)
     saved = manifest.get("chosen_formats")
+    if not manifest and (folder / CHOSEN_FORMAT).is_file():
+        saved = (folder / CHOSEN_FORMAT).read_text(encoding="utf-8", errors="replace").split()
     if not isinstance(saved, list):
         fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
         saved = [fixed.gradient_format] * len(plugin.handler.models)
@@ -243,7 +247,7 @@ def restore_worker_states(
     check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
     exact = can_resume_exactly(plugin, manifest)
     plugin.restore_auto_topology(state["optimizers"], exact)
-    formats = agree_on_saved_formats(plugin, manifest)
+    formats = agree_on_saved_formats(plugin, folder)
 
     def load_on_rank() -> None:
         apply_state(state, exact)

@@ -16,6 +16,7 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
+from hf_decentral.checkpoint.workers import CHOSEN_FORMAT, agree_on_saved_formats, load_handler_state
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
@@ -35,6 +36,7 @@ _WRAPPED = (
     *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
     *("get_train_dataloader", "training_step", "_locate_checkpoint"),
+    *("_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler"),
 )
 _UNSUPPORTED = {
     "load_best_model_at_end": "the best checkpoint may be on a host that was lost",
@@ -252,6 +254,18 @@ class ElasticTrainerPatches:
             return original(*args, **kwargs)
         handler.loss_offset = 0.0
         return original(*args, **kwargs) + handler.loss_offset
+
+    def _save_optimizer_and_scheduler(self, save: Method, output_dir: str) -> None:
+        """Also save a chosen gradient format, since a host with one worker writes no manifest."""
+        save(output_dir)
+        if self._handler.config.workers == 1 and (chosen := "".join(self._handler.tally.chosen_formats)):
+            Path(output_dir, CHOSEN_FORMAT).write_text(chosen, encoding="utf-8")
+
+    def _load_optimizer_and_scheduler(self, load: Method, checkpoint: str | None) -> None:
+        load(checkpoint)
+        if checkpoint and self._handler.config.workers == 1:
+            plugin = self._trainer.plugin
+            load_handler_state(plugin, (), agree_on_saved_formats(plugin, Path(checkpoint)))
 
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
         """Skip loading the saved random state: a joining host is seeded from its index and the step."""

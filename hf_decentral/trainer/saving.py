@@ -175,7 +175,7 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     )
     fits = path.is_file() and (not manifest or checkpoint.has_same_world_size(plugin, manifest))
     checkpoint.check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
-    formats = checkpoint.agree_on_saved_formats(plugin, manifest)
+    formats = checkpoint.agree_on_saved_formats(plugin, folder)
 
     def apply_state() -> None:
         residuals = torch.load(path, "cpu", weights_only=True) if fits else ()

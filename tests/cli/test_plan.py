@@ -133,6 +133,12 @@ def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
     assert "every(4, complete)" in names and "every(4, aer)" not in names  # that is every eighth step
 
 
+def test_auto_stands_for_its_formats_and_the_choice_is_named(typed):
+    asked = "--hosts", "2", "--link", "100mbit", "--topology", "allreduce", "--averaging", "auto,subbit"
+    code, out, _ = typed(*SLOW, *asked)
+    assert code == 0 and "would take int4" in out and "allreduce+subbit" in out
+
+
 def test_from_a_calibrated_cluster(typed, file):
     code, out, _ = typed("--cluster", file)
     assert code == 0

@@ -19,6 +19,8 @@ from hf_decentral.codecs.formats import choose_most_exact
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
 from hf_decentral.transport.link_test import LinkBandwidth
+from tests.elastic import hosts as elastic_hosts
+from tests.elastic.test_two_hosts import as_launched, meet
 from tests.engine.test_all_reduce_faults import noise
 from tests.engine.test_host_mean import SIDE, make_caller
 from tests.plugin import loops
@@ -139,3 +141,22 @@ def test_the_trainer_resumes_exactly_from_the_step_of_the_change(tmp_path):
     results = run(2, train_and_resume, str(tmp_path))
     assert all(torch.equal(own, results[0][0]) for both in results for own in both)
     assert read_manifest(tmp_path / "0/checkpoint-5")["chosen_formats"] == ["plain"]
+
+
+@takes_the_most_exact
+def resume_under_a_lighthouse(rank, store, folder):
+    as_launched(rank, store)
+    how = {"topology": "allreduce", "averaging": "auto", "save_strategy": "no" if rank else "steps"}
+    for steps, checkpoint in ((6, None), (8, "auto")):
+        trainer = runs.trainer(f"{folder}/{rank}/{rank * steps}", max_steps=steps, save_steps=6, **how)
+        metrics = trainer.train(resume_from_checkpoint=checkpoint).metrics
+        assert trainer.plugin.handler.tally.chosen_formats == ["plain"]
+        meet(rank, store, f"took {steps}")
+    rows = metrics["train_samples_per_second"] / metrics["train_steps_per_second"]
+    assert rows == pytest.approx(2 * trainer.args.train_batch_size, rel=0.1)
+    return weights(trainer.model)
+
+
+@pytest.mark.processes
+def test_a_host_without_the_checkpoint_gets_its_format_from_the_others(tmp_path):
+    assert torch.equal(*elastic_hosts.run(2, resume_under_a_lighthouse, str(tmp_path)))

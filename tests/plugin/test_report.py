@@ -111,9 +111,11 @@ def test_the_verdict_claims_only_what_the_bounds_allow():
 
 
 def test_a_run_that_gains_nothing_gets_the_reason_and_advice():
-    def advice(waited, sent=1.25e6, averaged=0.0, seconds=(0.5, 0.5), rate=1e9, unit="host"):
+    def advice(waited, sent=1.25e6, averaged=0.0, seconds=(0.5, 0.5), rate=1e9, unit="host", **more):
         totals = [[TrainingTotals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)]] * 2
-        run = RunSummary(unit, totals, dict(enumerate(seconds)), {0: "a", 1: "b"}, LinkBandwidth(rate, False))
+        run = RunSummary(
+            unit, totals, dict(enumerate(seconds)), {0: "a", 1: "b"}, LinkBandwidth(rate, False), **more
+        )
         return format_report(run, compute_run_metrics(run)).partition("advice")[2]
 
     assert not advice(4.0, rate=1e6)
@@ -122,6 +124,8 @@ def test_a_run_that_gains_nothing_gets_the_reason_and_advice():
     assert "less often" in advice(5.0, averaged=1e6)
     assert "int4" in advice(5.0, sent=2e7, rate=4e7)
     assert "accumulation" in advice(5.0)
+    assert "pause" in advice(5.0, faults=HostFaultCounts(1, 1, 0, 4.0))
+    assert "--averaging" not in advice(0.5, chosen_format="plain")
     assert "one machine" in advice(5.0, unit="worker")
 
 
