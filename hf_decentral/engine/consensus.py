@@ -174,9 +174,8 @@ def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = 
     # List them again: a module may have replaced its buffers.
     present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
     tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
-    checksums = transport.gather(
-        transport.gather_in_shard_group(compute_checksums(tensors))
-    )  # [worker][process][k]
+    # Indexed by worker, process and tensor.
+    checksums = transport.gather(transport.gather_in_shard_group(compute_checksums(tensors)))
 
     def differs(tensor: Tensor, k: int) -> bool:
         sums = [tuple(process[k] for process in worker) for worker in checksums]

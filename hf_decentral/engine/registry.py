@@ -80,9 +80,8 @@ def _close_at_exit() -> None:
         handle.transport.shorten_deadline(_EXIT_WAIT_SECONDS)
     for handle in handles:
         try:
-            if not any(
-                transfer.held for transfer in handle.in_flight_transfers.values()
-            ):  # held after a signal
+            # Transfers are held after a signal.
+            if not any(transfer.held for transfer in handle.in_flight_transfers.values()):
                 handle.wait_for_exchange()
             handle.transport.close(handle.step)
         except DecentralizedError as error:

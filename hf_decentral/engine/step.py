@@ -170,9 +170,8 @@ class GossipStep:
         if self._is_alone:
             self.step += 1
         elif self.plan.order is Order.ATC:
-            if (
-                self.plan.extra_delay_steps
-            ):  # apply a delayed round first, since the next may begin in this step
+            # Apply a delayed round first, since the next may begin in this step.
+            if self.plan.extra_delay_steps:
                 self._phase = GossipExchangeStatus.IN_FLIGHT
                 self.average_with_received_params()
             self.begin_exchange(self.step)

@@ -245,9 +245,8 @@ class CollectivePipeline:
 
     def _wait_for_collective(self, pending: _PendingCollective) -> Tensor:
         self._waiter.wait([(self._peers, pending.work)], -1)
-        if (
-            pending.received.is_cuda
-        ):  # they were allocated on the stream before, which must not reuse them yet
+        # The tensors were allocated on the stream before, which must not reuse them yet.
+        if pending.received.is_cuda:
             for tensor in (pending.received, pending.exchange.tensor, *pending.exchange.kept):
                 tensor.record_stream(torch.cuda.current_stream())
         return pending.received
