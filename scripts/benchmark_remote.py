@@ -1,10 +1,12 @@
 """Measure examples/lora.py from the command to the saved adapter, between two emulated machines.
 
-    python scripts/benchmark_remote.py [--parts start step outage] [--json FILE]
+    python scripts/benchmark_remote.py [--parts start trips pace step outage] [--json FILE]
 
 One machine accepts no connection and the other only ssh. Needs root, iproute2, nftables, sshd and peft.
 
     start    seconds and bytes up to the end of step 1, and later steps, beside one machine alone
+    trips    round trips in a step: a tiny Llama on a long link, with the Trainer's defaults for DDP
+    pace     a step of about a second at 100 Mbit/s, beside one machine alone
     step     a step that the link bounds (unquantized, rank 128), tunnelled and direct
     outage   the adapter after a cut link under --elastic, beside stock DDP's (SGD, no dropout)
 """
@@ -30,7 +32,7 @@ from statistics import median
 import torch
 from huggingface_hub import constants
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 import hf_decentral
 from hf_decentral.bench import sshd
@@ -50,11 +52,12 @@ VARIABLES = {
     "HF_HUB_CACHE": constants.HF_HUB_CACHE,
 }
 WARMUP, CUT_AT = 3, 10  # steps
+LONG_ROUND_TRIP = 0.2  # seconds
 
 
 @dataclass
 class Run:
-    step_ends: list[float]  # seconds since the command
+    step_ends: list[float]  # of the logged steps, in seconds since the command
     seconds: float
     output: str
     adapter: torch.Tensor
@@ -62,6 +65,11 @@ class Run:
     @property
     def step_seconds(self) -> float:
         return median(end - start for start, end in pairwise(self.step_ends[WARMUP - 1 :]))
+
+    @property
+    def late_seconds(self) -> float:
+        """The time between two log lines in the second half, when format and shares are chosen."""
+        return median(end - start for start, end in pairwise(self.step_ends[len(self.step_ends) // 2 :]))
 
 
 @dataclass
@@ -83,15 +91,15 @@ class Pair:
     def make_launch(self, *flags: str) -> list[str]:
         target = f"{self.hosts.get_ip_address(1)}:{self.folder / 'rented'}"
         ssh = ["--ssh", target, "--ssh-command", sshd.make_client_command(self.folder)]
-        return ["-m", "hf_decentral.cli", "launch", *ssh, *flags]
+        return ["-m", "hf_decentral.cli", "launch", *ssh, *self.options.launch_flags.split(), *flags]
 
     def train(self, launch: Sequence[str], flags: str, on_step: Callable[[int], None] | None = None) -> Run:
         """Run the script from the first machine, with Python's arguments ``launch`` before it."""
         for name in ("home", "rented"):
             shutil.rmtree(self.folder / name, ignore_errors=True)
             (self.folder / name).mkdir()
-        words = [str(SCRIPT), f"--train_file={TEXT}", f"--model={self.options.model}", *flags.split()]
-        words += ["--output_dir=out", "--logging_steps=1", "--disable_tqdm=true"]
+        words = [str(SCRIPT), f"--train_file={TEXT}", f"--model={self.options.model}"]
+        words += ["--output_dir=out", "--logging_steps=1", "--disable_tqdm=true", *flags.split()]
         began, ends, output = time.monotonic(), [], ""
         with subprocess.Popen(
             self.hosts.wrap_command(0, [sys.executable, *launch, *words]),
@@ -162,6 +170,30 @@ def measure_start(options: argparse.Namespace) -> dict[str, float]:
     return figures
 
 
+def measure_trips(options: argparse.Namespace) -> dict[str, float]:
+    with open_pair(options, "100mbit", LONG_ROUND_TRIP) as pair:
+        pair.allow("accept")
+        tokenizer, folder = AutoTokenizer.from_pretrained(options.model), pair.folder / "tiny"
+        sizes = {"hidden_size": 8, "intermediate_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2}
+        for part in (tokenizer, LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), **sizes))):
+            part.save_pretrained(folder)
+        every = options.logging_steps
+        flags = f"--model={folder} --block_size=4 --ddp_find_unused_parameters=true"
+        flags += f" --logging_steps={every} --max_steps={max(20, 4 * every)}"
+        route = [] if "--no-tunnel" in options.launch_flags else ["--tunnel"]
+        alone, both = (pair.train(own, flags).late_seconds / every for own in ([], pair.make_launch(*route)))
+    return {"alone: step, s": alone, "two: step, s": both, "round trips": (both - alone) / LONG_ROUND_TRIP}
+
+
+def measure_pace(options: argparse.Namespace) -> dict[str, float]:
+    every = options.logging_steps
+    flags = f"--per_device_train_batch_size={options.pace_batch_size}"
+    flags += f" --logging_steps={every} --max_steps={max(30, 4 * every)}"
+    with open_pair(options, "100mbit", options.round_trip) as pair:
+        alone, both = (pair.train(own, flags).late_seconds / every for own in ([], pair.make_launch()))
+    return {"alone: step, s": alone, "tunnelled: step, s": both, "ratio": both / alone}
+
+
 def measure_step(options: argparse.Namespace) -> dict[str, float]:
     figures = {}
     flags = "--max_steps=9 --lora_rank=128 --block_size=8 --per_device_train_batch_size=1"
@@ -203,7 +235,13 @@ def measure_outage(options: argparse.Namespace) -> dict[str, float]:
     }
 
 
-PARTS = {"start": measure_start, "step": measure_step, "outage": measure_outage}
+PARTS = {
+    "start": measure_start,
+    "trips": measure_trips,
+    "pace": measure_pace,
+    "step": measure_step,
+    "outage": measure_outage,
+}
 
 
 def main() -> None:
@@ -219,6 +257,9 @@ def main() -> None:
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
     parser.add_argument("--steps", type=int, default=10, help=f"for start; more than {WARMUP}")
     parser.add_argument("--batch_size", type=int, default=4, help="for start")
+    parser.add_argument("--pace_batch_size", type=int, default=2, help="rows that take about a second")
+    parser.add_argument("--logging_steps", type=int, default=5, help="for trips and pace")
+    parser.add_argument("--launch_flags", default="", help="such as --launch_flags=--elastic")
     parser.add_argument("--outage_seconds", type=float, default=120)
     parser.add_argument("--outage_steps", type=int, default=120)
     parser.add_argument("--verbose", action="store_true", help="show the runs' output, with times")
@@ -228,6 +269,8 @@ def main() -> None:
         parser.error(f"{missing[0]} was not found: install nftables and OpenSSH")
     if options.steps <= WARMUP:
         parser.error(f"--steps must be more than {WARMUP}")
+    if options.logging_steps < 1:
+        parser.error("--logging_steps must be at least 1")
     for kind in (AutoTokenizer, AutoModelForCausalLM):
         kind.from_pretrained(options.model)  # the emulated machines cannot download
     results = {}

@@ -29,6 +29,7 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.allreduce.buckets import count_trainable_elements
+from hf_decentral.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
 from hf_decentral.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.codecs.formats import build_format
 from hf_decentral.codecs.tiles import Shapes
@@ -92,6 +93,7 @@ class QuantizedAllReduce:
         self._names: dict[int, str] = {}  # by the id of a parameter, or under FSDP2 of a module
         self._mean = HostMean(code, self._pipeline)
         self._deferred: dict[str, set[str]] = {}  # gradients that FSDP2 was told not to reduce yet, by module
+        self._used_parameters: UsedParametersGroup | None = None
         # State of the current backward pass:
         self._buckets: list[tuple[torch.futures.Future[Tensor], Tensor]] = []
         self._step_ended = True
@@ -190,6 +192,9 @@ class QuantizedAllReduce:
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.init_nccl_communicators(like)
         self._mean.plan({name: self._shapes[name] for name in reduced}, like.device, self._numel)
+        broadcast_buffers_early(model)
+        if model.find_unused_parameters:
+            self._used_parameters = UsedParametersGroup(model, self._pipeline)
 
     def compile(self) -> bool:
         """Compile the quantizers of the attached DDP model, even if the model is too small for automatic
@@ -251,11 +256,10 @@ class QuantizedAllReduce:
         self._mean.submit(gradients)
         future = make_gradient_future(buffer)
         self._buckets.append((future, buffer))
-        if bucket.is_last():
+        if bucket.is_last() and self._used_parameters is not None:
+            self._used_parameters.call_once_map_is_sent(partial(self._finish_ddp_backward, buffer))
+        elif bucket.is_last():
             self._finish_ddp_backward(buffer)
-            for waiting, result in self._buckets:
-                waiting.set_result(result)
-            self._buckets = []
         return future
 
     def _finish_ddp_backward(self, device_like: Tensor) -> None:
@@ -267,6 +271,9 @@ class QuantizedAllReduce:
             self._mean.plan(shapes, device_like.device, self._numel)
             self._average_unit("", gradients)
         self._mean.finish_step()
+        for waiting, result in self._buckets:
+            waiting.set_result(result)
+        self._buckets = []
 
     def _average_unit(self, unit: str, gradients: Mapping[str, Tensor]) -> None:
         self._mean.begin(unit)

@@ -1,12 +1,48 @@
-"""Warn if the stock Trainer multiplies a model's loss by the number of processes."""
+"""Gather the loss that a Trainer logs, and warn if it is multiplied by the number of processes."""
 
 from __future__ import annotations
 
-from torch import nn
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+import transformers.trainer
+from torch import Tensor, nn
 from transformers import Trainer
 
+from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.log import warn_once
+from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.interface import PluginTrainer
+
+
+@contextmanager
+def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> Iterator[list[float]]:
+    """Yield each process's summed loss. Collective.
+
+    Inside the context, the stock Trainer's gathers of that loss and of the operation count are answered from
+    the same message. Each would take a round trip for every other process.
+    """
+    losses, operations = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
+    stock, unread = dict(vars(transformers.trainer)), {"loss", "operations"}
+
+    def gather_loss(tensors: object, *args: Any, **kwargs: Any) -> Any:
+        if tensors is not loss or "loss" not in unread:
+            return stock["nested_gather"](tensors, *args, **kwargs)
+        unread.remove("loss")
+        return loss.new_tensor(losses)
+
+    def gather_operations(scalars: list[float], *args: Any, **kwargs: Any) -> Any:
+        if scalars[0] is not trainer.current_flos or "operations" not in unread:  # a checkpoint asks again
+            return stock["distributed_broadcast_scalars"](scalars, *args, **kwargs)
+        unread.remove("operations")
+        return torch.tensor(operations)
+
+    with temporarily_set_attributes(
+        transformers.trainer, nested_gather=gather_loss, distributed_broadcast_scalars=gather_operations
+    ):
+        yield list(losses)
 
 
 def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:

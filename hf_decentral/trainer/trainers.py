@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -308,12 +308,11 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
     ) -> None:
         """Gather the workers' losses, then log, save and evaluate as due, with callbacks synchronized."""
         steps = self.state.global_step - self._globalstep_last_logged
-        if self.control.should_log and steps > 0 and not self._is_plain_ddp:
-            # Before stock gathers, since this error names the worker that was lost.
-            self._worker_metrics.losses = self._make_desync_detecting_gather("a line of the log")(
-                tr_loss.item() / steps
-            )
-        with self._allow_callback_collectives():
+        with self._allow_callback_collectives(), ExitStack() as stack:
+            if self.control.should_log and steps > 0 and not self._is_plain_ddp:
+                gather = self._make_desync_detecting_gather("a line of the log")
+                totals = stack.enter_context(losses.gather_log_figures_once(self, tr_loss, gather))
+                self._worker_metrics.losses = [total / steps for total in totals]
             original(tr_loss, *args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:

@@ -14,6 +14,7 @@ from datetime import timedelta
 from enum import Enum
 from functools import partial
 from itertools import count
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
@@ -31,6 +32,7 @@ from hf_decentral.transport.layout import (
     get_staged_backend,
 )
 from hf_decentral.transport.lost import WorkerStatusStore
+from hf_decentral.transport.mailbox import Mailbox, find_gloo_backend
 
 _serial = count()
 
@@ -56,12 +58,13 @@ class CollectiveRequest(NamedTuple):
     """A request to run one scatter or gather on a tensor, as a step of a quantized All-Reduce.
 
     ``hop`` is the kind of collective. ``kept`` holds temporary tensors that must stay allocated until the
-    code after the collective has used them.
+    code after the collective has used them. ``is_counted`` says whether its bytes count as gradients.
     """
 
     hop: CollectiveKind
     tensor: Tensor
     kept: tuple[Tensor, ...] = ()
+    is_counted: bool = True
 
 
 Steps = Generator[CollectiveRequest, Tensor, None]
@@ -114,6 +117,11 @@ class CollectivePipeline:
         self._pending: list[Callable[[], object]] = []
         self._sent = dict.fromkeys(CollectiveKind, 0)  # by hop, since each is started by another thread
         self._lost: PeerLost | None = None
+        self._mailboxes = {
+            hop: Mailbox(gloo)
+            for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
+            if (gloo := find_gloo_backend(groups[hop]))
+        }
 
     @classmethod
     def open(cls, layout: ShardLayout, hosts: Hosts, timeout: timedelta | None) -> CollectivePipeline:
@@ -190,6 +198,8 @@ class CollectivePipeline:
         pending, self._pending = self._pending, []
         for done in pending:
             done()
+        for mailbox in self._mailboxes.values():
+            mailbox.expect_again()
 
     def gather_in_shard_group(self, tensor: Tensor) -> Tensor:
         """Gather a small tensor from all processes that share this worker's sharded model, and return the
@@ -206,6 +216,7 @@ class CollectivePipeline:
         for thread in self._threads:
             thread.close()
         self._waiter.close()
+        self._mailboxes = {}
         while self._groups:
             destroy_group(self._groups.popitem()[1])
 
@@ -232,16 +243,24 @@ class CollectivePipeline:
             raise
 
     def _start_collective(self, exchange: CollectiveRequest) -> _PendingCollective:
-        hop, tensor, _ = exchange
-        group = self._groups[hop]
-        members = group.size()
+        hop, tensor = exchange.hop, exchange.tensor
+        members = self._groups[hop].size()
         if hop.is_gather:  # all_gather runs on a ring, and would pay the latency once for each member
             tensor = tensor.expand(members, *tensor.shape).contiguous().flatten(0, 1)
         received = tensor.new_empty(tensor.shape)
         with self._waiter.translate_errors(self._peers, -1):
-            work = dist.all_to_all_single(received, tensor, group=group, async_op=True)
-        self._sent[hop] += received.nbytes // members * (members - 1)
+            work = self._start_all_to_all(hop, received, tensor)
+        if exchange.is_counted:
+            self._sent[hop] += received.nbytes // members * (members - 1)
         return _PendingCollective(exchange._replace(tensor=tensor), received, work)
+
+    def _start_all_to_all(self, hop: CollectiveKind, received: Tensor, sent: Tensor) -> Any:
+        group, mailbox = self._groups[hop], self._mailboxes.get(hop)
+        if mailbox is not None and self._staged:
+            return group.stage(mailbox.start_all_to_all, received, sent)
+        if mailbox is not None and sent.is_cpu:
+            return SimpleNamespace(wait=mailbox.start_all_to_all(received, sent))
+        return dist.all_to_all_single(received, sent, group=group, async_op=True)
 
     def _wait_for_collective(self, pending: _PendingCollective) -> Tensor:
         self._waiter.wait([(self._peers, pending.work)], -1)

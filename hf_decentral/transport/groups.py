@@ -24,6 +24,7 @@ from hf_decentral.transport.layout import (
     get_staged_backend,
 )
 from hf_decentral.transport.lost import summarize_distributed_error
+from hf_decentral.transport.mailbox import Mailbox, open_mailbox
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.tunnel import is_tunnelled
 
@@ -53,6 +54,7 @@ class TransportGroups:
         new_group: a collective function that creates a group of the given workers; non-members get None.
         shared: the script's own group of all workers, for the GPU tensors of blocking collectives; None if
             ``calls`` sends them.
+        mailbox: for the gathers on ``calls``, if that has gloo.
     """
 
     layout: ShardLayout
@@ -61,6 +63,7 @@ class TransportGroups:
     shards: Any
     new_group: Callable[[Sequence[int]], Any]
     shared: Any = None
+    mailbox: Mailbox | None = None
 
     @classmethod
     def open(
@@ -85,9 +88,8 @@ class TransportGroups:
 
         shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, small) if sharded else None
         for_rounds = new_group(all_workers) if rounds else None
-        return cls(
-            layout, for_rounds, layout.new_group([all_workers], timeout, small), shards, new_group, shared
-        )
+        calls = layout.new_group([all_workers], timeout, small)
+        return cls(layout, for_rounds, calls, shards, new_group, shared, open_mailbox(calls))
 
 
 def get_backend_string_with_gloo() -> str | None:

@@ -31,11 +31,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import MismatchError, join_worker_messages
+from hf_decentral.transport.mailbox import Mailbox
 
 MAX_BYTES = 2**31
 _LENGTH = struct.Struct("<Q")
 _HEADER = struct.Struct("<Q?")  # of a gather: the length, and whether an error's text replaces the message
-_INLINE_BYTES = 247  # sent with the header, so that most gathers take one collective
+_INLINE_BYTES = 1015  # sent with the header, so that most gathers take one packet
 _SMALL_BYTES = 2**16  # up to which latency matters more than a copy for each receiver
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 _SUPPORTED = "numbers, text, bytes, dense tensors, arrays, enums, and containers or dataclasses of them"
@@ -181,7 +182,12 @@ def decode(message: bytes, sender: str = "another worker") -> Any:
 
 
 def gather(
-    value: Any, group: Any = None, *, device: torch.device | None = None, max_bytes: int = MAX_BYTES
+    value: Any,
+    group: Any = None,
+    *,
+    device: torch.device | None = None,
+    max_bytes: int = MAX_BYTES,
+    mailbox: Mailbox | None = None,
 ) -> list[Any]:
     """Gather a Python value from all ranks of a group without pickle, and return the values in the order of
     ranks. Collective.
@@ -190,6 +196,7 @@ def gather(
         group: None is the default group.
         device: where the group's tensors must be; by default the CPU, if its backend allows that.
         max_bytes: the largest message of one process; checked before memory is allocated for it.
+        mailbox: the group's, with which a small value takes half a round trip.
 
     Raises:
         MismatchError: on every process, if a value cannot be sent or is too large.
@@ -201,7 +208,7 @@ def gather(
         own, failed = str(error).encode(errors="replace")[:_INLINE_BYTES], True
     first = _HEADER.pack(len(own), failed) + own[:_INLINE_BYTES]
     messages, sizes, problems = [], [], {}
-    for rank, frame in enumerate(_gather_bytes(first, _HEADER.size + _INLINE_BYTES, group, device)):
+    for rank, frame in enumerate(_gather_bytes(first, _HEADER.size + _INLINE_BYTES, group, device, mailbox)):
         size, failed = _HEADER.unpack_from(frame)
         sizes.append(size)
         messages.append(frame[_HEADER.size :][:size])
@@ -239,10 +246,15 @@ def _all_gather_small_tensor(tensor: Tensor, group: Any = None) -> Tensor:
     return received
 
 
-def _gather_bytes(data: bytes, size: int, group: Any, device: torch.device) -> list[bytes]:
+def _gather_bytes(
+    data: bytes, size: int, group: Any, device: torch.device, mailbox: Mailbox | None = None
+) -> list[bytes]:
     with torch.inference_mode(False):  # gloo's threads cannot write to inference tensors
         own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
-        if size <= _SMALL_BYTES:
+        if mailbox is not None:
+            received = own.repeat(dist.get_world_size(group), 1)
+            mailbox.start_all_to_all(received, received.clone(), recurs=True)()
+        elif size <= _SMALL_BYTES:
             received = _all_gather_small_tensor(own, group)
         else:
             received = own.new_empty((dist.get_world_size(group), size))

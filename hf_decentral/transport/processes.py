@@ -424,9 +424,9 @@ class ProcessTransport:
         """Gather a Python value from all the workers; with sharded models, among the processes that hold the
         same shard. Collective.
         """
-        group = self._process_groups.calls
+        groups = self._process_groups
         with self._waiter.translate_errors(self._list_other_workers(), -1):
-            return gather(value, group)
+            return gather(value, groups.calls, mailbox=groups.mailbox)
 
     def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective

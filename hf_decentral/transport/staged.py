@@ -78,6 +78,10 @@ class StagedGroup(ProcessGroup):  # type: ignore[misc]
             self._works = [weakref.ref(item) for item in (*running, work)]
         return work
 
+    def stage(self, start: Callable[[Tensor, Tensor], Finish], output: Tensor, input: Tensor) -> Work:
+        """Queue an operation that ``start`` begins on flat CPU copies of its output and its input."""
+        return self._submit(lambda sent, got: start(got[0], sent[0]), [input], [output])
+
     def _reduce(self, inputs: Tensors, outputs: Tensors | None, opts: Any, scatter: bool = False) -> Work:
         """Reduce each input over all ranks. With ``scatter``, its output gets only this rank's part."""
         op = ReduceOp.SUM if opts is None else getattr(opts, "reduceOp", opts)
@@ -181,9 +185,7 @@ class StagedGroup(ProcessGroup):  # type: ignore[misc]
             [count * math.prod(tensor.shape[1:]) for count in rows]
             for tensor, rows in ((output, output_rows), (input, input_rows))
         ]
-        return self._submit(
-            lambda sent, got: self._start_all_to_all(got[0], sent[0], sizes), [input], [output]
-        )
+        return self.stage(partial(self._start_all_to_all, sizes=sizes), output, input)
 
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank its tensor of a list."""

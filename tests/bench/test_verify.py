@@ -14,6 +14,7 @@ from hf_decentral.allreduce import reduction
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
 from hf_decentral.codecs import quantizer
+from hf_decentral.transport.mailbox import Mailbox
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 
@@ -26,10 +27,10 @@ def verified(rank):
         tensor[..., tensor.shape[-1] // 2 :] = 0
         return tensor
 
-    send, exchange = dist.isend, dist.all_to_all_single
+    send, exchange = dist.isend, Mailbox.start_all_to_all
     dist.isend = lambda tensor, *args: send(damaged(tensor), *args)
-    dist.all_to_all_single = lambda out, tensor, **options: exchange(
-        out, damaged(tensor) if options.get("async_op") else tensor, **options
+    Mailbox.start_all_to_all = lambda mailbox, out, tensor, recurs=False: exchange(
+        mailbox, out, tensor if recurs else damaged(tensor), recurs
     )
     reduce = dist.all_reduce
     dist.all_reduce = lambda tensor, **options: reduce(

@@ -40,6 +40,7 @@ def counted(rank, code):
         dist.init_process_group("fake", rank=1, world_size=hosts, store=FakeStore())
         coded = QuantizedAllReduce(code)
         wrapper = {"parameters_to_ignore": (), "process_group": dist.group.WORLD, "bucket_bytes_cap": 0}
+        wrapper |= {"device_type": "meta", "find_unused_parameters": False}
         coded.prepare_ddp_model(SimpleNamespace(module=model, **wrapper))
         with Operations() as seen:
             coded.reduce(bucket)

@@ -49,7 +49,7 @@ def test_token_counts_and_small_values_go_directly_to_every_worker(workers):
     for worker in workers:
         torch.testing.assert_close(*worker["tokens"], rtol=0, atol=0)
         assert worker["ranks"] == [0, 1, 2]
-        assert worker["collectives"] == ["c10d::alltoall_base_"] * 2
+        assert worker["collectives"] == ["c10d::send"] * 4
 
 
 def _stalled(rank, folder):
