@@ -55,6 +55,14 @@ def test_at_most_three_places_ask_whether_a_run_has_a_lighthouse():
     assert 0 < len(asking) <= 3, asking
 
 
+def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
+    paths = [path for path in INSIDE if path.parent.name in ("plugin", "trainer", "balance", "handlers")]
+    reading = {
+        place.partition(":")[0] for place, node in places(paths, ast.Attribute) if node.attr == "slots"
+    }
+    assert {file.rpartition("/")[2] for file in reading} == {"membership.py", "elastic.py", "dealing.py"}
+
+
 def mentions_elastic(test):
     return any(word in ast.unparse(test).lower() for word in ("elastic", "lighthouse"))
 

@@ -45,6 +45,7 @@ from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary
+from hf_decentral.plugin.membership import Membership
 
 _COLLECTIVES = ("wait_for_everyone", "save_state")
 _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
@@ -102,7 +103,8 @@ def create_batch_balancer(
     settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
     if sharding := launch.get_sharding_backend_name(accelerator):
         raise CannotBalanceError(f"{sharding} needs the same passes on all processes")
-    if settings.slots and plugin.gossips:
+    membership = Membership.from_settings(settings)
+    if membership.can_change and plugin.gossips:
         raise CannotBalanceError("with a lighthouse, gossiping hosts do not take their steps together")
     if settings.strategy.has_auto_topology:
         raise CannotBalanceError("the topology auto measures and plans with equal batches")
@@ -115,21 +117,18 @@ def create_batch_balancer(
     if plugin.report.data.differences:
         raise CannotBalanceError("the machines have different data")
     processes = accelerator.num_processes
-    if settings.slots:
-        hosts: Sequence[int] = [slot for slot in range(settings.slots) for _ in range(processes)]
-    else:
-        hosts = handler.find_worker_hosts() or [0] * processes
-    worker = (settings.slot or 0) * processes + accelerator.process_index
+    hosts = membership.find_worker_hosts(handler, processes)
+    worker = membership.number * processes + accelerator.process_index
     speeds = _parse_fixed_worker_speeds(settings.balance, hosts)
     reader = GlobalBatchReader(loader, len(hosts), gather)
     if len(set(gather(int(script.rule.limits.reduction)))) > 1:
         raise CannotBalanceError("the workers have different losses, or different values of balance_loss")
-    _announce_split_rule(plugin, script.rule, accumulation)
+    _announce_split_rule(plugin, script.rule, accumulation, membership)
     handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
 
 
-def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int) -> None:
+def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int, membership: Membership) -> None:
     """Say what limits the shares and what would allow more; raise CannotBalanceError if nothing can move."""
     if not rule.reason:
         return
@@ -139,7 +138,7 @@ def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int) -> 
         return
     advice = ", or ".join(filter(None, ("give gradient_accumulation_steps of 2 or more", rule.advice)))
     reason = rule.reason if rule.limits.lockstep else f"{rule.reason}. To balance, {advice}"
-    if not plugin.settings.slots:  # with a lighthouse, survivors still take a lost host's micro-batches
+    if not membership.can_change:  # otherwise survivors still take a lost host's micro-batches
         raise CannotBalanceError(reason)
     plugin.report.warn_of_balancing_fallback(reason)
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral.log import warn_once
+from hf_decentral.plugin.membership import Membership
 
 if TYPE_CHECKING:
     from hf_decentral.checkpoint.workers import CheckpointablePlugin
@@ -36,13 +37,14 @@ class TrainingLoopHelpersMixin:
         Prefer to pass a DataLoader that is not yet prepared: it then yields the same batches as under DDP.
         """
         run, self._shard_was_called = self.settings, True
-        if (slots := run.slots or 1) == 1:
+        launches, number, _ = Membership.from_settings(run)
+        if launches == 1:
             return dataset
         from hf_decentral.plugin.dealing import shard_dataset, shard_loader
 
         if isinstance(dataset, DataLoader):
             return shard_loader(dataset, self.accelerator, run, self.progress.seeds)
-        return shard_dataset(dataset, run.slot or 0, slots)
+        return shard_dataset(dataset, number, launches)
 
     def balance(self: Plugin, loader: Any, count_labels: Callable[[Any], float] | None = None) -> Any:
         """Return a loader, prepared, that gives fast workers more of each step's rows; see docs/balance.md.
@@ -100,7 +102,7 @@ class TrainingLoopHelpersMixin:
         """
         from hf_decentral.plugin.loop import iterate_step_batches
 
-        if (self.settings.slots or 1) > 1 and not self._shard_was_called:
+        if Membership.from_settings(self.settings).launches > 1 and not self._shard_was_called:
             warn_once("plugin.shard(loader) was not called, so all hosts may read the same rows.")
         steps = self.steps(total, start, same)
         return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)

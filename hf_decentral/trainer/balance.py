@@ -28,6 +28,7 @@ from hf_decentral.plugin.balance import (
     fall_back_to_equal_batch_sizes,
     is_training_alone,
 )
+from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.sft_metrics import DeferredSftMetrics, SftTrainer
@@ -56,6 +57,7 @@ class BalancedTrainerPatches:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = cast(PluginTrainer, trainer)
+        self._launches = Membership.from_settings(self._trainer.plugin.settings).launches
         self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
@@ -152,7 +154,7 @@ class BalancedTrainerPatches:
                     total = total + batch.weight * loss
                     computed.append(batch.inputs)
         inputs.update(_concatenate_inputs(computed, (self._get_main_input_name(), "attention_mask")))
-        if not trainer.plugin.handler.replicas_differ and not trainer.plugin.settings.slots:
+        if not trainer.plugin.handler.replicas_differ and self._launches == 1:
             trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
         return total
 
@@ -178,9 +180,9 @@ class BalancedTrainerPatches:
 
     def _compute_num_items_in_batch(self, batch: WeightedMicroBatch) -> Tensor | None:
         """Return the ``num_items_in_batch`` that these rows would get under DDP."""
-        args, slots = self._trainer.args, self._trainer.plugin.settings.slots or 1
+        args, launches = self._trainer.args, self._launches
         # The Trainer multiplies the loss only by the processes of its own launch.
-        count = batch.total_labels / slots if args.average_tokens_across_devices else batch.worker_labels
+        count = batch.total_labels / launches if args.average_tokens_across_devices else batch.worker_labels
         return torch.full((), count or 1.0, device=args.device) if self._loss.uses_num_items else None
 
 
