@@ -64,7 +64,7 @@ class QuantizedAllReduce:
     4. DDP's last bucket, or each module under FSDP2, waits for all chunks. The means are written in place.
 
     Args:
-        code: a quantized format, such as ``"int8"``, ``"int4"`` or ``"int1"``.
+        code: a quantized format, such as ``"int8"``, ``"int4"`` or ``"int1"``; or ``"auto"``.
         hosts: each worker's host number; by default each worker is a host. If hosts have different numbers
             of workers, gradients are quantized inside them too.
         timeout: how long a worker waits for another; by default as long as torch does.
