@@ -1,0 +1,45 @@
+"""Receives that are posted early keep their order, are bounded, and have no deadline until waited for."""
+
+import time
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from hf_decentral.transport import mailbox as module
+from hf_decentral.transport.lost import is_connection_error
+from tests.processes import run
+
+pytestmark = pytest.mark.processes
+
+
+def _exchange(mailbox, rank, sizes):
+    sent = [torch.full((2, size), 10.0 * k + rank) for k, size in enumerate(sizes)]
+    received = list(map(torch.empty_like, sent))
+    for wait in list(map(mailbox.start_all_to_all, received, sent)):
+        wait()
+    assert all(got[peer].eq(10 * k + peer).all() for k, got in enumerate(received) for peer in (0, 1))
+    mailbox.expect_again()
+
+
+def _use(rank):
+    module._MAX_EARLY_BYTES = 40 if rank else 1000
+    mailbox = module.open_mailbox(dist.new_group())
+    for sizes in ([4, 4, 4], [4, 500, 4, 4, 4], [2, 0], [4, 2]):
+        _exchange(mailbox, rank, sizes)
+    held = sum(buffer.nbytes for posted in mailbox._posted.values() for buffer, _ in posted)
+
+    hasty = module.open_mailbox(dist.new_group(timeout=timedelta(seconds=3)))
+    _exchange(hasty, rank, [4])
+    time.sleep(3.2)  # a long evaluation
+    _exchange(hasty, rank, [4])
+    if rank == 0:  # the other exits with its receives posted
+        with pytest.raises(RuntimeError) as error:
+            _exchange(mailbox, rank, [4])
+        assert is_connection_error(error.value)
+    return held
+
+
+def test_early_receives_outlast_the_deadline_and_notice_an_exit():
+    assert run(2, _use) == [3 * 16 + 8, 16 + 8]
