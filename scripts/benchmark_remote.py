@@ -64,10 +64,6 @@ class Run:
 
     @property
     def step_seconds(self) -> float:
-        return median(end - start for start, end in pairwise(self.step_ends[WARMUP - 1 :]))
-
-    @property
-    def late_seconds(self) -> float:
         """The time between two log lines in the second half, when format and shares are chosen."""
         return median(end - start for start, end in pairwise(self.step_ends[len(self.step_ends) // 2 :]))
 
@@ -181,7 +177,7 @@ def measure_trips(options: argparse.Namespace) -> dict[str, float]:
         flags = f"--model={folder} --block_size=4 --ddp_find_unused_parameters=true"
         flags += f" --logging_steps={every} --max_steps={max(20, 4 * every)}"
         route = [] if "--no-tunnel" in options.launch_flags else ["--tunnel"]
-        alone, both = (pair.train(own, flags).late_seconds / every for own in ([], pair.make_launch(*route)))
+        alone, both = (pair.train(own, flags).step_seconds / every for own in ([], pair.make_launch(*route)))
     return {"alone: step, s": alone, "two: step, s": both, "round trips": (both - alone) / LONG_ROUND_TRIP}
 
 
@@ -190,7 +186,7 @@ def measure_pace(options: argparse.Namespace) -> dict[str, float]:
     flags = f"--per_device_train_batch_size={options.pace_batch_size}"
     flags += f" --logging_steps={every} --max_steps={max(30, 4 * every)}"
     with open_pair(options, "100mbit", options.round_trip) as pair:
-        alone, both = (pair.train(own, flags).late_seconds / every for own in ([], pair.make_launch()))
+        alone, both = (pair.train(own, flags).step_seconds / every for own in ([], pair.make_launch()))
     return {"alone: step, s": alone, "tunnelled: step, s": both, "ratio": both / alone}
 
 
@@ -255,7 +251,7 @@ def main() -> None:
         "--step_links", nargs="+", default=["100mbit", "1gbit"], help="those in gbit get no latency"
     )
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
-    parser.add_argument("--steps", type=int, default=10, help=f"for start; more than {WARMUP}")
+    parser.add_argument("--steps", type=int, default=14, help=f"for start; more than {WARMUP}")
     parser.add_argument("--batch_size", type=int, default=4, help="for start")
     parser.add_argument("--pace_batch_size", type=int, default=2, help="rows that take about a second")
     parser.add_argument("--logging_steps", type=int, default=5, help="for trips and pace")

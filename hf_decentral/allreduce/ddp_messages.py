@@ -19,7 +19,13 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest, Steps
+from hf_decentral.transport.collectives import (
+    CollectiveKind,
+    CollectivePipeline,
+    CollectiveRequest,
+    Steps,
+    UncountedRequest,
+)
 from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.transport.mailbox import Mailbox, find_gloo_backend
 from hf_decentral.transport.staged import ProcessGroup
@@ -68,7 +74,7 @@ class UsedParametersGroup(ProcessGroup):  # type: ignore[misc]
         return self._group.broadcast(tensors, opts)
 
     def _sum_over_workers(self, used: Tensor) -> Steps:
-        rows = yield CollectiveRequest(CollectiveKind.GATHER, used.to(torch.uint8)[None], is_counted=False)
+        rows = yield UncountedRequest(CollectiveKind.GATHER, used.to(torch.uint8)[None])
         if self._pipeline.position.workers_per_host > 1:
             rows = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, rows)
         used.copy_(rows.sum(0))

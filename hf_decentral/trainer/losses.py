@@ -25,18 +25,18 @@ def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> I
     the same message. Each would take a round trip for every other process.
     """
     losses, operations = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
-    stock, unread = dict(vars(transformers.trainer)), {"loss", "operations"}
+    stock, version, is_counted = dict(vars(transformers.trainer)), loss._version, False
 
     def gather_loss(tensors: object, *args: Any, **kwargs: Any) -> Any:
-        if tensors is not loss or "loss" not in unread:
+        if tensors is not loss or loss._version != version:  # a subclass may have changed it
             return stock["nested_gather"](tensors, *args, **kwargs)
-        unread.remove("loss")
         return loss.new_tensor(losses)
 
     def gather_operations(scalars: list[float], *args: Any, **kwargs: Any) -> Any:
-        if scalars[0] is not trainer.current_flos or "operations" not in unread:  # a checkpoint asks again
+        nonlocal is_counted
+        if is_counted or scalars != [trainer.current_flos]:  # a checkpoint asks again
             return stock["distributed_broadcast_scalars"](scalars, *args, **kwargs)
-        unread.remove("operations")
+        is_counted = True
         return torch.tensor(operations)
 
     with temporarily_set_attributes(

@@ -58,13 +58,16 @@ class CollectiveRequest(NamedTuple):
     """A request to run one scatter or gather on a tensor, as a step of a quantized All-Reduce.
 
     ``hop`` is the kind of collective. ``kept`` holds temporary tensors that must stay allocated until the
-    code after the collective has used them. ``is_counted`` says whether its bytes count as gradients.
+    code after the collective has used them.
     """
 
     hop: CollectiveKind
     tensor: Tensor
     kept: tuple[Tensor, ...] = ()
-    is_counted: bool = True
+
+
+class UncountedRequest(CollectiveRequest):
+    """A request for something other than gradients, which ``sent_bytes`` leaves out."""
 
 
 Steps = Generator[CollectiveRequest, Tensor, None]
@@ -243,14 +246,14 @@ class CollectivePipeline:
             raise
 
     def _start_collective(self, exchange: CollectiveRequest) -> _PendingCollective:
-        hop, tensor = exchange.hop, exchange.tensor
+        hop, tensor, _ = exchange
         members = self._groups[hop].size()
         if hop.is_gather:  # all_gather runs on a ring, and would pay the latency once for each member
             tensor = tensor.expand(members, *tensor.shape).contiguous().flatten(0, 1)
         received = tensor.new_empty(tensor.shape)
         with self._waiter.translate_errors(self._peers, -1):
             work = self._start_all_to_all(hop, received, tensor)
-        if exchange.is_counted:
+        if not isinstance(exchange, UncountedRequest):
             self._sent[hop] += received.nbytes // members * (members - 1)
         return _PendingCollective(exchange._replace(tensor=tensor), received, work)
 

@@ -24,12 +24,13 @@ from hf_decentral.transport.layout import (
     get_staged_backend,
 )
 from hf_decentral.transport.lost import summarize_distributed_error
-from hf_decentral.transport.mailbox import Mailbox, open_mailbox
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.tunnel import is_tunnelled
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
+
+    from hf_decentral.transport.mailbox import Mailbox
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -75,6 +76,8 @@ class TransportGroups:
             mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
             rounds: whether to create the group for gossip messages too.
         """
+        from hf_decentral.transport.mailbox import open_mailbox  # a worker alone does not load it
+
         backend = get_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
         config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1

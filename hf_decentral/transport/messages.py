@@ -21,7 +21,7 @@ from enum import Enum
 from fractions import Fraction
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 import numpy as np
@@ -31,7 +31,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import MismatchError, join_worker_messages
-from hf_decentral.transport.mailbox import Mailbox
+
+if TYPE_CHECKING:
+    from hf_decentral.transport.mailbox import Mailbox
 
 MAX_BYTES = 2**31
 _LENGTH = struct.Struct("<Q")
