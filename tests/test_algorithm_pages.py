@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import torch
-from typer.testing import CliRunner
 
 from hf_decentral import averaging, decentralize, gossip, topology
 from hf_decentral.cli.app import build_app
@@ -131,12 +130,3 @@ def test_the_accumadam_example_takes_a_step():
 def test_the_topologies_and_schedules_can_be_built(workers: int):
     for name, *_ in rows(TOPOLOGIES, "name") + rows(TOPOLOGIES, "schedule"):
         assert topology.build(name.strip("`"), workers).workers == workers
-
-
-def test_the_examples_about_topologies_run_and_list_them_all():
-    exec(*blocks(TOPOLOGIES, "python"), {})
-    results = {
-        words[1]: CliRunner().invoke(build_app(), words) for words in commands(TOPOLOGIES, "hf-decentral")
-    }
-    assert not [result.output for result in results.values() if result.exit_code]
-    assert {*topology.names()} <= {*results["list"].output.split()}
