@@ -53,7 +53,7 @@ def run_example(rank, folder, code):
         "gpus": 2,
     }
     if "plugin." in code and "plugin =" not in code:
-        names["plugin"] = DecentralizedPlugin("allreduce", averaging="int4").attach(names["accelerator"])
+        names["plugin"] = DecentralizedPlugin("allreduce", averaging="auto").attach(names["accelerator"])
     exec(code, names)
     return before, evaluated[0] if evaluated else measure_loss(model)
 

@@ -123,7 +123,7 @@ def read_first_column(page: str, member: str) -> set[str]:
 
 
 def test_the_tables_have_every_format_error_and_flag_of_the_trainer() -> None:
-    assert read_first_column("averaging.md", "int1") | {"auto"} == {*FORMATS, "auto"}
+    assert read_first_column("averaging.md", "int1") == set(FORMATS)
     codecs = {name.partition("(")[0] for name in read_first_column("averaging.md", "fp16")}
     assert codecs == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
     assert codecs <= set(averaging.names())

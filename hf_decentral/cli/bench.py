@@ -40,6 +40,7 @@ class BenchCommand(BenchmarkSettings):
     PowerSGD's rank, and post_local_sgd:8 a period. hsdp and +fsdp shard inside each host, and +whole sends
     one bucket. decent_dp is the package of the paper's authors, from the extra "rivals". Formats below 4 bits
     need --shapes real or scaled. Without netem, --latency uses a relay that cannot fill a fast link.
+    allreduce+auto needs --warmup 6 to make its choice.
 
     The columns, with their keys in --json:
 

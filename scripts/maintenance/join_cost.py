@@ -1,4 +1,4 @@
-"""Memory and time of sending GPT-2 124M with Adam to a joining host: the figures of docs/results.md. Linux.
+"""Memory and time of sending GPT-2 124M with Adam to a joining host. Linux.
 
 python scripts/maintenance/join_cost.py [--processes 2]
 

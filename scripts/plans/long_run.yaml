@@ -1,4 +1,4 @@
-# scripts/recipes/gpt2_long.yaml on the simulator (docs/results.md): 2 to 4 minutes of one core a run.
+# scripts/recipes/gpt2_long.yaml on the simulator: 2 to 4 minutes of one core a run.
 - &gossip
   method: accumadamw
   lr: 3e-3

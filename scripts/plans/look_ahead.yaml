@@ -1,4 +1,4 @@
-# int1 and int2 with look-ahead beside plain All-Reduce, at 4,096, 512 and 16,384 tokens a step (docs/results.md).
+# int1 and int2 with look-ahead beside plain All-Reduce, at 4,096, 512 and 16,384 tokens a step.
 # About 3 hours of one core.
 - &middle {method: allreduce, layers: 2, embedding_scale: 4, batch: 16, steps: 400, lr: [2e-3, 4e-3, 8e-3]}
 - {<<: *middle, lr: 4e-3, seed: [1, 2]}

@@ -1,4 +1,4 @@
-# The loss of All-Reduce in few bits, and of PowerSGD at the bytes of int1 (docs/results.md). About 6 hours of one core.
+# The loss of All-Reduce in few bits, and of PowerSGD at the bytes of int1. About 6 hours of one core.
 - &narrow {method: allreduce, seed: [0, 1, 2], gradients: [int1, int2, int4, plain], look_ahead: 0,
    embedding_scale: 4, lr: 4e-3, steps: 1000}
 - &wide {<<: *narrow, width: 384, layers: 2, lr: 1e-3, steps: 400}

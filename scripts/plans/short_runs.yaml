@@ -1,4 +1,4 @@
-# The runs of docs/results.md, quality at equal tokens (scripts/compare_quality.py --plan): 2,000 steps, 4 workers,
+# Quality at equal tokens (scripts/compare_quality.py --plan): 2,000 steps, 4 workers,
 # 1.06 M parameters; about 5 minutes of one core a run. Runs already found are left out.
 
 # The rate of each method, and of the embeddings.

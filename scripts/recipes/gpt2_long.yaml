@@ -3,7 +3,7 @@
 #
 #   hf-decentral reproduce gpt2 --size long --data my/texts --link 100mbit
 #
-# Both sides are tuned, on 24 MB of English prose; docs/results.md lists the settings that were tried.
+# Both sides are tuned, on 24 MB of English prose.
 tokenizer: bpe:512
 n_layer: 2
 n_head: 2
