@@ -9,7 +9,7 @@ Each block trains the same model on random tokens, and records the slowest worke
     stock               transformers' Trainer under DDP
     alone               transformers' Trainer on each worker, without any communication
     allreduce+int4      a DecentralizedTrainer, as TOPOLOGY[+AVERAGING]; allreduce+bf16 is torch's bf16 hook
-    allreduce+auto      chooses anew in each block, in five more steps that are not counted
+    allreduce+auto      chooses again in each block, in five more steps that are not counted
 """
 
 from __future__ import annotations

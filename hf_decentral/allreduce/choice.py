@@ -27,7 +27,7 @@ from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
-_SUGGESTED, _WORTH_SUGGESTING = ("int1", "subbit"), 0.1  # the latter is a share of a step
+_WORTH_SUGGESTING = 0.1  # of a step
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by scripts/maintenance/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 _COPIES_IN_FLIGHT = 4  # of a message, in the buffers of an exchange between two hosts
@@ -81,7 +81,8 @@ class FormatChooser:
             f"the fastest: at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
         )
         if chosen == formats.AUTO_CHOICES[-1]:
-            line += _describe_savings(seconds[chosen], self._predict(averaging, _SUGGESTED, rate))
+            smaller = self._predict(averaging, formats.AUTO_SUGGESTIONS, rate)
+            line += _describe_savings(seconds[chosen], smaller)
         announce(line)
         return chosen
 

@@ -146,6 +146,11 @@ class HostMean:
         for name, gradient in gradients.items():
             self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
 
+    def flush_into(self, buffer: Tensor, sizes: Iterable[tuple[str, int]]) -> None:
+        """Add what remains of residuals to a buffer of these gradients, which the caller averages itself."""
+        if self._stored or self._carried:
+            self._add_backlog(split_by_parameter(buffer, dict(sizes)))
+
     def _add_backlog(self, gradients: Mapping[str, Tensor]) -> None:
         for kept in (self._stored, self._accumulated, self._carried):
             for name in gradients.keys() & kept.keys():

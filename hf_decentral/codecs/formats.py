@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 PLAIN, AUTO_FORMAT = "plain", "auto"
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
+AUTO_SUGGESTIONS = "int1", "subbit"
+"""The formats that ``auto`` names if they would be faster, but never takes."""
 
 
 class RelativeStepsToConverge(NamedTuple):

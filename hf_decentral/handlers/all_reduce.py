@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
-from hf_decentral.handlers.tally import TrafficCounters
+from hf_decentral.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
@@ -83,18 +83,19 @@ class AllReduceHandler(SyncHandler):
         """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
         quantized.
         """
-        default_group: Any = None
-        builtin = bf16_compress_hook if self.config.averaging == "bf16" else allreduce_hook
-        hook: Hook = partial(builtin, default_group)
+        hook: Hook = partial(_run_torch_hook, self.config.averaging)
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
-            hook = reducer.reduce
+            hook = _ChosenFormatHook(reducer, model, self.tally, self._add_ring_bytes)
         check = weakref.WeakMethod(self._schedule_replica_check)
         reduced = partial(_call_weak_method, check, weakref.ref(model))
         model.register_comm_hook(
             _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
         )
+
+    def _add_ring_bytes(self, count: int) -> None:
+        self._gradient_bytes += count
 
     def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
         """If a periodic or requested check is due, compare the workers' weights at the end of this backward
@@ -217,7 +218,8 @@ class AllReduceHandler(SyncHandler):
         sent += share * self._gradient_bytes + sum(
             own.count_bytes_sent_to(self.tally.remote or ()) for own in reducers
         )
-        return TrafficCounters(sent, waited if reducers or self._times_ddp else None, share, averaged)
+        is_timed = self._times_ddp or (reducers and not self._gradient_bytes)
+        return TrafficCounters(sent, waited if is_timed else None, share, averaged)
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
@@ -313,6 +315,38 @@ class AllReduceHandler(SyncHandler):
 
     def _record_chosen_formats(self) -> None:
         self.tally.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
+
+
+def _run_torch_hook(averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:
+    default_group: Any = None
+    return (bf16_compress_hook if averaging == "bf16" else allreduce_hook)(default_group, bucket)
+
+
+class _ChosenFormatHook:
+    """Passes buckets to a reducer, or to torch's hooks once ``auto`` has chosen plain or bf16 for near hosts.
+
+    Torch's ring copies less than the reducer, but each bucket waits for several round trips.
+    """
+
+    def __init__(
+        self,
+        reducer: QuantizedAllReduce,
+        model: DistributedDataParallel,
+        tally: StepStatistics,
+        count_bytes: Callable[[int], None],
+    ) -> None:
+        self._reducer, self._tally, self._count_bytes = reducer, tally, weakref.WeakMethod(count_bytes)
+        named = model.module.named_parameters()
+        self._sizes = {id(p): (name, p.numel() * (2 if p.is_complex() else 1)) for name, p in named}
+
+    def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        mean, buffer = self._reducer._mean, bucket.buffer()
+        if not self._tally.has_low_latency or is_quantized(mean.averaging):
+            return self._reducer.reduce(bucket)
+        mean.flush_into(buffer, (self._sizes[id(p)] for p in bucket.parameters()))
+        if count_bytes := self._count_bytes():
+            count_bytes(buffer.numel() * (torch.bfloat16 if mean.averaging == "bf16" else buffer).itemsize)
+        return _run_torch_hook(mean.averaging, bucket)
 
 
 class _CommHookState:

@@ -76,6 +76,7 @@ class StepStatistics:
             begins.
         ring_leaves: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
         link: the bandwidth between hosts, measured before training.
+        has_low_latency: whether that measurement found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
@@ -94,6 +95,7 @@ class StepStatistics:
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
         self.link: LinkBandwidth | None = None
+        self.has_low_latency = False
         self.chosen_formats: list[str] = []
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}

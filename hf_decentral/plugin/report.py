@@ -27,6 +27,7 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
+from hf_decentral.codecs.formats import AUTO_FORMAT
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
@@ -37,6 +38,7 @@ from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import to_local
 from hf_decentral.workers.progress import transfer_totals
@@ -45,6 +47,7 @@ from hf_decentral.wrappers import unwrap_compiled
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
 _PATIENCE_SECONDS = 5.0
+_LOW_LATENCY_SECONDS = 0.005  # of a small All-Reduce
 _LARGE_BUFFER_BYTES = 4_000_000
 _unfinished: dict[RunReport, None] = {}
 
@@ -144,9 +147,20 @@ class RunReport:
         handler.stopwatch.on_gpu = device.type == "cuda"
         if self._unit == "host":
             with handler.translate_errors():
-                self._tally.link = measure_link_bandwidth(
-                    _all_reduce_mean_, len(places), max(sizes), get_comm_device(device)
-                )
+                self._measure_link(len(places), max(sizes), get_comm_device(device))
+
+    def _measure_link(self, processes: int, model_bytes: int, device: torch.device) -> None:
+        times = []
+
+        def average_(values: Tensor) -> None:
+            began = time.perf_counter()
+            _all_reduce_mean_(values)
+            times.append(read_clock_after_device_sync(device) - began)
+
+        self._tally.link = measure_link_bandwidth(average_, processes, model_bytes, device)
+        if times and self._settings.averaging == AUTO_FORMAT:
+            _all_reduce_mean_(shortest := torch.tensor([min(times)], dtype=torch.float32, device=device))
+            self._tally.has_low_latency = float(shortest) < _LOW_LATENCY_SECONDS
 
     def check_loop(self, accelerator: Accelerator) -> None:
         """Warn of unused settings and different data before a backward pass. The first call is collective."""

@@ -256,7 +256,7 @@ class ElasticTrainerPatches:
         return original(*args, **kwargs) + handler.loss_offset
 
     def _save_optimizer_and_scheduler(self, save: Method, output_dir: str) -> None:
-        """Also save a chosen gradient format, since a host with one worker writes no manifest."""
+        """Save a chosen gradient format too, since a host with one worker writes no manifest."""
         save(output_dir)
         if self._handler.config.workers == 1 and (chosen := "".join(self._handler.tally.chosen_formats)):
             Path(output_dir, CHOSEN_FORMAT).write_text(chosen, encoding="utf-8")

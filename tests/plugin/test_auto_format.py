@@ -18,6 +18,7 @@ from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import choose_most_exact
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.plugin import report
 from hf_decentral.transport.link_test import LinkBandwidth
 from tests.elastic import hosts as elastic_hosts
 from tests.elastic.test_two_hosts import as_launched, meet
@@ -125,13 +126,18 @@ def test_a_loop_keeps_a_chosen_or_given_format_also_on_more_hosts(tmp_path):
 @takes_the_most_exact
 def train_and_resume(rank, folder):
     results, how = [], {"topology": "allreduce", "averaging": "auto", "hosts": "1,1"}
-    for checkpoint in (None, f"{folder}/0/checkpoint-5"):  # it holds the residuals of int4
+    saved = f"{folder}/0/checkpoint-5"  # it holds the residuals of int4
+    for checkpoint, is_near in ((None, True), (saved, True), (saved, False)):
+        report._LOW_LATENCY_SECONDS = 1e9 * is_near
         output_dir = f"{folder}/{len(results)}"
         trainer = runs.trainer(output_dir, save_strategy="steps", save_steps=5, max_steps=7, **how)
         with redirect_stderr(io.StringIO()) as output:
             trainer.train(resume_from_checkpoint=checkpoint)
         assert rank or output.getvalue().count(" plain, ") >= 2  # in the choice's line and in the report
         results.append(weights(trainer.model))
+        if checkpoint:  # near hosts use torch's ring
+            assert (trainer.plugin.handler.quantized_all_reduces[0].sent_bytes == 0) == is_near
+            assert trainer.plugin.sent_bytes == 2 * results[-1].nbytes
     assert list(trainer.plugin.handler.state_dict()[0]) == [":format after auto"]
     return results
 
