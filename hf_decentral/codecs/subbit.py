@@ -48,6 +48,7 @@ class SubBitFormat(TileFormat):
     keeps_zeros = False
     needs_float64 = True
     takes_turn = True
+    vector_chunks = 8  # in float32 they are over a fifth of GPT-2's bytes
 
     def scale_chunk_size(self, size: int) -> int:
         """Enlarge the chunks a little to save kernels, and so that a CPU's can hold large tiles."""

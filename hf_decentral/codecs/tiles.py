@@ -27,6 +27,7 @@ SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
 SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
+_SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
 _WIDE = 64  # matrices with at least this many rows and columns can share a tile shape with little padding
 
 
@@ -74,11 +75,14 @@ class TileFormat(ABC):
         keeps_zeros: whether an element that is always zero is decoded as zero.
         needs_float64: whether the quantizer computes in float64.
         takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
+        vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
+            backward ends.
     """
 
     keeps_zeros: ClassVar[bool] = True
     needs_float64: ClassVar[bool] = False
     takes_turn: ClassVar[bool] = False
+    vector_chunks: ClassVar[int] = 1
 
     @abstractmethod
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
@@ -227,10 +231,12 @@ def split_gradients_into_chunks(
             )
         elif numel:
             kinds[()].append(GradientRowRange(name, 0, numel, 1))
+    share = sum(part.height for part in kinds.get((), ())) // (fmt.vector_chunks if fmt else 1)
+    vector_size = min(size, max(share, _SMALLEST_VECTOR_CHUNK))
     return [
         _build_chunk(parts, workers, fmt if kind else None)
         for kind, matrices in kinds.items()
-        for parts in _group_row_ranges_by_size(matrices, size)
+        for parts in _group_row_ranges_by_size(matrices, size if kind else vector_size)
     ]
 
 

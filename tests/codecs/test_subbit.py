@@ -8,7 +8,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausa
 from hf_decentral.codecs import subbit
 from hf_decentral.codecs.formats import build_format
 from hf_decentral.codecs.subbit import SubBitFormat
-from hf_decentral.codecs.tiles import compute_bits_per_element
+from hf_decentral.codecs.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.errors import SettingsError
 from tests.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 
@@ -148,6 +148,13 @@ def test_the_bits_of_gpt2_and_of_a_7b_llama():
         bits = [compute_bits_per_element(shapes, 2, SubBitFormat(k), on_cpu) for k in (2, 8, 32)]
         print(type(model).__name__, "on CPUs" if on_cpu else "on GPUs", bits)
         assert 1 > bits[0] > bits[1] > most > bits[2]
+
+
+def test_most_vectors_are_sent_before_backward_ends():
+    shapes = {f"bias{layer}": (4096,) for layer in range(32)}
+    for name, expected in ("subbit", [4] * 8), ("int1", [32]):
+        chunks = split_gradients_into_chunks(shapes, 1 << 20, 2, build_format(name))
+        assert [len(chunk.parts) for chunk in chunks] == expected
 
 
 @pytest.mark.parametrize("name", ["subbit(0)", "subbit(-1)", "subbit(1.5)", "subbit(2, 3)", "subbit(k)"])
