@@ -206,7 +206,7 @@ class BenchmarkSettings(WorkloadSettings):
     )
 
     def check(self) -> None:
-        """Also raise if nothing is left to measure."""
+        """Raise for invalid settings, and if nothing is left to measure."""
         super().check()
         if self.memory and self.time_only:
             raise SettingsError(
