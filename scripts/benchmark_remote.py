@@ -23,8 +23,9 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -111,7 +112,7 @@ class Pair:
                     ends.append(time.monotonic() - began)
                     if on_step:
                         on_step(len(ends))
-                elif self.options.verbose:
+                if self.options.verbose:
                     print(f"{time.monotonic() - began:6.1f} {line}", end="", file=sys.stderr)
         if process.returncode:
             print(output[-3000:], file=sys.stderr)
@@ -184,10 +185,20 @@ def measure_trips(options: argparse.Namespace) -> dict[str, float]:
 def measure_pace(options: argparse.Namespace) -> dict[str, float]:
     every = options.logging_steps
     flags = f"--per_device_train_batch_size={options.pace_batch_size}"
-    flags += f" --logging_steps={every} --max_steps={max(30, 4 * every)}"
+    flags += f" --logging_steps={every} --max_steps={max(20, 4 * every)}"
     with open_pair(options, "100mbit", options.round_trip) as pair:
         alone, both = (pair.train(own, flags).step_seconds / every for own in ([], pair.make_launch()))
-    return {"alone: step, s": alone, "tunnelled: step, s": both, "ratio": both / alone}
+        # The emulated machines share a processor's caches and memory, which real ones would not.
+        with tempfile.TemporaryDirectory() as name, ThreadPoolExecutor() as pool:
+            twins = pool.map(lambda own: own.train([], flags), (pair, replace(pair, folder=Path(name))))
+            beside = max(run.step_seconds for run in twins) / every
+    return {
+        "alone: step, s": alone,
+        "alone, beside another such run: step, s": beside,
+        "tunnelled: step, s": both,
+        "ratio to alone": both / alone,
+        "ratio to alone, beside another": both / beside,
+    }
 
 
 def measure_step(options: argparse.Namespace) -> dict[str, float]:

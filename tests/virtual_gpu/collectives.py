@@ -7,6 +7,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
+from hf_decentral import QuantizedAllReduce
+
 
 def make_inputs(device: torch.device) -> tuple[int, int, torch.Tensor]:
     """Return the rank, the world's size, and all ranks' tensors, which have a row for each rank."""
@@ -73,4 +75,21 @@ def check_ddp(device: torch.device) -> DistributedDataParallel:
             model.zero_grad()
             model(every[rank]).sum().backward()
             assert_close(model.module.weight.grad[0], every.sum(1).mean(0), rtol=2e-3 * bool(hook), atol=1e-5)
+    for is_static in (False, True):
+        check_ddp_messages(device, is_static)
     return model
+
+
+def check_ddp_messages(device: torch.device, is_static: bool) -> None:
+    """Check the buffers and the map of used parameters of a model with quantized gradients."""
+    rank, _, every = make_inputs(device)
+    layer = torch.nn.Linear(2, 1)
+    layer.unused, layer.mark = torch.nn.Parameter(torch.ones(1)), torch.nn.Buffer(torch.zeros(3))
+    model = DistributedDataParallel(layer.to(device), find_unused_parameters=True, static_graph=is_static)
+    QuantizedAllReduce("int8", hosts=(0, 0, 1, 1)).attach(model)
+    for step in range(3):
+        model.zero_grad()
+        layer.mark.fill_(step + rank)
+        model(every[rank]).sum().backward()
+        assert layer.mark.tolist() == [step] * 3 and layer.unused.grad is None
+        assert_close(layer.weight.grad[0], every.sum(1).mean(0))
