@@ -24,12 +24,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+import psutil
 import torch
 from huggingface_hub import constants
 from safetensors.torch import load_file
@@ -133,10 +134,14 @@ def open_pair(options: argparse.Namespace, link: str, round_trip: float) -> Iter
         command = sshd.make_server_command(
             pair.folder, hosts.get_ip_address(1), VARIABLES, ["LogLevel FATAL"]
         )
-        with subprocess.Popen(hosts.wrap_command(1, command)) as server:
+        with subprocess.Popen(hosts.wrap_command(1, command), start_new_session=True) as server:
             try:
                 yield pair
             finally:
+                # After Ctrl-C the second machine would wait for the first until its timeout.
+                for process in psutil.Process(server.pid).children(recursive=True):
+                    with suppress(psutil.NoSuchProcess):
+                        process.kill()
                 server.terminate()
 
 

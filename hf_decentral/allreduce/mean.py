@@ -104,6 +104,8 @@ class HostMean:
         if self._in_order:
             order = {name: index for index, name in enumerate(shapes)}
             reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
+        elif self._format is None and not unit:  # FSDP2 hands over all of a unit at once
+            reducer.split_last_chunks()
         return reducer
 
     def _should_compile(self, unit: str) -> bool:

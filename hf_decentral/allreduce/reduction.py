@@ -126,6 +126,21 @@ class QuantizedReducer:
         """Return the chunks in which a format would send these gradients."""
         return tiling.split_gradients_into_chunks(self._shapes, self._chunk_size, self._workers, fmt)
 
+    def split_last_chunks(self) -> None:
+        """Quarter the last two unquantized chunks of a model that has few, such as an adapter, so that little
+        is left to send when backward ends. The first stays whole: gloo sizes its socket's buffer by it.
+        """
+        if self._chunk_size > tiling.SMALLEST_CHUNK:
+            return
+        kept = max(1, len(self.chunks) - 2)
+        self.chunks, last = self.chunks[:kept], self.chunks[kept:]
+        for chunk in last:
+            step = math.ceil(len(chunk.parts) / 4)
+            for first in range(0, len(chunk.parts), step):
+                parts = chunk.parts[first : first + step]
+                numel = sum(part.height * part.width for part in parts)
+                self.chunks.append(GradientChunk(parts, (numel + -numel % self._workers, 1, 1), None))
+
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk]
         state = chunk.format.make_state(residual.flatten(0, 1)) if chunk.format else {}
