@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -19,13 +20,8 @@ from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.transport.collectives import (
-    CollectiveKind,
-    CollectivePipeline,
-    CollectiveRequest,
-    Steps,
-    UncountedRequest,
-)
+from hf_decentral.allreduce.reduction import QuantizedReducer
+from hf_decentral.transport.collectives import CollectivePipeline, Steps, UncountedRequest
 from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.transport.mailbox import Mailbox, find_gloo_backend
 from hf_decentral.transport.staged import ProcessGroup
@@ -62,22 +58,29 @@ class UsedParametersGroup(ProcessGroup):  # type: ignore[misc]
 
     @_disable_dynamo
     def allreduce(self, tensors: list[Tensor], opts: Any) -> Any:
-        """Sum the map over all workers."""
+        """Mark in the map what any worker has used."""
         if self._finish is None:
             return self._group.allreduce(tensors, opts)
-        self._pipeline.submit(self._sum_over_workers(tensors[0]), tensors[0])
+        # As one more gradient: all that are in flight together must take the same hops.
+        used = tensors[0].float()
+        reducer = QuantizedReducer({"": used.shape}, None, self._pipeline.position, used.device)
+        for chunk in reducer.chunks:
+            collectives = reducer.iter_all_reduce_collectives(chunk, {"": used})
+            self._pipeline.submit(_leave_uncounted(collectives), used)
         self._run_postponed()
+        tensors[0].copy_(used > 0)
         return _make_completed_work()
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
         """Broadcast on the real group."""
         return self._group.broadcast(tensors, opts)
 
-    def _sum_over_workers(self, used: Tensor) -> Steps:
-        rows = yield UncountedRequest(CollectiveKind.GATHER, used.to(torch.uint8)[None])
-        if self._pipeline.position.workers_per_host > 1:
-            rows = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, rows)
-        used.copy_(rows.sum(0))
+
+def _leave_uncounted(collectives: Steps) -> Steps:
+    with suppress(StopIteration):
+        request = next(collectives)
+        while True:
+            request = collectives.send((yield UncountedRequest(*request)))
 
 
 def _make_completed_work() -> Work:

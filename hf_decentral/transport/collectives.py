@@ -178,7 +178,7 @@ class CollectivePipeline:
         """Start averaging one gradient chunk in the background; all workers must submit in the same order.
 
         ``collectives`` is a generator that yields the collectives to run, on tensors on the device of
-        ``like``.
+        ``like``. All that are in flight must yield the same hops, so that one thread starts each hop.
         """
         previous: Callable[..., _PendingCollective | None] | None = None
         blocks = self._staged or not like.is_cuda
