@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Work, _create_work_from_future
+from torch._C._distributed_c10d import Work, _create_work_from_future  # type: ignore[attr-defined]
 from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
@@ -86,7 +86,8 @@ def _leave_uncounted(collectives: Steps) -> Steps:
 def _make_completed_work() -> Work:
     done: torch.futures.Future[None] = torch.futures.Future()
     done.set_result(None)
-    return _create_work_from_future(done)
+    work: Work = _create_work_from_future(done)
+    return work
 
 
 def broadcast_buffers_early(model: DistributedDataParallel) -> None:

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._C._autograd import _enable_record_function
 from torch._C._distributed_c10d import Work
 
 from hf_decentral.transport.lost import is_connection_error
@@ -87,7 +88,7 @@ class Mailbox:
 
     def _post_early(self, slot: _Slot, count: int) -> None:
         (peer, size), posted = slot, self._posted[slot]
-        torch.autograd._enable_record_function(False)  # a profiler's event must not outlive the profile
+        _enable_record_function(False)  # a profiler's event must not outlive the profile
         try:
             while len(posted) < count:
                 buffer = torch.empty(size, dtype=torch.uint8, device="cpu")
@@ -96,7 +97,7 @@ class Mailbox:
             if not is_connection_error(error):  # the peer may have finished; if not, the next message raises
                 raise
         finally:
-            torch.autograd._enable_record_function(True)
+            _enable_record_function(True)
 
 
 def find_gloo_backend(group: dist.ProcessGroup) -> Any:

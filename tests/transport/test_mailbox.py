@@ -10,6 +10,7 @@ import torch.distributed as dist
 from hf_decentral.transport import mailbox as module
 from hf_decentral.transport.lost import is_connection_error
 from tests.processes import run
+from tests.virtual_gpu.collectives import check_ddp_messages
 
 pytestmark = pytest.mark.processes
 
@@ -43,3 +44,12 @@ def _use(rank):
 
 def test_early_receives_outlast_the_deadline_and_notice_an_exit():
     assert run(2, _use) == [3 * 16 + 8, 16 + 8]
+
+
+def _check_ddp_messages(rank):
+    for is_static in (False, True):
+        check_ddp_messages(torch.device("cpu"), is_static)
+
+
+def test_buffers_and_unused_parameters_on_hosts_of_two_workers():
+    run(4, _check_ddp_messages)
