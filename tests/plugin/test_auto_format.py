@@ -17,7 +17,7 @@ from hf_decentral.allreduce.step_model import TimedStep, predict_step_seconds
 from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import choose_most_exact
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import PeerLost, SettingsError
 from hf_decentral.plugin import report
 from hf_decentral.transport.link_test import LinkBandwidth
 from tests.elastic import hosts as elastic_hosts
@@ -147,6 +147,25 @@ def test_the_trainer_resumes_exactly_from_the_step_of_the_change(tmp_path):
     results = run(2, train_and_resume, str(tmp_path))
     assert all(torch.equal(own, results[0][0]) for both in results for own in both)
     assert read_manifest(tmp_path / "0/checkpoint-5")["chosen_formats"] == ["plain"]
+
+
+@takes_the_most_exact
+@patch.object(loops, "model", wide_mlp)
+@patch.object(report, "_LOW_LATENCY_SECONDS", 1e9)
+def fall_silent_after_the_choice(rank):
+    r = loops.Run("allreduce", averaging="auto", hosts="1,1", comm_timeout=4)
+    r.train(6)
+    assert r.plugin.handler.tally.chosen_formats == ["plain"]
+    loss = r.model(torch.ones(4, loops.WIDTH)).sum()
+    if rank == 0:
+        with pytest.raises(PeerLost, match="4000"):  # gloo's milliseconds
+            r.accelerator.backward(loss)
+    torch.distributed.barrier()
+
+
+@pytest.mark.processes
+def test_comm_timeout_holds_once_near_hosts_use_the_hooks_of_torch():
+    run(2, fall_silent_after_the_choice)
 
 
 @takes_the_most_exact
