@@ -26,7 +26,6 @@ from hf_decentral.handlers.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
-from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.workers import replicas
 from hf_decentral.workers.ddp import (
     call_after_ddp_backward,
@@ -84,28 +83,22 @@ class AllReduceHandler(SyncHandler):
         """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
         quantized.
         """
-        hook: Hook = partial(_run_torch_hook, self.config.averaging, None)
+        hook: Hook = partial(_run_torch_hook, None, self.config.averaging)
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
             if self.tally.has_low_latency:
-                hook = _ChosenFormatHook(reducer, model, self._create_ring_group(model), self._add_ring_bytes)
+                from hf_decentral.allreduce.near_hosts import ChosenFormatHook, create_ring_group
+
+                with self.translate_errors():
+                    ring = partial(_run_torch_hook, create_ring_group(model, self.config.comm_timeout))
+                hook = ChosenFormatHook(reducer, model, ring, self._add_ring_bytes)
         check = weakref.WeakMethod(self._schedule_replica_check)
         reduced = partial(_call_weak_method, check, weakref.ref(model))
         model.register_comm_hook(
             _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
         )
-
-    def _create_ring_group(self, model: DistributedDataParallel) -> Any:
-        """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective."""
-        timeout = timedelta(seconds=self.config.comm_timeout)
-        create = partial(torch.distributed.new_group, timeout=timeout, backend=get_staged_backend())
-        group = create_and_track_process_groups(create, owner=model)
-        if model.device_type == "cuda":  # or NCCL would allocate its buffers during backward
-            with self.translate_errors():
-                torch.distributed.all_reduce(torch.zeros(1, device=model.device), group=group)
-        return group
 
     def _add_ring_bytes(self, count: int) -> None:
         self._gradient_bytes += count
@@ -330,35 +323,8 @@ class AllReduceHandler(SyncHandler):
         self.tally.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
 
 
-def _run_torch_hook(averaging: str, group: Any, bucket: Any) -> torch.futures.Future[Tensor]:
+def _run_torch_hook(group: Any, averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:
     return (bf16_compress_hook if averaging == "bf16" else allreduce_hook)(group, bucket)
-
-
-class _ChosenFormatHook:
-    """Passes buckets to a reducer, or to torch's hooks once ``auto`` has chosen plain or bf16 for near hosts.
-
-    Torch's ring copies less than the reducer, but each bucket waits for several round trips.
-    """
-
-    def __init__(
-        self,
-        reducer: QuantizedAllReduce,
-        model: DistributedDataParallel,
-        group: Any,
-        count_bytes: Callable[[int], None],
-    ) -> None:
-        self._reducer, self._group, self._count_bytes = reducer, group, weakref.WeakMethod(count_bytes)
-        named = model.module.named_parameters()
-        self._sizes = {id(p): (name, p.numel() * (2 if p.is_complex() else 1)) for name, p in named}
-
-    def __call__(self, bucket: Any) -> torch.futures.Future[Tensor]:
-        mean, buffer = self._reducer._mean, bucket.buffer()
-        if is_quantized(mean.averaging):
-            return self._reducer.reduce(bucket)
-        mean.flush_into(buffer, (self._sizes[id(p)] for p in bucket.parameters()))
-        if count_bytes := self._count_bytes():
-            count_bytes(buffer.numel() * (torch.bfloat16 if mean.averaging == "bf16" else buffer).itemsize)
-        return _run_torch_hook(mean.averaging, self._group, bucket)
 
 
 class _CommHookState:

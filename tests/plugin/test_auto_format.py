@@ -158,9 +158,9 @@ def fall_silent_after_the_choice(rank):
     assert r.plugin.handler.tally.chosen_formats == ["plain"]
     loss = r.model(torch.ones(4, loops.WIDTH)).sum()
     if rank == 0:
-        with pytest.raises(PeerLost, match="4000"):  # gloo's milliseconds
+        with pytest.raises(PeerLost, match="Worker 1"):
             r.accelerator.backward(loss)
-    torch.distributed.barrier()
+    torch.distributed.barrier()  # fails if the wait lasted until the default group timed out
 
 
 @pytest.mark.processes
