@@ -109,10 +109,9 @@ FORMATS = {
         look_ahead=0.5,
         home=".codecs.subbit.build",
         arguments=("k",),
-        caution="subbit can end above All-Reduce's loss. It was measured only in short runs of small models: "
-        "compare it with int4 before a long run, above all in pre-training or without AdamW.",
-        choices=".codecs.subbit.PERIODS",
-        slack=0.1,  # here fewer bits cost loss
+        caution="subbit ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, "
+        "which needs subbit(8) or subbit(2). It is meant for fine-tuning with AdamW or Adafactor, and was "
+        "measured only in short runs: compare it with int4 before a long one.",
     ),
 }
 _AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen

@@ -1,6 +1,6 @@
 """Draw when each chunk of a quantized All-Reduce is ready, encoded, in flight and decoded, in one step.
 
-    python scripts/maintenance/step_timeline.py --averaging int4 --plot docs/timeline.png
+    python scripts/maintenance/step_timeline.py --averaging int4 --plot runs/timeline.png
 
 The hosts are network namespaces. The model has GPT-2's shapes scaled to 20 MB, and sleeps 0.6 s a step.
 """

@@ -50,6 +50,15 @@ class Run(NamedTuple):
     format: str
 
 
+class Float32Products(torch.overrides.TorchFunctionMode):
+    """Computes Muon's bf16 matrix products in float32 and rounds them, which most CPUs do far faster."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function in (torch.addmm, Tensor.matmul) and args[0].dtype == torch.bfloat16:
+            return function(*(x.float() for x in args), **(kwargs or {})).bfloat16()
+        return function(*args, **(kwargs or {}))
+
+
 def make_optimizers(model: Any, run: Run, look_ahead: float | None) -> list[torch.optim.Optimizer]:
     """Return the optimizers. Muon takes the hidden matrices, and leaves the rest to AdamW."""
     params = list(model.parameters())
@@ -94,8 +103,9 @@ def train(model: Any, rows: Rows, run: Run, args: argparse.Namespace) -> float:
         else:
             model(**batch).loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        for stepped in (*optimizers, *schedules):
-            stepped.step()
+        with Float32Products():
+            for stepped in (*optimizers, *schedules):
+                stepped.step()
         model.zero_grad()
     if network is None:
         return 32.0
