@@ -21,14 +21,19 @@ from torch.autograd.profiler import record_function
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.rounds import Round
-from hf_decentral.transport.lost import WorkerStatusStore, is_connection_error, summarize_distributed_error
+from hf_decentral.transport.lost import (
+    NOTE_SECONDS,
+    WorkerStatusStore,
+    is_connection_error,
+    summarize_distributed_error,
+)
 
 T = TypeVar("T")
 Waits = Sequence[tuple[tuple[int, ...], Any]]
 """Pairs of the peers of an operation and its torch.distributed work handle."""
 
 _POLL_SECONDS = 0.25
-_LONG_WAIT_SECONDS = 10.0  # longer waits are reported to the other workers
+_JOIN_SECONDS = 10.0  # the store of a lost host may block the thread that writes to it
 
 
 class PendingExchange:
@@ -79,14 +84,13 @@ class DeadlineWaiter:
         self._active_waits: dict[
             int, tuple[float, int, tuple[int, ...]]
         ] = {}  # by thread: start, round, peers
-        self._long_seconds = min(_LONG_WAIT_SECONDS, deadline_seconds / 4)
-        every = min(1.0, self._long_seconds)
+        self._long_seconds = min(NOTE_SECONDS, deadline_seconds / 4)
         # Not an Event: garbage collection could set it in the thread that holds its lock, and deadlock.
         self._closed: SimpleQueue[None] = SimpleQueue()
         weakref.finalize(self, self._closed.put, None).atexit = False
         self._watcher = threading.Thread(
             target=_report_long_waits_until_closed,
-            args=(weakref.ref(self), every, self._closed),
+            args=(weakref.ref(self), self._long_seconds, self._closed),
             name="hf_decentral waits",
             daemon=True,
         )
@@ -101,7 +105,7 @@ class DeadlineWaiter:
     def close(self) -> None:
         """Stop the thread that reports long waits, as garbage collection also does."""
         self._closed.put(None)
-        self._watcher.join(self._long_seconds)
+        self._watcher.join(_JOIN_SECONDS)
 
     def report_long_wait(self) -> None:
         """Tell the other workers whom this one is waiting for, if a wait has lasted long, so that they do not

@@ -22,7 +22,8 @@ from torch._C._distributed_c10d import PrefixStore
 
 from hf_decentral.errors import PeerLost, shorten_duplicate_error
 
-_PATIENCE_SECONDS = 3.0  # longer than a live worker takes to renew its note
+NOTE_SECONDS = 0.5  # a worker posts its note once it has waited so long, and renews it as often
+_PATIENCE_SECONDS = 6 * NOTE_SECONDS  # twice what a worker that begins to wait needs to post and renew it
 _FAILED, _WAITING, _ENDED = "witness", "waits", "ended"
 # Cut from gloo's messages: its source location, and its guess at the reason, which the notes replace.
 _GLOO_SOURCE = re.compile(r"^(?:Got the following error when running the callback: \w+: )*\[[^\]]*\] ")
@@ -76,7 +77,7 @@ class WorkerStatusStore:
 
     def post_waiting_status(self, round: int, peers: Sequence[int]) -> None:
         """Record in the shared store that this worker is alive and waiting for ``peers``. During a long wait
-        it is called about every second, as a heartbeat.
+        it is called repeatedly, as a heartbeat.
         """
         self._write_status(_WAITING, f"{round} {next(self._renewals)} {','.join(map(str, peers))}")
 

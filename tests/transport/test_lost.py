@@ -14,6 +14,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import PeerLost
 from hf_decentral.transport import ProcessTransport
+from hf_decentral.transport.exchange import DeadlineWaiter
+from hf_decentral.transport.lost import WorkerStatusStore
 from tests.engine.launches import run_among, shared_transport
 from tests.processes import outcomes, run
 
@@ -124,3 +126,24 @@ def test_equal_workers_in_half_precision_do_not_drift() -> None:
     for dtype in (torch.bfloat16, torch.float16):
         for x in run_among([torch.bfloat16, torch.float16], 4, half, dtype):
             assert torch.equal(x, torch.full((64,), 1.1, dtype=dtype))
+
+
+def _blames_both(worker: int) -> tuple[int, ...] | None:
+    store = torch.distributed.distributed_c10d._get_default_store()
+    notes = WorkerStatusStore(worker, "test")
+    waiter = DeadlineWaiter(notes, deadline_seconds=600, timed=True)
+    torch.distributed.barrier()
+    if worker == 0:
+        lost = notes.make_peer_lost_error((1, 2), 0, "connection reset").workers
+        store.set("traced", "")
+        return lost
+    if worker == 2:
+        with waiter.translate_errors((0, 1), 0):
+            while not store.check(["traced"]):
+                time.sleep(0.05)
+    return None
+
+
+def test_a_worker_that_has_just_begun_to_wait_is_not_blamed() -> None:
+    """In gloo's ring all-reduce, some survivors wait for each other and see no broken connection."""
+    assert run(3, _blames_both)[0] == (1,)
