@@ -88,7 +88,7 @@ class FormatChooser:
 
     def _predict(self, averaging: str, names: Sequence[str], rate: float) -> dict[str, float]:
         """Return the slowest worker's step time in each format that all workers can use."""
-        step = min(self.timer.steps)
+        step = min(self.timer.steps, key=lambda timed: timed.seconds)
         # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
         balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
         scale = balanced / step.seconds if self.conditions.is_balanced else 1.0
@@ -102,7 +102,8 @@ class FormatChooser:
             work = self._estimate_work(name)
             transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
             if overlaps:
-                return step_model.predict_step_seconds(step, timed_work, work, transfer)
+                chunks = step_model.plan_chunks(self.reducers, name)
+                return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer)
             return step.seconds + work + transfer
 
         own = [predict(name) if self._can_use(name, averaging) else math.inf for name in names]

@@ -97,15 +97,14 @@ class HostMean:
 
     def _build_reducer(self, unit: str) -> QuantizedReducer:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
-        reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype)
+        splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
+        reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype, splits)
         self.reducers[unit] = reducer
         if self._should_compile(unit) and self.averaging != formats.AUTO_FORMAT:  # it may choose no quantizer
             reducer.compile_quantizers()
         if self._in_order:
             order = {name: index for index, name in enumerate(shapes)}
             reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
-        elif self._format is None and not unit:  # FSDP2 hands over all of a unit at once
-            reducer.split_last_chunks()
         return reducer
 
     def _should_compile(self, unit: str) -> bool:
@@ -128,7 +127,7 @@ class HostMean:
             fill: writes their values, in the background before the next chunk is read.
         """
         if self._timer is not None:
-            self._timer.record_gradients(list(gradients.values()))
+            self._timer.record_gradients(gradients)
         if fill is None:
             self._add_backlog(gradients)
         else:

@@ -76,6 +76,7 @@ class QuantizedReducer:
         numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
             total of ``shapes``.
         dtype: what unquantized chunks are sent in between hosts.
+        splits_last_chunks: send a small model's last unquantized gradients in smaller chunks.
 
     Attributes:
         chunks: the pieces into which the gradients are split; each is sent as one message.
@@ -93,6 +94,7 @@ class QuantizedReducer:
         device: torch.device,
         numbers: int | None = None,
         dtype: torch.dtype = torch.float32,
+        splits_last_chunks: bool = False,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
         if fmt and fmt.needs_float64 and position.hosts > 1 and device.type == "mps":
@@ -105,6 +107,7 @@ class QuantizedReducer:
         self._one_hop = count_hops_between_hosts(position.hosts) == 1
         self._shapes, self._dtype = shapes, dtype
         self._chunk_size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
+        self._splits = splits_last_chunks and position.hosts > 1 and self._chunk_size <= tiling.SMALLEST_CHUNK
         self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
         self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
         self._quantizers = {
@@ -124,22 +127,22 @@ class QuantizedReducer:
 
     def plan_chunks(self, fmt: TileFormat | None) -> list[GradientChunk]:
         """Return the chunks in which a format would send these gradients."""
-        return tiling.split_gradients_into_chunks(self._shapes, self._chunk_size, self._workers, fmt)
+        chunks = tiling.split_gradients_into_chunks(self._shapes, self._chunk_size, self._workers, fmt)
+        return self._split_last_chunks(chunks) if fmt is None and self._splits else chunks
 
-    def split_last_chunks(self) -> None:
+    def _split_last_chunks(self, chunks: list[GradientChunk]) -> list[GradientChunk]:
         """Quarter the last two unquantized chunks of a model that has few, such as an adapter, so that little
         is left to send when backward ends. The first stays whole: gloo sizes its socket's buffer by it.
         """
-        if self._chunk_size > tiling.SMALLEST_CHUNK:
-            return
-        kept = max(1, len(self.chunks) - 2)
-        self.chunks, last = self.chunks[:kept], self.chunks[kept:]
+        kept = max(1, len(chunks) - 2)
+        chunks, last = chunks[:kept], chunks[kept:]
         for chunk in last:
             step = math.ceil(len(chunk.parts) / 4)
             for first in range(0, len(chunk.parts), step):
                 parts = chunk.parts[first : first + step]
                 numel = sum(part.height * part.width for part in parts)
-                self.chunks.append(GradientChunk(parts, (numel + -numel % self._workers, 1, 1), None))
+                chunks.append(GradientChunk(parts, (numel + -numel % self._workers, 1, 1), None))
+        return chunks
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk]

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from torch import Tensor
 
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.codecs import formats
-from hf_decentral.codecs.tiles import Shapes, TileFormat
+from hf_decentral.codecs.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.transport.collectives import CollectiveKind, Steps, WorkerPosition
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
@@ -24,15 +25,23 @@ class TimedStep(NamedTuple):
 
     Attributes:
         seconds: the time until its mean.
-        arrivals: the times at which gradients were ready, each with their share of all elements.
+        ready: the time at which each gradient was ready, by name.
     """
 
     seconds: float
-    arrivals: Sequence[tuple[float, float]]
+    ready: Mapping[str, float]
 
     def scaled(self, factor: float) -> TimedStep:
         """Return a step that takes ``factor`` times as long."""
-        return TimedStep(factor * self.seconds, [(factor * at, share) for at, share in self.arrivals])
+        return TimedStep(factor * self.seconds, {name: factor * at for name, at in self.ready.items()})
+
+    def list_arrivals(self, chunks: Iterable[GradientChunk]) -> list[tuple[float, float]]:
+        """Return the times at which chunks are complete, each with their share of all elements."""
+        counts: Counter[float] = Counter()
+        for chunk in chunks:
+            at = max(self.ready.get(part.name, self.seconds) for part in chunk.parts)
+            counts[at] += math.prod(chunk.shape)
+        return [(at, counts[at] / counts.total()) for at in sorted(counts)]
 
 
 class StepTimer:
@@ -46,32 +55,37 @@ class StepTimer:
         self.steps: list[TimedStep] = []
         self.dtypes: set[torch.dtype] = set()
         self._get_waited_seconds = get_waited_seconds
-        self._began, self._numel, self._unmarked = 0.0, 0, 0
-        self._marks: list[tuple[float, int]] = []
+        self._began, self._numel, self._last_numel = 0.0, 0, 0
+        self._unmarked: Counter[str] = Counter()  # elements by gradient
+        self._ready: dict[str, float] = {}
 
-    def record_gradients(self, gradients: Sequence[Tensor]) -> None:
+    def record_gradients(self, gradients: Mapping[str, Tensor]) -> None:
         """Note that these gradients are ready."""
-        self.dtypes.update(gradient.dtype for gradient in gradients)
-        self._unmarked += sum(gradient.numel() for gradient in gradients)
-        if self._numel and self._unmarked * _MARKS >= self._numel:
-            self._mark(gradients[0].device)
+        self.dtypes.update(gradient.dtype for gradient in gradients.values())
+        self._unmarked.update({name: gradient.numel() for name, gradient in gradients.items()})
+        if self._last_numel and self._unmarked.total() * _MARKS >= self._last_numel:
+            self._mark(next(iter(gradients.values())).device)
 
     def finish_step(self, device: torch.device) -> None:
         """End a step, and begin the next."""
-        self._mark(device)
-        seconds, numel = self._marks[-1][0], max(1, sum(count for _, count in self._marks))
-        if self._numel:
-            self.steps.append(TimedStep(seconds, [(at, count / numel) for at, count in self._marks if count]))
-        self._began, self._numel, self._marks = self._began + seconds, numel, []
+        seconds = self._mark(device)
+        if self._last_numel:
+            self.steps.append(TimedStep(seconds, self._ready))
+        self._began += seconds
+        self._last_numel, self._numel, self._ready = max(1, self._numel), 0, {}
 
-    def _mark(self, device: torch.device) -> None:
-        now = read_clock_after_device_sync(device) - self._get_waited_seconds()
-        self._marks.append((now - self._began, self._unmarked))
-        self._unmarked = 0
+    def _mark(self, device: torch.device) -> float:
+        now = read_clock_after_device_sync(device) - self._get_waited_seconds() - self._began
+        self._ready |= dict.fromkeys(self._unmarked, now)
+        self._numel += self._unmarked.total()
+        self._unmarked.clear()
+        return now
 
 
-def predict_step_seconds(step: TimedStep, timed_work: float, work: float, transfer: float) -> float:
-    """Return the time of a step whose gradients queue for the link as they get ready, while the device that
+def predict_step_seconds(
+    step: TimedStep, chunks: Iterable[GradientChunk], timed_work: float, work: float, transfer: float
+) -> float:
+    """Return the time of a step whose chunks queue for the link once they are complete, while the device that
     computes them also encodes and decodes them.
 
     Args:
@@ -80,7 +94,7 @@ def predict_step_seconds(step: TimedStep, timed_work: float, work: float, transf
         transfer: the seconds for which that format occupies the link.
     """
     sent = ready = link_free = device_free = last = 0.0
-    for last, share in step.arrivals:
+    for last, share in step.list_arrivals(chunks):
         ready = max(ready, max(0.0, last - sent * timed_work) + sent * work)
         link_free, device_free = max(link_free, ready) + share * transfer, ready + share * work
         sent += share
@@ -93,10 +107,15 @@ def build_wire_format(averaging: str) -> tuple[TileFormat | None, torch.dtype]:
     return fmt, torch.bfloat16 if averaging == "bf16" else torch.float32
 
 
+def plan_chunks(reducers: Sequence[QuantizedReducer], averaging: str) -> list[GradientChunk]:
+    """Return the chunks in which a format would send these reducers' gradients."""
+    return [chunk for reducer in reducers for chunk in reducer.plan_chunks(build_wire_format(averaging)[0])]
+
+
 def count_message_bytes(reducers: Sequence[QuantizedReducer], averaging: str) -> float:
     """Return the size of these reducers' gradients in a format."""
-    fmt, dtype = build_wire_format(averaging)
-    bits = sum(chunk.message_bits for reducer in reducers for chunk in reducer.plan_chunks(fmt))
+    _, dtype = build_wire_format(averaging)
+    bits = sum(chunk.message_bits for chunk in plan_chunks(reducers, averaging))
     return bits / 8 * dtype.itemsize / torch.float32.itemsize
 
 

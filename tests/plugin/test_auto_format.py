@@ -16,6 +16,7 @@ from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.step_model import TimedStep, predict_step_seconds
 from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.formats import choose_most_exact
+from hf_decentral.codecs.tiles import split_gradients_into_chunks
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import PeerLost, SettingsError
 from hf_decentral.plugin import report
@@ -30,6 +31,11 @@ from tests.processes import run
 from tests.trainer import runs
 
 takes_the_most_exact = patch("hf_decentral.codecs.formats.get_slack", lambda _: 1e9)
+STEP = TimedStep(10, {"early": 8, "late": 10})
+
+
+def in_one_chunk(**sizes):
+    return split_gradients_into_chunks({name: (size,) for name, size in sizes.items()}, 1 << 18, 2, None)
 
 
 def test_the_most_exact_format_within_three_percent_is_taken_and_none_below_four_bits():
@@ -42,8 +48,12 @@ def test_the_most_exact_format_within_three_percent_is_taken_and_none_below_four
     [(0, 0, 2, 10.5), (0, 0, 8, 16), (2, 2, 0, 10.5), (2, 0, 0, 8.5), (0, 4, 4, 14)],
 )
 def test_only_the_last_backward_pass_hides_a_transfer(timed_work, work, transfer, expected):
-    step = TimedStep(10, [(8, 0.75), (10, 0.25)])
-    assert predict_step_seconds(step, timed_work, work, transfer) == expected
+    chunks = [*in_one_chunk(early=96), *in_one_chunk(late=32)]
+    assert predict_step_seconds(STEP, chunks, timed_work, work, transfer) == expected
+
+
+def test_a_chunk_is_sent_only_once_its_last_gradient_is_ready():
+    assert predict_step_seconds(STEP, in_one_chunk(early=96, late=32), 0, 0, transfer=2) == 12
 
 
 def test_it_implies_all_reduce_and_gossip_refuses_it():

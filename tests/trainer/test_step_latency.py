@@ -144,9 +144,11 @@ def test_a_steady_step_takes_few_round_trips_and_no_collective(tmp_path, hosts, 
 
 def test_an_adapters_last_unquantized_chunks_are_small_and_exact():
     shapes = {str(k): (8, 1537) for k in range(48)}
-    reducers = [QuantizedReducer(shapes, None, WorkerPosition(k, 3), torch.device("cpu")) for k in range(3)]
+    reducers = [
+        QuantizedReducer(shapes, None, WorkerPosition(k, 3), torch.device("cpu"), splits_last_chunks=True)
+        for k in range(3)
+    ]
     gradients = [{name: torch.full((8 * 1537,), float(k)) for name in shapes} for k in range(3)]
-    reducers[0].split_last_chunks()
     assert [len(chunk.parts) for chunk in reducers[0].chunks] == [21, 6, 6, 6, 3, 2, 2, 2]
     for chunk in reducers[0].chunks:
         simulate_collectives([reducers[k].iter_all_reduce_collectives(chunk, gradients[k]) for k in range(3)])
