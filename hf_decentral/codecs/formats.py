@@ -112,6 +112,8 @@ FORMATS = {
         caution="subbit ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, "
         "which needs subbit(8) or subbit(2). It is meant for fine-tuning with AdamW or Adafactor, and was "
         "measured only in short runs: compare it with int4 before a long one.",
+        choices=".codecs.subbit.PERIODS",
+        slack=0.1,  # here fewer bits cost loss
     ),
 }
 _AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen
