@@ -130,11 +130,11 @@ def main() -> None:
     parser.add_argument("--output_dir", type=Path, default=Path("runs/time_to_loss"))
     parser.add_argument("--model", default="EleutherAI/pythia-70m")
     parser.add_argument(
-        "--formats", nargs="*", default=["subbit", "int4", "bf16"], help="none, to tune --rate"
+        "--formats", nargs="*", default=["subbit(32)", "int4", "bf16"], help="none, to tune --rate"
     )
     parser.add_argument("--link", default="30mbit")
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
-    parser.add_argument("--rate", type=float, default=1e-4)
+    parser.add_argument("--rate", type=float, default=2.5e-5)
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--batch", type=int, default=16, help=f"blocks of {BLOCK} tokens on all machines")
     parser.add_argument("--worker", help=argparse.SUPPRESS)

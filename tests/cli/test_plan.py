@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from functools import partial
@@ -52,6 +53,27 @@ def file(tmp_path: Path) -> str:
     path = tmp_path / "cluster.json"
     write_cluster_file(path, cluster(hosts=2, each=2, link="200mbit", codings=CODINGS))
     return str(path)
+
+
+def test_the_readmes_gains_are_the_planners(typed, tmp_path: Path):
+    readme, path = (
+        (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8"),
+        tmp_path / "plan.json",
+    )
+    links = re.findall(r"`(\d+[mg]bit)`", readme)
+    jobs = [line.split("|")[2:-1] for line in readme.splitlines() if line.startswith("|") and "→" in line]
+    assert jobs
+    for params, seconds, *cells in jobs:
+        for link, cell in zip(links, cells, strict=True):
+            flags = (
+                f"--hosts 2 --params {params} --step-seconds {seconds} --link {link} --averaging auto,subbit"
+            )
+            assert typed(*flags.split(), "--json", str(path))[0] == 0
+            steps = {row["codec"]: row["step_seconds"] for row in json.loads(path.read_text())["rows"]}
+            names = ["bf16", "int4", *re.findall(r"`(\w+)`", cell)]
+            assert re.findall(r"\d\.\d", cell) == [
+                f"{2 * float(seconds) / steps[name]:.1f}" for name in names
+            ]
 
 
 def test_from_plain_figures(typed, tmp_path: Path):
