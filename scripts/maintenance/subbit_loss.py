@@ -4,18 +4,21 @@
 
 TEXT is a file of plain text. A pretrained causal model is fine-tuned on it; with --scratch, a tiny GPT-2 is
 pre-trained. With --model google-t5/t5-small it is a file of English-German pairs. The vocabulary is cut (see
-small_tasks.py), and the global batch is the same on any number of hosts.
+small_tasks.py), and the global batch is the same on any number of hosts. There is no dropout. The format
+"cocktail" is the rival, CocktailSGD.
 """
 
 from __future__ import annotations
 
 import argparse
+from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import cocktail_sgd
 import torch
 import transformers
 from small_tasks import (
@@ -76,40 +79,71 @@ def make_optimizers(model: Any, run: Run, look_ahead: float | None) -> list[torc
     return optimizers
 
 
+def make_update(model: Any, run: Run, args: argparse.Namespace) -> Callable[[], None]:
+    """Return the function that applies the model's gradients, with clipping and a linear schedule."""
+    optimizers = make_optimizers(model, run, args.look_ahead)
+    schedules = [transformers.get_linear_schedule_with_warmup(own, 10, args.steps) for own in optimizers]
+
+    def update() -> None:
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        with Float32Products():
+            for stepped in (*optimizers, *schedules):
+                stepped.step()
+        model.zero_grad()
+
+    return update
+
+
+def compute_host_losses(replicas: list[Any], batch: Rows) -> Iterator[Tensor]:
+    """Yield each host's loss on its part of the batch, weighted so that their mean is the batch's loss."""
+    hosts = len(replicas)
+    for model, part in zip(replicas, split(batch, len(batch["labels"]) // hosts), strict=True):
+        share = hosts * part["labels"].ne(IGNORED).sum() / batch["labels"].ne(IGNORED).sum()
+        yield share * model(**part).loss
+
+
 def average_gradients(
     model: Any, batch: Rows, network: SimulatedAllReduce, stacked: dict[str, Tensor]
 ) -> None:
     """Give each host a part of the batch, and leave the mean that they decode in the model's gradients."""
-    params, hosts = list(model.parameters()), len(network.workers)
-    for host, part in enumerate(split(batch, len(batch["labels"]) // hosts)):
-        share = hosts * part["labels"].ne(IGNORED).sum() / batch["labels"].ne(IGNORED).sum()
-        own = torch.autograd.grad(share * model(**part).loss, params)
+    params = list(model.parameters())
+    for host, loss in enumerate(compute_host_losses([model] * len(network.workers), batch)):
+        own = torch.autograd.grad(loss, params)
         torch._foreach_copy_([gradients[host] for gradients in stacked.values()], own)
     network.reduce_(stacked)
     for p, gradients in zip(params, stacked.values(), strict=True):
         p.grad = gradients[0]
 
 
-def train(model: Any, rows: Rows, run: Run, args: argparse.Namespace) -> float:
-    """Train without dropout, with clipping and a linear schedule; return the bits per parameter."""
-    optimizers = make_optimizers(model.eval(), run, args.look_ahead)
-    schedules = [transformers.get_linear_schedule_with_warmup(own, 10, args.steps) for own in optimizers]
+def train_all_reduce(model: Any, batches: Iterable[Rows], run: Run, args: argparse.Namespace) -> float:
+    """Train one replica on the hosts' mean gradient; return the bits per parameter."""
+    update = make_update(model, run, args)
     stacked = {name: p.new_empty(run.hosts, *p.shape) for name, p in model.named_parameters()}
     network = None if run.format == PLAIN else SimulatedAllReduce(run.format, stacked.items())
-    order = torch.randperm(len(rows["labels"]), generator=torch.Generator().manual_seed(run.seed))
-    for batch in split(select(rows, order[: args.steps * args.batch]), args.batch):
+    for batch in batches:
         if network:
             average_gradients(model, batch, network, stacked)
         else:
             model(**batch).loss.backward()
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        with Float32Products():
-            for stepped in (*optimizers, *schedules):
-                stepped.step()
-        model.zero_grad()
+        update()
     if network is None:
         return 32.0
     return float(sum(chunk.message_bits for chunk in network.workers[0].chunks) / model.num_parameters())
+
+
+def train_cocktail(model: Any, batches: Iterable[Rows], run: Run, args: argparse.Namespace) -> float:
+    """Train a replica on each host, and leave their mean in ``model``; return the bits per parameter."""
+    replicas = [model, *(deepcopy(model) for _ in range(run.hosts - 1))]
+    updates = [make_update(replica, run, args) for replica in replicas]
+    network = cocktail_sgd.CocktailExchange(replicas)
+    for step, batch in enumerate(batches):
+        for loss in compute_host_losses(replicas, batch):
+            loss.backward()
+        network.exchange(step)
+        for update in updates:
+            update()
+    network.average_into_first()
+    return cocktail_sgd.BITS
 
 
 def format_scores(scores: dict[str, float]) -> str:
@@ -143,7 +177,10 @@ def main() -> None:
     if args.untouched:
         print(f"untouched: {format_scores(task.evaluate(task.model.eval()))}", flush=True)
     for run in map(Run._make, product([args.optimizer], args.rates, args.seeds, args.hosts, args.formats)):
-        bits = train(model := deepcopy(task.model), task.rows, run, args)
+        order = torch.randperm(len(task.rows["labels"]), generator=torch.Generator().manual_seed(run.seed))
+        batches = split(select(task.rows, order[: args.steps * args.batch]), args.batch)
+        train = train_cocktail if run.format == "cocktail" else train_all_reduce
+        bits = train(model := deepcopy(task.model).eval(), batches, run, args)
         print(f"{run}: {bits:.3f} bits, {format_scores(task.evaluate(model))}", flush=True)
 
 

@@ -1,6 +1,7 @@
 """The comparison of formats gives both sides the same model and the same gradient."""
 
 import importlib
+from copy import deepcopy
 
 import pytest
 import torch
@@ -32,3 +33,24 @@ def test_hosts_with_unequal_token_counts_get_the_whole_batchs_gradient(model):
     network = SimulatedAllReduce("subbit(32)", stacked.items())  # matrices this small are sent exactly
     importlib.import_module("subbit_loss").average_gradients(model, batch, network, stacked)
     torch.testing.assert_close([p.grad for p in model.parameters()], list(expected))
+
+
+def test_cocktail_moves_replicas_to_their_mean_and_loses_none_of_it(model):
+    replicas = [deepcopy(model).double() for _ in range(3)]
+    network = importlib.import_module("cocktail_sgd").CocktailExchange(replicas)
+    weights = [replica.shared.weight.detach() for replica in replicas]
+    for own in weights:
+        own += torch.randn_like(own)
+    before = torch.stack(weights)
+    network.exchange(0)
+    assert 0.05 < torch.stack(weights).ne(before).sum() / before.numel() <= 0.1
+    for step in range(1, 100):
+        network.exchange(step)
+    torch.testing.assert_close(weights, [before.mean(0)] * 3)
+
+
+def test_cocktail_keeps_the_largest_fifth_in_four_bits(model):
+    values = torch.arange(128.0) ** 4
+    sent = importlib.import_module("cocktail_sgd").compress(values)
+    assert sent.nonzero().flatten().tolist() == list(range(102, 128))
+    torch.testing.assert_close(sent.unique() * 7 / values.max(), torch.tensor([0.0, 3, 4, 5, 6, 7]))
