@@ -67,6 +67,7 @@ class WorkerStatusStore:
     def __init__(self, me: int, name: str) -> None:
         self._me = me
         self._process = os.getpid()
+        self._world_size = dist.get_world_size()
         self._renewals = count()
         store = dist.distributed_c10d._get_default_store()
         self._store = PrefixStore(f"hf_decentral/{name}", store)
@@ -128,7 +129,8 @@ class WorkerStatusStore:
                     lost.append(worker)
                 else:
                     queue += [int(w) for w in blamed.split(",") if w]
-            certain = len(lost) == 1 and len(suspects) > 1 and lost[0] not in first
+            # Unless all are accounted for, the silent one may have just begun to wait for yet another.
+            certain = len(lost) == 1 and len(seen) == self._world_size > 2 and lost[0] not in first
             if not lost or certain or time.monotonic() > until:
                 return sorted(lost), sorted(seen.difference(lost))
             time.sleep(0.1)

@@ -147,3 +147,25 @@ def _blames_both(worker: int) -> tuple[int, ...] | None:
 def test_a_worker_that_has_just_begun_to_wait_is_not_blamed() -> None:
     """In gloo's ring all-reduce, some survivors wait for each other and see no broken connection."""
     assert run(3, _blames_both)[0] == (1,)
+
+
+def _follows_a_chain(worker: int) -> tuple[int, ...] | None:
+    store = torch.distributed.distributed_c10d._get_default_store()
+    notes = WorkerStatusStore(worker, "chain")
+    waiter = DeadlineWaiter(notes, deadline_seconds=600, timed=True)
+    if worker == 2:
+        notes.make_peer_lost_error((2,), 0, "connection reset")
+    torch.distributed.barrier()
+    if worker == 0:
+        lost = notes.make_peer_lost_error((1, 2), 0, "connection reset").workers
+        store.set("followed", "")
+        return lost
+    if worker == 1:
+        with waiter.translate_errors((3,), 0):
+            while not store.check(["followed"]):
+                time.sleep(0.05)
+    return None
+
+
+def test_the_only_silent_neighbour_may_be_waiting_for_a_worker_further_away() -> None:
+    assert run(4, _follows_a_chain)[0] == (3,)
