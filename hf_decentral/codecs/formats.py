@@ -109,9 +109,9 @@ FORMATS = {
         look_ahead=0.5,
         home=".codecs.subbit.build",
         arguments=("k",),
-        caution="subbit ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, "
-        "which needs subbit(8) or subbit(2). It is meant for fine-tuning with AdamW or Adafactor, and was "
-        "measured only in short runs: compare it with int4 before a long one.",
+        caution="subbit is meant for fine-tuning with AdamW or Adafactor. In hf-decentral's own short runs "
+        "it ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, which needs "
+        "subbit(8) or subbit(2). Compare it with int4 before a long run.",
         choices=".codecs.subbit.PERIODS",
         slack=0.1,  # here fewer bits cost loss
     ),

@@ -7,7 +7,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hf_decentral import pictures
-from hf_decentral.codecs.formats import AUTO_FORMAT, choose_most_exact, is_gradient_only
+from hf_decentral.codecs.formats import (
+    AUTO_CHOICES,
+    AUTO_FORMAT,
+    choose_most_exact,
+    get_caution,
+    is_gradient_only,
+)
 from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
 
@@ -36,8 +42,10 @@ def format_cluster_summary(profile: ClusterProfile) -> str:
     return (f"{profile.model}: " if profile.model else "") + ", ".join(parts)
 
 
-def select_rows_to_print(plan: PlanResult) -> list[Prediction]:
-    """Select the predictions to print: the recommendation, All-Reduce, and each other topology's best."""
+def select_rows_to_print(plan: PlanResult, averagings: Sequence[str] = ()) -> list[Prediction]:
+    """Select the predictions to print: the recommendation, All-Reduce, each other topology's best, and
+    All-Reduce in each of the ``averagings`` that the user named.
+    """
     from hf_decentral.timing.planning import pick_best_prediction
 
     always = [(plan.recommendation.topology, plan.recommendation.codec), ("allreduce", "plain")]
@@ -46,23 +54,29 @@ def select_rows_to_print(plan: PlanResult) -> list[Prediction]:
     first = [pick_best_prediction([row for row in others if row.topology == name]) for name in names]
     first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
     rows = [row for row in plan.rows if (row.topology, row.codec) in always]
-    return sorted((rows + first)[:MAX_ROWS], key=lambda row: row.loss_adjusted_step_seconds)
+    rows, named = (rows + first)[:MAX_ROWS], {*averagings, *AUTO_CHOICES * (AUTO_FORMAT in averagings)}
+    rows += [row for row in others if row.topology == "allreduce" and row.codec in named and row not in rows]
+    return sorted(rows, key=lambda row: row.loss_adjusted_step_seconds)
 
 
-def list_table_footnotes(plan: PlanResult, notes: Sequence[str]) -> list[str]:
+def list_table_footnotes(plan: PlanResult, notes: Sequence[str], averagings: Sequence[str] = ()) -> list[str]:
     """Return the lines printed below the plan's table: warnings, omitted configurations and notes."""
     from hf_decentral.timing.planning import format_method_name
 
-    rows = select_rows_to_print(plan)
-    hidden = len(plan.rows) - len(rows)
+    rows = select_rows_to_print(plan, averagings)
     return [
         *_suggest_int4_all_reduce(plan),
+        *filter(None, [get_caution(plan.recommendation.codec)]),
         *_describe_auto_choice(plan),
         *_describe_gossip_break_even(plan),
         *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
         *(f"note: {note}" for note in notes),
-        *([f"note: {hidden} more configurations are in the file of --json"] if hidden else []),
+        *(
+            [f"note: the file of --json has all {len(plan.rows)} configurations"]
+            if len(rows) < len(plan.rows)
+            else []
+        ),
     ]
 
 

@@ -15,6 +15,7 @@ import yaml
 from hf_decentral import pictures
 from hf_decentral.cli import main
 from hf_decentral.cli.plan import WIDTH
+from hf_decentral.codecs.formats import get_caution
 from hf_decentral.timing import plan
 from hf_decentral.timing.measured import write_cluster_file
 from hf_decentral.timing.plan_report import MAX_ROWS, select_rows_to_print
@@ -55,11 +56,8 @@ def file(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_the_readmes_gains_are_the_planners(typed, tmp_path: Path):
-    readme, path = (
-        (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8"),
-        tmp_path / "plan.json",
-    )
+def test_the_readmes_gains_are_the_planners(typed):
+    readme = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
     links = re.findall(r"`(\d+[mg]bit)`", readme)
     jobs = [line.split("|")[2:-1] for line in readme.splitlines() if line.startswith("|") and "→" in line]
     assert jobs
@@ -68,8 +66,10 @@ def test_the_readmes_gains_are_the_planners(typed, tmp_path: Path):
             flags = (
                 f"--hosts 2 --params {params} --step-seconds {seconds} --link {link} --averaging auto,subbit"
             )
-            assert typed(*flags.split(), "--json", str(path))[0] == 0
-            steps = {row["codec"]: row["step_seconds"] for row in json.loads(path.read_text())["rows"]}
+            code, out, _ = typed(*flags.split())
+            assert code == 0 and (get_caution("subbit") in out) == ("--averaging subbit" in out)
+            rows = re.findall(r"allreduce\+(\w+) (\d+) x ([\d.]+)", out.replace(",", ""))
+            steps = {name: int(ms) / 1000 * float(ratio) for name, ms, ratio in rows}
             names = ["bf16", "int4", *re.findall(r"`(\w+)`", cell)]
             assert re.findall(r"\d\.\d", cell) == [
                 f"{2 * float(seconds) / steps[name]:.1f}" for name in names
