@@ -24,10 +24,11 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.codecs.formats import list_choices
+from hf_decentral.codecs.formats import is_quantized, list_choices
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler, describe_workers
+from hf_decentral.log import warn_once
 from hf_decentral.workers.parameters import all_finite, to_local
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
@@ -207,7 +208,14 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     if not isinstance(saved, list):
         fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
         saved = [fixed.gradient_format] * len(plugin.handler.models)
-    return [name if name in choices else "" for name in plugin.handler.gather(saved)[0]]
+    saved = plugin.handler.gather(saved)[0]
+    for name in saved:
+        if name not in (*choices, plugin.averaging) and is_quantized(str(name)):
+            warn_once(
+                f"{folder} was trained in {name}, but {plugin.averaging} will choose another format. "
+                f"To keep it, pass --averaging '{name}'."
+            )
+    return [name if name in choices else "" for name in saved]
 
 
 def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:

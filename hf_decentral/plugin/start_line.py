@@ -48,8 +48,8 @@ def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
 def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
     plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
     if name == AUTO_FORMAT:
-        first = f"average gradients by All-Reduce, in {AUTO_CHOICES[-1]} between hosts"
-        return f"{first} until {name} has chosen a format" if several_hosts else plain
+        chosen = f"average gradients by All-Reduce, in the format that {name} chooses"
+        return f"{chosen} (a new run starts in {AUTO_CHOICES[-1]})" if several_hosts else plain
     if strategy.quantizes_gradients and several_hosts:
         return f"average gradients by All-Reduce, in {name} between hosts"
     if strategy.quantizes_gradients:

@@ -122,7 +122,11 @@ def save_and_resume(rank, folder):
         r.plugin.handler.tally.link = LinkBandwidth(10.0, False)
         r.train(5, noisy=False)
         r.accelerator.save_state(f"{folder}/{averaging}")
-        whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
+        with patch("hf_decentral.log.logger.warning") as warn:
+            whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
+        assert rank or any(f"--averaging '{averaging}'" in c.args[0] for c in warn.call_args_list) != bool(
+            kept
+        )
         assert formats == [kept] and torch.equal(whole, again) == bool(kept)
     assert resume(rank, f"{folder}/auto", "2")[1] == []
 
