@@ -9,7 +9,7 @@ Each block trains the same model on random tokens, and records the slowest worke
     stock               transformers' Trainer under DDP
     alone               transformers' Trainer on each worker, without any communication
     allreduce+int4      a DecentralizedTrainer, as TOPOLOGY[+AVERAGING]; allreduce+bf16 is torch's bf16 hook
-    allreduce+auto      chooses again in each block, in five more steps that are not counted
+    allreduce+auto      chooses again in each block, in five more steps, which no variant then counts
 """
 
 from __future__ import annotations
@@ -107,7 +107,8 @@ def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder
     """Train one block, and return the median step time of the slowest worker in seconds."""
     model = build_model(args)
     topology, _, averaging = variant.partition("+")
-    choosing = 1 + TIMED_STEPS if list_choices(averaging) else 0
+    any_chooses = any(list_choices(name.partition("+")[2]) for name in args.variants)
+    choosing = 1 + TIMED_STEPS if any_chooses else 0
     common = {
         "output_dir": folder, "max_steps": choosing + args.steps, "report_to": "none", "disable_tqdm": True,
         "per_device_train_batch_size": args.batch_size, "save_strategy": "no", "logging_strategy": "no",
