@@ -5,6 +5,7 @@
 A stock Trainer fine-tunes a pretrained model (see small_tasks.py) on one machine for --steps steps. Then two
 machines share the same batches in each format, until they reach its validation loss. The rate is constant
 after a warm-up. Times run from the call of train(), and leave out evaluation. Needs root and iproute2.
+Look-ahead can save steps without a second machine, so one machine also runs with it.
 """
 
 from __future__ import annotations
@@ -23,15 +24,21 @@ from torch.utils.data import StackDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import pictures
+from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.bench.launch import LoopbackHosts, exit_on_signals, run_workers
 from hf_decentral.bench.namespaces import NamespaceHosts
+from hf_decentral.codecs.formats import FORMATS
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.experiments.compare import time_to_loss
 from hf_decentral.files import write_json
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 
-ALONE = "alone"
-LABELS = {ALONE: "one machine", "bf16": "two, DDP's bf16 hook"}
+ALONE, AHEAD = "alone", "alone_ahead"
+LABELS = {
+    ALONE: "one machine",
+    AHEAD: "one machine, with subbit's look-ahead",
+    "bf16": "two, DDP's bf16 hook",
+}
 EVALUATE_EVERY, WARMUP, HELD_OUT = 5, 5, 64  # steps, steps, rows
 PATIENCE = 2  # times the baseline's steps
 
@@ -77,10 +84,11 @@ def read_curve(args: argparse.Namespace, variant: str) -> Curve:
 def train(args: argparse.Namespace, variant: str) -> None:
     """Train as one worker, and write the loss curve."""
     torch.set_flush_denormal(True)  # sharp attention has many, and they are slow
-    task, is_alone = load_task(args), variant == ALONE
+    task, is_alone = load_task(args), variant in (ALONE, AHEAD)
     common = {
         "output_dir": str(args.output_dir / variant), "learning_rate": args.rate, "warmup_steps": WARMUP,
-        "max_steps": args.steps * (1 if is_alone else PATIENCE), "lr_scheduler_type": "constant_with_warmup",
+        "max_steps": args.steps * (1 if variant == ALONE else PATIENCE),
+        "lr_scheduler_type": "constant_with_warmup",
         "per_device_train_batch_size": args.batch // (1 if is_alone else 2), "use_cpu": True,
         "save_strategy": "no", "logging_strategy": "no", "report_to": "none", "disable_tqdm": True,
         "ddp_find_unused_parameters": False,
@@ -88,11 +96,13 @@ def train(args: argparse.Namespace, variant: str) -> None:
     data = StackDataset(**task.rows)
     if is_alone:
         trainer = Trainer(task.model, TrainingArguments(**common), train_dataset=data)
+        if variant == AHEAD:
+            LookAhead(trainer.create_optimizer(), FORMATS["subbit"].look_ahead)
     else:
         ours = DecentralizedTrainingArguments(**common, topology="allreduce", averaging=variant)
         trainer = DecentralizedTrainer(task.model, ours, train_dataset=data)
     trainer.add_callback(
-        recorder := LossRecorder(task, 0.0 if is_alone else read_curve(args, ALONE)["loss"][-1])
+        recorder := LossRecorder(task, 0.0 if variant == ALONE else read_curve(args, ALONE)["loss"][-1])
     )
     trainer.train()
     if trainer.is_world_process_zero():
@@ -103,7 +113,7 @@ def report(args: argparse.Namespace) -> None:
     """Print and plot each variant's time to the baseline's loss."""
     figure, target = pictures.create_figure(8, 3.8), read_curve(args, ALONE)["loss"][-1]
     axes = figure.subplots()
-    for variant in (ALONE, *args.formats):
+    for variant in (ALONE, AHEAD, *args.formats):
         curve = read_curve(args, variant)
         seconds = time_to_loss(curve["seconds"], curve["loss"], target)
         label = (
@@ -150,7 +160,8 @@ def main() -> None:
         {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"},
     )
     with exit_on_signals(), NamespaceHosts([args.link] * 2, args.round_trip / 2) as hosts:
-        run_workers(LoopbackHosts(1), 1, [*command, ALONE], variables)
+        for variant in (ALONE, AHEAD):
+            run_workers(LoopbackHosts(1), 1, [*command, variant], variables)
         for variant in args.formats:
             run_workers(hosts, 1, [*command, variant], variables)
     report(args)
