@@ -269,7 +269,7 @@ def main() -> None:
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
     parser.add_argument("--steps", type=int, default=14, help=f"for start; more than {WARMUP}")
     parser.add_argument("--batch_size", type=int, default=4, help="for start")
-    parser.add_argument("--pace_batch_size", type=int, default=2, help="rows that take about a second")
+    parser.add_argument("--pace_batch_size", type=int, default=3, help="rows that take about a second")
     parser.add_argument("--logging_steps", type=int, default=5, help="for trips and pace")
     parser.add_argument("--launch_flags", default="", help="such as --launch_flags=--elastic")
     parser.add_argument("--outage_seconds", type=float, default=120)
