@@ -89,8 +89,9 @@ class PlanCommand(PlanSettings):
         show(
             _wrap_lines([f"recommended: {planned.recommendation.why}", "", format_cluster_summary(given), ""])
         )
-        console.print(_build_table(planned, averagings or (), self.global_batch is not None), width=WIDTH)
-        show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes, averagings or ())]))
+        all_formats = bool(averagings)  # then only those that the user named were compared
+        console.print(_build_table(planned, all_formats, self.global_batch is not None), width=WIDTH)
+        show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes, all_formats)]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),
@@ -109,7 +110,7 @@ def _wrap_lines(lines: Sequence[str]) -> str:
     return "\n".join(fill(line, WIDTH, break_long_words=False, break_on_hyphens=False) for line in lines)
 
 
-def _build_table(plan: PlanResult, averagings: Sequence[str], samples: bool) -> Table:
+def _build_table(plan: PlanResult, all_formats: bool, samples: bool) -> Table:
     """Return a row for each selected configuration, fastest first; omit columns without values."""
     columns: dict[str, Callable[[Prediction], str | None]] = {
         "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
@@ -122,7 +123,7 @@ def _build_table(plan: PlanResult, averagings: Sequence[str], samples: bool) -> 
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
         "faster than\nAll-Reduce": lambda row: f"x {row.speedup_over_allreduce:.2f}",
     }
-    rows, advice = select_rows_to_print(plan, averagings), plan.recommendation
+    rows, advice = select_rows_to_print(plan, all_formats), plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)
     texts = [text for text in columns.values() if text(rows[0]) is not None]
     for heading, text in columns.items():

@@ -7,13 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hf_decentral import pictures
-from hf_decentral.codecs.formats import (
-    AUTO_CHOICES,
-    AUTO_FORMAT,
-    choose_most_exact,
-    get_caution,
-    is_gradient_only,
-)
+from hf_decentral.codecs.formats import AUTO_FORMAT, choose_most_exact, get_caution, is_gradient_only
 from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
 
@@ -42,9 +36,9 @@ def format_cluster_summary(profile: ClusterProfile) -> str:
     return (f"{profile.model}: " if profile.model else "") + ", ".join(parts)
 
 
-def select_rows_to_print(plan: PlanResult, averagings: Sequence[str] = ()) -> list[Prediction]:
+def select_rows_to_print(plan: PlanResult, all_formats: bool = False) -> list[Prediction]:
     """Select the predictions to print: the recommendation, All-Reduce, each other topology's best, and
-    All-Reduce in each of the ``averagings`` that the user named.
+    with ``all_formats`` All-Reduce in every format that was compared.
     """
     from hf_decentral.timing.planning import pick_best_prediction
 
@@ -54,16 +48,17 @@ def select_rows_to_print(plan: PlanResult, averagings: Sequence[str] = ()) -> li
     first = [pick_best_prediction([row for row in others if row.topology == name]) for name in names]
     first.sort(key=lambda row: (row.topology != "allreduce", bool(row.mark)))
     rows = [row for row in plan.rows if (row.topology, row.codec) in always]
-    rows, named = (rows + first)[:MAX_ROWS], {*averagings, *AUTO_CHOICES * (AUTO_FORMAT in averagings)}
-    rows += [row for row in others if row.topology == "allreduce" and row.codec in named and row not in rows]
+    rows = (rows + first)[:MAX_ROWS]
+    if all_formats:
+        rows += [row for row in others if row.topology == "allreduce" and row not in rows]
     return sorted(rows, key=lambda row: row.loss_adjusted_step_seconds)
 
 
-def list_table_footnotes(plan: PlanResult, notes: Sequence[str], averagings: Sequence[str] = ()) -> list[str]:
+def list_table_footnotes(plan: PlanResult, notes: Sequence[str], all_formats: bool = False) -> list[str]:
     """Return the lines printed below the plan's table: warnings, omitted configurations and notes."""
     from hf_decentral.timing.planning import format_method_name
 
-    rows = select_rows_to_print(plan, averagings)
+    rows = select_rows_to_print(plan, all_formats)
     return [
         *_suggest_int4_all_reduce(plan),
         *filter(None, [get_caution(plan.recommendation.codec)]),
