@@ -128,17 +128,19 @@ def test_equal_workers_in_half_precision_do_not_drift() -> None:
             assert torch.equal(x, torch.full((64,), 1.1, dtype=dtype))
 
 
-def _blames_both(worker: int) -> tuple[int, ...] | None:
+def _blames_both(worker: int, waits_for: dict, failed: int | None = None) -> tuple[int, ...] | None:
     store = torch.distributed.distributed_c10d._get_default_store()
     notes = WorkerStatusStore(worker, "test")
     waiter = DeadlineWaiter(notes, deadline_seconds=600, timed=True)
+    if worker == failed:
+        notes.make_peer_lost_error((worker,), 0, "connection reset")
     torch.distributed.barrier()
     if worker == 0:
         lost = notes.make_peer_lost_error((1, 2), 0, "connection reset").workers
         store.set("traced", "")
         return lost
-    if worker == 2:
-        with waiter.translate_errors((0, 1), 0):
+    if worker in waits_for:
+        with waiter.translate_errors(waits_for[worker], 0):
             while not store.check(["traced"]):
                 time.sleep(0.05)
     return None
@@ -146,26 +148,8 @@ def _blames_both(worker: int) -> tuple[int, ...] | None:
 
 def test_a_worker_that_has_just_begun_to_wait_is_not_blamed() -> None:
     """In gloo's ring all-reduce, some survivors wait for each other and see no broken connection."""
-    assert run(3, _blames_both)[0] == (1,)
-
-
-def _follows_a_chain(worker: int) -> tuple[int, ...] | None:
-    store = torch.distributed.distributed_c10d._get_default_store()
-    notes = WorkerStatusStore(worker, "chain")
-    waiter = DeadlineWaiter(notes, deadline_seconds=600, timed=True)
-    if worker == 2:
-        notes.make_peer_lost_error((2,), 0, "connection reset")
-    torch.distributed.barrier()
-    if worker == 0:
-        lost = notes.make_peer_lost_error((1, 2), 0, "connection reset").workers
-        store.set("followed", "")
-        return lost
-    if worker == 1:
-        with waiter.translate_errors((3,), 0):
-            while not store.check(["followed"]):
-                time.sleep(0.05)
-    return None
+    assert run(3, _blames_both, {2: (0, 1)})[0] == (1,)
 
 
 def test_the_only_silent_neighbour_may_be_waiting_for_a_worker_further_away() -> None:
-    assert run(4, _follows_a_chain)[0] == (3,)
+    assert run(4, _blames_both, {1: (3,)}, 2)[0] == (3,)
