@@ -27,6 +27,9 @@ class LaunchInfo:
         tunnel_port: the loopback port of the launchers' store if all traffic goes through ssh, else 0.
         ssh_index: this machine's position in ``--ssh``, from 1; otherwise 0.
         link: the bits per second between two distant machines, as their launchers measured it; otherwise 0.
+        round_trip: the seconds of the longest round trip from this machine; 0 if it was not measured.
+        loss: the fraction of packets that the link test lost; 0 if none, or if it was not measured.
+        connections: the number of TCP connections over which a worker spreads a large message.
     """
 
     names: list[str] = field(default_factory=list)
@@ -37,6 +40,9 @@ class LaunchInfo:
     tunnel_port: int = 0
     ssh_index: int = 0
     link: float = 0.0
+    round_trip: float = 0.0
+    loss: float = 0.0
+    connections: int = 1
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable from which :func:`read_launch_info` reads this description."""
