@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -34,7 +34,6 @@ from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.plugin.data_check import DataCheck
-from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
@@ -43,6 +42,9 @@ from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import to_local
 from hf_decentral.workers.progress import transfer_totals
 from hf_decentral.wrappers import unwrap_compiled
+
+if TYPE_CHECKING:
+    from hf_decentral.plugin.figures import RunSummary
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
@@ -202,6 +204,7 @@ class RunReport:
         if self._equal_reason or not self._tally.rows:
             return replace(run, equal_reason=self._equal_reason)
         from hf_decentral.plugin.balance import add_row_shares
+        from hf_decentral.plugin.figures import add_measured_speeds
 
         units = self._tally.worker_hosts if run.unit == "host" else self._units
         return add_measured_speeds(add_row_shares(run, self._tally.rows, units), self._tally, units)
@@ -228,6 +231,8 @@ class RunReport:
         if self._result is None:
             self._result = {}, ""
             with _suppress_errors():
+                from hf_decentral.plugin.figures import compute_run_metrics, format_report
+
                 if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
                     run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
                     run = replace(run, chosen_format=", ".join(filter(None, self._tally.chosen_formats)))
@@ -250,6 +255,8 @@ class RunReport:
         return figures
 
     def _collect_summary(self) -> RunSummary | None:
+        from hf_decentral.plugin.figures import RunSummary
+
         own, tally = self._tally.get_totals(), self._tally
         self._round += 1
         if self._rank:
