@@ -1,0 +1,14 @@
+"""Count the collectives that a script and its libraries wait for between hosts."""
+
+from dataclasses import dataclass
+
+
+@dataclass
+class CollectiveTotals:
+    """This process's blocking collectives on the default group. NCCL's block no thread, and are left out."""
+
+    count: int = 0
+    seconds: float = 0.0
+
+
+script_collectives = CollectiveTotals()
