@@ -20,6 +20,7 @@ from pathlib import Path
 
 from hf_decentral.bench.delay import emulate_link_latency
 from hf_decentral.errors import LaunchError
+from hf_decentral.log import warn_once
 from hf_decentral.timing.units import parse_bit_rate
 
 MAX_HOSTS = 250
@@ -39,14 +40,15 @@ class NamespaceHosts:
     Args:
         rates: the rate of each host's link, such as ``"200mbit"``.
         latency: seconds from one host to another, one way.
+        loss: the probability that a packet from one host to another is dropped.
 
     Raises:
         SettingsError: a rate that cannot be read.
         LaunchError: no root, no iproute2, or a kernel that refuses (on entering).
     """
 
-    def __init__(self, rates: Sequence[str], latency: float = 0.0) -> None:
-        self.rates, self.latency = tuple(rates), latency
+    def __init__(self, rates: Sequence[str], latency: float = 0.0, loss: float = 0.0) -> None:
+        self.rates, self.latency, self.loss = tuple(rates), latency, loss
         self._delay_lines = ExitStack()
         self.hosts = len(self.rates)
         for rate in self.rates:
@@ -130,14 +132,15 @@ class NamespaceHosts:
 
     def _add_host(self, host: int) -> None:
         space, port, rate = self._create_namespace(host), f"{self._name}p{host}", self.rates[host]
-        netem = self.latency > 0 and _has_netem(f"{self._name}b")
-        if self.latency and not netem:
-            if host == 0:
+        # netem would drop whole batches of packets.
+        netem = self.latency > 0 and not self.loss and _has_netem(f"{self._name}b")
+        if (self.latency or self.loss) and not netem:
+            if host == 0 and not self.loss:
                 logging.getLogger(__name__).warning(
                     "This kernel has no netem, so this process delays the frames. Above a few hundred "
                     "Mbit/s, or on busy cores, links may not reach their rate."
                 )
-            self._delay_lines.enter_context(emulate_link_latency(port, space, self.latency))
+            self._delay_lines.enter_context(emulate_link_latency(port, space, self.latency, self.loss))
             _run_command("ip", "link", "set", port, "txqueuelen", "10000")
             _run_command("ip", "link", "set", space, "netns", space, "name", DEVICE, "txqueuelen", "10000")
         else:
@@ -152,12 +155,21 @@ class NamespaceHosts:
             _make_rate_limit_command(DEVICE, rate),
         ):
             _run_command(*self.wrap_command(host, words))
+        self._use_cubic(host)
         if netem:
             delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _NETEM_QUEUE_FRAMES)
             _run_command("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
         self._run_in_bridge_namespace(
             *_make_rate_limit_command(port, rate, ("parent", "1:1") if netem else ("root",))
         )
+
+    def _use_cubic(self, host: int) -> None:
+        """Give a host the TCP that most users have. This kernel's default may be BBR, which ignores loss."""
+        route = ("ip", "route", "replace", f"{self._net}.0/24", "dev", DEVICE, "congctl", "cubic")
+        try:
+            _run_command(*self.wrap_command(host, route))
+        except LaunchError:
+            warn_once("This kernel has no CUBIC, so the emulated hosts use its default TCP.")
 
 
 class RootlessNamespaceHosts(NamespaceHosts):

@@ -196,3 +196,27 @@ def test_links_have_their_latency_and_nccl_sees_separate_hosts(capfd):
     assert float(round_trip) >= 0.1  # load can only add to it
     assert first != second and interface == namespaces.DEVICE
     assert not left_by(os.getpid())
+
+
+DATAGRAMS = """
+import socket, sys, time
+own = socket.socket(type=socket.SOCK_DGRAM)
+for _ in range(1000):
+    own.sendto(b"x", (sys.argv[1], 9))
+    time.sleep(0.0005)
+"""
+
+
+@shaped
+def test_links_lose_their_share_of_packets_and_use_cubic():
+    with NamespaceHosts(["100mbit"] * 2, loss=0.3) as hosts:
+
+        def run(host, *words):
+            return subprocess.check_output(hosts.wrap_command(host, words), text=True).strip()
+
+        address, device = hosts.get_ip_address(1), f"/sys/class/net/{namespaces.DEVICE}"
+        hardware = run(1, "cat", f"{device}/address")  # a lost ARP request would hold back all
+        run(0, "ip", "neigh", "replace", address, "lladdr", hardware, "dev", namespaces.DEVICE)
+        run(0, sys.executable, "-S", "-c", DATAGRAMS, address)
+        assert "congctl cubic" in run(0, "ip", "route", "get", address)
+        assert 550 < int(run(1, "cat", f"{device}/statistics/rx_packets")) < 850
