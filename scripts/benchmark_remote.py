@@ -55,6 +55,20 @@ VARIABLES = {
 }
 WARMUP, CUT_AT = 3, 10  # steps
 LONG_ROUND_TRIP = 0.2  # seconds
+STEP_LINE = "{'loss'"
+
+
+@dataclass
+class Output:
+    lines: list[tuple[float, str]]  # with the seconds since the command
+
+    @property
+    def text(self) -> str:
+        return "".join(line for _, line in self.lines)
+
+    def find_times(self, start: str) -> list[float]:
+        """Return the times of the lines that begin with ``start``."""
+        return [seconds for seconds, line in self.lines if line.startswith(start)]
 
 
 @dataclass
@@ -91,16 +105,14 @@ class Pair:
         ssh = ["--ssh", target, "--ssh-command", sshd.make_client_command(self.folder)]
         return ["-m", "hf_decentral.cli", "launch", *ssh, *self.options.launch_flags.split(), *flags]
 
-    def train(self, launch: Sequence[str], flags: str, on_step: Callable[[int], None] | None = None) -> Run:
-        """Run the script from the first machine, with Python's arguments ``launch`` before it."""
+    def run(self, words: Sequence[str], on_step: Callable[[int], None] | None = None) -> Output:
+        """Run Python on the first machine, with empty working folders on both."""
         for name in ("home", "rented"):
             shutil.rmtree(self.folder / name, ignore_errors=True)
             (self.folder / name).mkdir()
-        words = [str(SCRIPT), f"--train_file={TEXT}", f"--model={self.options.model}"]
-        words += ["--output_dir=out", "--logging_steps=1", "--disable_tqdm=true", *flags.split()]
-        began, ends, output = time.monotonic(), [], ""
+        began, output = time.monotonic(), Output([])
         with subprocess.Popen(
-            self.hosts.wrap_command(0, [sys.executable, *launch, *words]),
+            self.hosts.wrap_command(0, [sys.executable, *words]),
             cwd=self.folder / "home",
             env=os.environ | VARIABLES,
             stdout=subprocess.PIPE,
@@ -108,26 +120,32 @@ class Pair:
             text=True,
         ) as process:
             for line in process.stdout or ():
-                output += line
-                if line.startswith("{'loss'"):
-                    ends.append(time.monotonic() - began)
-                    if on_step:
-                        on_step(len(ends))
+                output.lines.append((time.monotonic() - began, line))
+                if on_step and line.startswith(STEP_LINE):
+                    on_step(len(output.find_times(STEP_LINE)))
                 if self.options.verbose:
                     print(f"{time.monotonic() - began:6.1f} {line}", end="", file=sys.stderr)
         if process.returncode:
-            print(output[-3000:], file=sys.stderr)
+            print(output.text[-3000:], file=sys.stderr)
             raise LaunchError(
                 f"a run exited with status {process.returncode}", "expected 0", "see its output above"
             )
+        return output
+
+    def train(self, launch: Sequence[str], flags: str, on_step: Callable[[int], None] | None = None) -> Run:
+        """Run the script from the first machine, with Python's arguments ``launch`` before it."""
+        words = [str(SCRIPT), f"--train_file={TEXT}", f"--model={self.options.model}"]
+        words += ["--output_dir=out", "--logging_steps=1", "--disable_tqdm=true", *flags.split()]
+        began = time.monotonic()
+        output = self.run([*launch, *words], on_step)
         tensors = load_file(self.folder / "home/out/adapter_model.safetensors")
         adapter = torch.cat([tensors[name].flatten() for name in sorted(tensors)])
-        return Run(ends, time.monotonic() - began, output, adapter)
+        return Run(output.find_times(STEP_LINE), time.monotonic() - began, output.text, adapter)
 
 
 @contextmanager
-def open_pair(options: argparse.Namespace, link: str, round_trip: float) -> Iterator[Pair]:
-    with tempfile.TemporaryDirectory() as name, NamespaceHosts([link] * 2, round_trip / 2) as hosts:
+def open_pair(options: argparse.Namespace, link: str, round_trip: float, loss: float = 0.0) -> Iterator[Pair]:
+    with tempfile.TemporaryDirectory() as name, NamespaceHosts([link] * 2, round_trip / 2, loss) as hosts:
         pair = Pair(hosts, Path(name), options)
         pair.allow()
         sshd.make_client_command(pair.folder)
