@@ -11,7 +11,7 @@ FOLDER_VARIABLE = "HF_DECENTRAL_LAUNCH_FOLDER"
 """Names a temporary folder that a machine's launcher and workers share."""
 FORWARD_ATTEMPTS = 8
 FORWARD_REQUESTS = "hf_decentral/launch/forwards"
-"""The store's key for lines of ``SSH_INDEX PORT ID``. ``KEY/LINE`` gets the answer: nothing, or a problem."""
+"""The store's key for lines of ``SSH_INDEX PORT ID STRIPE``. ``KEY/LINE`` gets a problem, or nothing."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class LaunchInfo:
         tunnel_port: the loopback port of the launchers' store if all traffic goes through ssh, else 0.
         ssh_index: this machine's position in ``--ssh``, from 1; otherwise 0.
         link: the bits per second between two distant machines, as their launchers measured it; otherwise 0.
-        round_trip: the seconds of the longest round trip from this machine; 0 if it was not measured.
+        round_trip: the seconds of the longest round trip from the first machine; 0 if it was not measured.
         loss: the fraction of packets that the link test lost; 0 if none, or if it was not measured.
         connections: the number of TCP connections over which a worker spreads a large message.
     """

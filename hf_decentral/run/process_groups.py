@@ -95,4 +95,9 @@ def _init_gloo_on_forwarded_device(
     if isinstance(options, timedelta):
         options = type(backend)._Options()
         options._devices, options._timeout = [get_gloo_device()], timeout
+        # Now, so that they are ready before the model is. With --elastic, only some workers need them.
+        if read_launch_info().connections > 1 and size > int(os.environ.get("LOCAL_WORLD_SIZE", size)):
+            from hf_decentral.transport.striped import start_forwarding_devices
+
+            start_forwarding_devices()
     original(backend, store, rank, size, options)

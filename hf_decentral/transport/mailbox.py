@@ -18,6 +18,7 @@ from torch import Tensor
 from torch._C._autograd import _enable_record_function
 from torch._C._distributed_c10d import Work
 
+from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.lost import is_connection_error
 
 _MAX_EARLY_BYTES = 1 << 25  # beyond that, half a round trip is little beside the transfer
@@ -105,6 +106,16 @@ def find_gloo_backend(group: dist.ProcessGroup) -> Any:
     cpu = torch.device("cpu")
     backend: Any = group._get_backend(cpu) if cpu in group._device_types else None
     return backend if backend is not None and backend.name() == "gloo" else None
+
+
+def open_striped_backend(group: dist.ProcessGroup) -> Any:
+    """Return a group's gloo backend or None, with the connections that large messages need. Collective."""
+    gloo = find_gloo_backend(group)
+    if gloo is None or gloo.size() == 1 or read_launch_info().connections == 1:
+        return gloo
+    from hf_decentral.transport.striped import stripe_group
+
+    return stripe_group(group, gloo)
 
 
 def open_mailbox(group: dist.ProcessGroup) -> Mailbox | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import cache
 from typing import Any, TypeVar
@@ -38,15 +38,24 @@ def open_forwarded(listen: Callable[[], tuple[T, int]], info: LaunchInfo | None 
             that port.
         info: by default, that of this worker.
     """
-    info = info or read_launch_info()
+    return _open_all_forwarded(listen, info or read_launch_info(), [0])[0]
+
+
+def _open_all_forwarded(
+    listen: Callable[[], tuple[T, int]], info: LaunchInfo, stripes: Sequence[int]
+) -> list[tuple[T, int]]:
+    """Return a forwarded listener for each of the given ssh connections, asking for all at once."""
     store: Any = TCPStore(LOOPBACK, info.tunnel_port, timeout=timedelta(seconds=COMM_TIMEOUT))
-    tried = []  # kept open, so that each attempt gets another port
+    tried: dict[int, list[tuple[T, int]]] = {stripe: [] for stripe in stripes}
     for _ in range(FORWARD_ATTEMPTS):
-        tried.append(listen())
-        request = f"{info.ssh_index} {tried[-1][1]} {secrets.token_hex(8)}"
-        store.append(FORWARD_REQUESTS, f"{request}\n")
-        if not (problem := store.get(f"{FORWARD_REQUESTS}/{request}").decode(errors="replace")):
-            return tried[-1]
+        for stripe in stripes:
+            tried[stripe].append(listen())  # the earlier ones stay open, so that this gets another port
+        requests = [f"{info.ssh_index} {tried[k][-1][1]} {secrets.token_hex(8)} {k}" for k in stripes]
+        store.append(FORWARD_REQUESTS, "".join(f"{request}\n" for request in requests))
+        answers = store.multi_get([f"{FORWARD_REQUESTS}/{request}" for request in requests])
+        if not (stripes := [stripe for stripe, answer in zip(stripes, answers, strict=True) if answer]):
+            return [listeners[-1] for listeners in tried.values()]
+    problem = next(filter(None, answers)).decode(errors="replace")
     raise LaunchError(
         f"none of {FORWARD_ATTEMPTS} ports could be forwarded ({problem})",
         "expected an sshd that forwards any free port of 127.0.0.1",
@@ -58,6 +67,11 @@ def get_gloo_device() -> Any:
     """Return the forwarded gloo device that all process groups of this process share."""
     with _device_lock:
         return _open_forwarded_gloo_device(os.getpid())
+
+
+def open_gloo_devices(stripes: Sequence[int]) -> list[Any]:
+    """Return a new forwarded gloo device for each of the given ssh connections."""
+    return [device for device, _ in _open_all_forwarded(_open_gloo_device, read_launch_info(), stripes)]
 
 
 @cache

@@ -1,0 +1,129 @@
+"""Stripe large point-to-point messages over several TCP connections, each a gloo backend of its own.
+
+On a long link TCP's window limits a connection: it shrinks at each lost packet, and after each pause between
+two steps. The windows of several connections add up. ``launch/bandwidth.py`` chooses their number.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections import Counter
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore, Work
+
+from hf_decentral.launched import read_launch_info
+from hf_decentral.network import COMM_TIMEOUT
+from hf_decentral.transport import tunnel
+
+_MIN_STRIPE_BYTES = 1 << 13
+_OPEN_FILES = 8192
+_CONNECT_TIMEOUT = timedelta(seconds=COMM_TIMEOUT)
+_connector = ThreadPoolExecutor(1, "hf_decentral connect")  # one, so that all ranks connect in one order
+_groups: Counter[tuple[int, ...]] = Counter()  # how many had these members
+
+
+class _StripedWork(NamedTuple):
+    works: list[Work]
+    timeout: timedelta
+
+    def wait(self, timeout: timedelta | None = None) -> None:
+        for work in self.works:
+            work.wait(timeout or self.timeout)
+
+
+class StripedGloo:
+    """The ``send`` and ``recv`` of a gloo backend, for contiguous tensors of equal size on both sides.
+
+    A message's size and tag alone decide its connections, so the messages of one tag stay in order.
+
+    Args:
+        gloo: carries the small messages.
+        get_stripes: returns further backends of the same ranks, and may wait until they are connected.
+    """
+
+    def __init__(self, gloo: Any, get_stripes: Callable[[], Sequence[Any]]) -> None:
+        self._gloo, self._get_stripes, self._timeout = gloo, get_stripes, gloo.options._timeout
+        self.rank, self.size = gloo.rank, gloo.size
+
+    def send(self, tensors: list[Tensor], peer: int, tag: int) -> _StripedWork:
+        """Start to send one tensor."""
+        works = [gloo.send([part], peer, tag) for gloo, part in self._split(tensors[0], tag)]
+        return _StripedWork(works, self._timeout)
+
+    def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _StripedWork:
+        """Start to receive one tensor."""
+        works = [gloo.recv([part], peer, tag) for gloo, part in self._split(tensors[0], tag)]
+        return _StripedWork(works, self._timeout)
+
+    def _split(self, tensor: Tensor, tag: int) -> list[tuple[Any, Tensor]]:
+        if (most := tensor.nbytes // _MIN_STRIPE_BYTES) < 2:
+            return [(self._gloo, tensor)]
+        stripes = self._get_stripes()
+        parts = tensor.detach().view(-1).view(torch.uint8).tensor_split(min(most, len(stripes)))
+        return [(stripes[(tag + k) % len(stripes)], part) for k, part in enumerate(parts)]
+
+
+def connect_stripes(
+    gloo: Any, devices: Sequence[Any], get_store: Callable[[int], Any], name: str, timeout: timedelta
+) -> list[Any]:
+    """Return a backend with the ranks of ``gloo`` on each device. Collective.
+
+    Each takes several round trips, so all connect at once.
+
+    Args:
+        get_store: returns the store client for a stripe. They cannot share one, since waiting blocks it.
+    """
+
+    def connect(stripe: int) -> Any:
+        backend: Any = ProcessGroupGloo
+        options = backend._Options()
+        options._devices, options._threads, options._timeout = [devices[stripe]], 1, timeout
+        return backend(PrefixStore(f"{name}/{stripe}", get_store(stripe)), gloo.rank(), gloo.size(), options)
+
+    # The usual limit of 1024 would leave too few for the script's data loaders.
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _OPEN_FILES)), hard))
+    with ThreadPoolExecutor(len(devices)) as pool:
+        return list(pool.map(connect, range(len(devices))))
+
+
+@cache
+def start_forwarding_devices() -> Future[list[Any]]:
+    """Return this process's future gloo devices in the tunnel, each on its own ssh connection."""
+    count = read_launch_info().connections
+    first = int(os.environ.get("LOCAL_RANK", 0)) * count
+    return _connector.submit(tunnel.open_gloo_devices, range(first, first + count))
+
+
+def get_devices(gloo: Any) -> list[Any]:
+    """Return a device for each stripe of a backend. Direct connections can share its own."""
+    if tunnel.is_tunnelled():
+        return start_forwarding_devices().result()
+    return [gloo.options._devices[0]] * read_launch_info().connections
+
+
+def stripe_group(group: dist.ProcessGroup, gloo: Any) -> StripedGloo:
+    """Add stripes to a group's gloo backend. They connect while the first step computes. Collective."""
+    members = tuple(dist.get_process_group_ranks(group))
+    _groups[members] += 1
+    name = f"hf_decentral/stripes/{members}/{_groups[members]}"
+    if tunnel.is_tunnelled():
+        start_forwarding_devices()  # ahead of the job that waits for them
+    stripes = _connector.submit(
+        lambda: connect_stripes(gloo, get_devices(gloo), _get_store_client, name, _CONNECT_TIMEOUT)
+    )
+    return StripedGloo(gloo, stripes.result)
+
+
+@cache
+def _get_store_client(stripe: int) -> TCPStore:
+    return TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]), timeout=_CONNECT_TIMEOUT)
