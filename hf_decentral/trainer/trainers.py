@@ -81,7 +81,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         # A subclass may replace the others with code that needs a model file.
         for name, wrapper in (
             ("get_batch_samples", self._get_batches_in_lockstep),
-            ("evaluation_loop", self._evaluate_without_padding_rows),
+            ("evaluation_loop", self._run_evaluation_loop),
             ("_maybe_log_save_evaluate", self._gather_losses_and_log_save_eval),
             ("_load_from_checkpoint", self._load_checkpoint_weights),
             ("_load_best_model", self._load_best_weights),
@@ -272,19 +272,11 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             cast(Any, self.optimizer).eval()
         yield
 
-    def _evaluate_without_padding_rows(
-        self, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Run ``evaluation_loop`` without counting the rows that pad the last batch in the metrics."""
-        if not self._is_plain_ddp:
-            data.check_same_eval_data(
-                dataloader, self._make_desync_detecting_gather(_ON_CONSENSUS["evaluate"])
-            )
-        # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
-        self.gather_function = partial(
-            self.accelerator.gather_for_metrics, use_gather_object=self.args.eval_use_gather_object
-        )
-        return loop(dataloader, *args, **kwargs)
+    def _run_evaluation_loop(self, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Run ``evaluation_loop``, with few exchanges between hosts."""
+        from hf_decentral.trainer.evaluation import run_evaluation_loop
+
+        return run_evaluation_loop(cast(PluginTrainer, self), loop, *args, **kwargs)
 
     @_skip_override_under_plain_ddp
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
