@@ -21,7 +21,7 @@ from typing import NamedTuple
 from accelerate import Accelerator
 from torch import nn
 
-from hf_decentral.balance.costs import StepShape
+from hf_decentral.balance.costs import Load, StepShape
 from hf_decentral.balance.device import has_memory_for_second_pass
 from hf_decentral.balance.policy import RebalancePolicy
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
@@ -125,6 +125,13 @@ class RowAgreement:
     @contextmanager
     def measure_passes(self, sizes: Sequence[int], models: Sequence[nn.Module]) -> Iterator[None]:
         """Time this worker's passes of a step."""
+        cost = self._policy.costs.get(self._worker) if self._policy else None
+        fixed, full = cost.fixed if cost else 0.0, max(sizes)
+        whole = Load(len(sizes), sum(sizes) / full).count_full_passes(fixed)
+        self._handler.tally.pass_sizes = [
+            Load(1, rows.size / full).count_full_passes(fixed) / whole
+            for rows in self.get_own_row_ranges(sizes)
+        ]
         with self.timer.time_step(models, len(sizes) >= len(self._typical_sizes)):
             yield
         accumulates = len(self._typical_sizes) > self._workers

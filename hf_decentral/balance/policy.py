@@ -54,6 +54,7 @@ class RebalancePolicy:
 
     Attributes:
         equal_share_seconds: the time that each worker would compute in a step with equal shares.
+        costs: what a pass takes on each worker, once that is measured.
     """
 
     def __init__(self) -> None:
@@ -65,6 +66,7 @@ class RebalancePolicy:
         self._next_trial, self._trial_end = 0.0, 0
         self._next_doubt, self._doubt_gap = 0, _FIRST_DOUBT
         self.equal_share_seconds: dict[int, float] = {}
+        self.costs: dict[int, PassCost] = {}
 
     @property
     def is_trying(self) -> bool:
@@ -127,7 +129,7 @@ class RebalancePolicy:
     def _choose_trial(self, step: int, now: _Measurement, shape: StepShape) -> Speeds:
         """Return the split that promises the shortest step, if its gain exceeds the noise."""
         equal, costs = dict.fromkeys(now.speeds, 1.0), self._model.fit_costs(now.timed_loads)
-        equal_loads = shape.compute_loads(equal)
+        self.costs, equal_loads = costs, shape.compute_loads(equal)
         self.equal_share_seconds = {k: costs[k].predict_seconds(load) for k, load in equal_loads.items()}
         if step < self._next_trial:
             return now.speeds

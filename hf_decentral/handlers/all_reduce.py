@@ -230,6 +230,7 @@ class AllReduceHandler(SyncHandler):
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
         super().prepare_optimizer(optimizer, models)
+        self._counters.append(optimizer.register_step_pre_hook(self._record_chosen_formats))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
 
     def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
@@ -259,7 +260,6 @@ class AllReduceHandler(SyncHandler):
     @_disable_dynamo
     def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         self._warn_if_step_in_no_sync(optimizer)
-        self._record_chosen_formats()
         if self.quantized_all_reduces:
             return  # it counts its own bytes
         for p in get_trainable_params(optimizer):
@@ -319,7 +319,8 @@ class AllReduceHandler(SyncHandler):
             reducer.load_state_dict(next(residuals, {}))
         self._record_chosen_formats()
 
-    def _record_chosen_formats(self) -> None:
+    @_disable_dynamo
+    def _record_chosen_formats(self, *_: object) -> None:
         self.tally.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
 
 

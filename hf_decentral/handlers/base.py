@@ -32,6 +32,7 @@ from hf_decentral.transport.processes import (
     gather_from_all_processes,
     open_transport,
 )
+from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import Stopwatch
 from hf_decentral.workers import replicas
 from hf_decentral.workers.parameters import find_trained_models, get_trainable_params
@@ -198,11 +199,19 @@ class SyncHandler:
         nothing by default.
         """
 
-    def backward_context(self, sync_gradients: bool) -> AbstractContextManager[None]:
+    @contextmanager
+    def backward_context(self, sync_gradients: bool) -> Iterator[None]:
         """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker;
         ``sync_gradients`` is False while gradients only accumulate.
         """
-        return self.translate_errors()
+        with self.translate_errors(), self.time_backward(sync_gradients):
+            yield
+
+    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
+        return self.tally.time_part(
+            "backward" if sync_gradients or self.replicas_differ else "local backward"
+        )
 
     def discard_gradients_if_worker_lost(self, expected_workers: int) -> bool:
         """Return whether the last gradient mean lacks one of ``expected_workers`` workers; it must then be
@@ -276,11 +285,15 @@ class SyncHandler:
             sent, waited, compute_ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
         )
 
-    def time_communication_wait(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def time_communication_wait(self) -> Iterator[None]:
         """Return a context whose duration counts as communication wait time in the report at the end of the
         run.
         """
-        return nullcontext() if self.tally.remote is None else self.stopwatch.time_block()
+        before = script_collectives.seconds
+        with nullcontext() if self.tally.remote is None else self.stopwatch.time_block():
+            yield
+        script_collectives.seconds = before  # or this wait would count twice
 
     def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
         return self.handles

@@ -7,16 +7,21 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import astuple, dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.workers.parameters import get_trainable_params, to_local
 from hf_decentral.workers.progress import transfer_totals
+
+if TYPE_CHECKING:
+    from hf_decentral.handlers.job_clock import JobClock
 
 _RECENT_STEPS = 256
 
@@ -85,6 +90,9 @@ class StepStatistics:
         worker_hosts: the host of each worker in ``rows``.
         equal_share_seconds: each worker's time for an equal share; None unless speeds are measured.
         single_pass_workers: the workers whose memory holds no second pass.
+        pass_sizes: the cost of each balanced pass in this worker's step, as a part of the global batch's.
+        clock: the times for the comparison with one machine; None unless this process prints that.
+        on_step: a function to call after each step.
     """
 
     def __init__(self) -> None:
@@ -92,6 +100,9 @@ class StepStatistics:
         self.worker_hosts: Sequence[int] = ()
         self.equal_share_seconds: dict[int, float] | None = None
         self.single_pass_workers: Sequence[int] = ()
+        self.pass_sizes: Sequence[float] = ()
+        self.clock: JobClock | None = None
+        self.on_step: Callable[[], None] = lambda: None
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
         self.link: LinkBandwidth | None = None
@@ -104,6 +115,10 @@ class StepStatistics:
     def get_link_rate(self) -> float:
         """Return the bits per second between hosts, or 0 if they were not measured."""
         return self.link.bits_per_second if self.link else 0.0
+
+    def time_part(self, part: str) -> AbstractContextManager[None]:
+        """Return a context whose time counts as this part of the job, such as "checkpoints"."""
+        return nullcontext() if self.clock is None else self.clock.time_part(part)
 
     def reset(self) -> None:
         """Reset the step count, times and traffic to zero."""
@@ -132,14 +147,35 @@ class StepStatistics:
         def after_step(optimizer: Optimizer, *_: Any) -> None:
             if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
                 self._stepping, counters = False, alive()
+                if counters.waited_seconds is not None:
+                    waited = counters.waited_seconds + script_collectives.seconds
+                    counters = counters._replace(waited_seconds=waited)
                 self._ddp_bytes += counters.ddp_share * sum(
                     to_local(p).nbytes for p in get_trainable_params(optimizer)
                 )
                 self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
                 if self._first_optimizer_id == id(optimizer):
                     self._record_step_statistics(time.perf_counter(), counters)
+                    self.on_step()
 
-        return [optimizer.register_step_pre_hook(before_step), optimizer.register_step_post_hook(after_step)]
+        laps = self._time_optimizer(optimizer)
+        return [
+            *laps,
+            optimizer.register_step_pre_hook(before_step),
+            optimizer.register_step_post_hook(after_step),
+        ]
+
+    def _time_optimizer(self, optimizer: Any) -> list[RemovableHandle]:
+        """Time an optimizer's step apart from the hooks that it has so far, in which gossip averages."""
+
+        def end_lap(part: str) -> Callable[..., None]:
+            return _disable_dynamo(lambda *_: self.clock.end_lap(part) if self.clock else None)
+
+        before = [optimizer.register_step_pre_hook(end_lap(part)) for part in ("forward", "exchange")]
+        after = [optimizer.register_step_post_hook(end_lap(part)) for part in ("optimizer", "exchange")]
+        optimizer._optimizer_step_pre_hooks.move_to_end(before[0].id, last=False)
+        optimizer._optimizer_step_post_hooks.move_to_end(after[0].id, last=False)
+        return before + after
 
     def _record_step_statistics(self, now: float, counters: TrafficCounters) -> None:
         last, self._last = self._last, (now, counters)

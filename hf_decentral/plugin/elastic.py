@@ -180,9 +180,16 @@ class ElasticRunReport(RunReport):
         # The handler measures the link, once the hosts have met.
         self._units, self._tally.remote = [0], frozenset()
 
-    def _collect_summary(self) -> RunSummary | None:
-        if self._rank:
-            return None
+    def _spans_machines(self) -> bool:
+        return (self._settings.slots or 1) > 1
+
+    def _count_workers(self, handler: Any) -> tuple[float, int]:
+        return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
+
+    def _publish_totals(self, stage: str) -> None:
+        """Do nothing, since the hosts' statuses carry their times."""
+
+    def _collect_summary(self, stage: str) -> RunSummary:
         tally, slot = self._tally, self._settings.slot or 0
         own = tally.get_totals()
         seconds = tally.others | {slot: own.compute_seconds}

@@ -6,15 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
 
-from hf_decentral.codecs.formats import AUTO_CHOICES
+from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
+from hf_decentral.launched import read_launch_info
 from hf_decentral.log import PREFIX, format_seconds, format_with_unit
+from hf_decentral.plugin.gain import advise_on_full_link, describe_gain, describe_parts, explain_small_gain
 from hf_decentral.transport.link_test import LinkBandwidth
 
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
 _NOTICEABLE = 1.1  # a smaller ratio of two times is called level
-_LITTLE_WAITING = 0.2  # of a step
 _WORTH_A_LINE = 0.05  # of the bytes sent
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; `hf-decentral launch` adds machines"
 
@@ -38,6 +39,7 @@ class RunSummary:
         follows_speeds: whether the shares came from measured speeds.
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
+        times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
     """
 
     unit: str
@@ -56,6 +58,7 @@ class RunSummary:
     follows_speeds: bool = False
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
+    times: JobTimes | None = None
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -86,6 +89,10 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
         )
     if processes:
         figures["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
+    if processes and summary.times is not None:
+        figures["speedup"] = summary.times.speedup
+        for part in ("evaluation", "checkpoints", "collectives"):
+            figures[f"{part}_seconds"] = summary.times.spent[part]
     if processes and summary.is_complete:
         figures["bytes_per_step"] = sum(t.sent_bytes / (t.steps - 1) for t in processes) / len(summary.totals)
         figures["ddp_bytes_per_step"] = sum(t.ddp_bytes / (t.steps - 1) for t in processes) / len(
@@ -132,28 +139,44 @@ def _estimate_ddp_step_time(
     return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
 
 
+def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
+    """Compare some steps with this machine alone, except the longest, which may have compiled."""
+    usual = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
+    times = JobTimes.add_up(*usual)
+    line = f"{PREFIX} for the same global batch, a step is {describe_gain(times, len(usual))}"
+    advice = explain_small_gain(times, _list_waits(summary, len(usual)))
+    return f"{line}: {advice}." if advice else f"{line}."
+
+
 def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    """Return the text of the end-of-run report: step time, bytes sent, waiting, and a comparison with DDP."""
+    """Return the text of the end-of-run report: the gain over one machine, and where time and bytes went."""
     known = {name.removeprefix(KEY_PREFIX): value for name, value in metrics.items()}
     steps = max(totals.steps for unit in summary.totals for totals in unit)
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
-    rows = {
+    head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"
+    rows, advice = {}, _ONE_MACHINE if summary.unit == "worker" else ""
+    if (times := summary.times) is not None:
+        head = f"the whole job was {describe_gain(times)}"
+        rows = {"steps": pace, "time": describe_parts(times)}
+        pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining hosts"
+        advice = explain_small_gain(times, [*_list_waits(summary, steps), pause])
+    elif "wait_share" in known:
+        rows = {"waiting": f"{known['wait_share']:.0%} of the time"}
+    rows |= {
         "format": summary.chosen_format and f"{summary.chosen_format}, once it was chosen",
         "sent": _describe_sent_bytes(summary, known),
         "of which": _describe_model_averaging_traffic(known),
         "start": _describe_transfers(known),
-        "waiting": f"{known['wait_share']:.0%} of the time" if "wait_share" in known else "",
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
         "shares": _describe_batch_shares(summary, known),
         "data": "; ".join(summary.data_differences),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
-        "advice": _ONE_MACHINE if summary.unit == "worker" else _explain_missing_gain(summary, known),
+        "advice": advice,
     }
-    head = f"{PREFIX} {steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}."
-    return "\n".join([head, *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
+    return "\n".join([f"{PREFIX} {head}.", *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
 
 def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> str:
@@ -191,6 +214,8 @@ def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
     if link is None:
         return ""
     rate = format_with_unit(link.bits_per_second, "bit/s")
+    if loss := read_launch_info().loss:
+        rate += f" at {100 * loss:.2g}% packet loss"
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
@@ -243,48 +268,22 @@ def _describe_host_failures(faults: HostFaultCounts | None) -> str:
 def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
     if "ddp_step_seconds_min" not in metrics:
         return ""
-    own, low, high = (
-        metrics[name] for name in ("step_seconds", "ddp_step_seconds_min", "ddp_step_seconds_max")
-    )
-    if low / own >= _NOTICEABLE:
-        verdict = (
-            f"this run's steps were {_format_range(f'{low / own:.1f}', f'{high / own:.1f}')} times as fast"
-        )
-    elif own / high >= _NOTICEABLE:
-        verdict = "this run was slower than DDP"
+    low, high = (format_seconds(metrics[f"ddp_step_seconds_{end}"]) for end in ("min", "max"))
+    return f"a step of DDP would take {low if low == high else f'{low} to {high}'} on this link"
+
+
+def _list_waits(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
+    """Return how long the link and the slowest host can have held up so many steps, each with its advice."""
+    waits, own = [], summary.totals[0]
+    if summary.link is not None:
+        sent = sum(t.sent_bytes - t.averaged_bytes for t in own)
+        seconds = 8 * sent / (own[0].steps - 1) / summary.link.bits_per_second
+        waits.append((steps * seconds, advise_on_full_link(sent < sum(t.ddp_bytes for t in own) / 3)))
+    computing = {unit: equal * summary.loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()}
+    slowest = max(computing, key=computing.__getitem__)
+    if summary.equal_reason:
+        cure = f"and the shares are equal because {summary.equal_reason}"
     else:
-        verdict = f"this run was {'not clearly' if high / own >= _NOTICEABLE else 'not'} faster than DDP"
-    span = _format_range(format_seconds(low), format_seconds(high))
-    return f"a step of DDP would take {span} on this link: {verdict}"
-
-
-def _explain_missing_gain(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    """Return why a run was not clearly faster than DDP, and what to try; nothing if it was."""
-    if summary.link is None or "ddp_step_seconds_min" not in metrics:
-        return ""
-    step, sent, ddp = metrics["step_seconds"], metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
-    if metrics["ddp_step_seconds_min"] / step >= _NOTICEABLE:
-        return ""
-    waited, rate = metrics["wait_share"], summary.link.bits_per_second / 8
-    seconds = max(totals.seconds for unit in summary.totals for totals in unit)
-    if waited >= _LITTLE_WAITING and metrics.get("paused_seconds", 0.0) > waited * seconds / 2:
-        return "most of the waiting was the pause for lost or joining hosts"
-    if waited < _LITTLE_WAITING:
-        cause = f"computing takes {1 - waited:.0%} of a step, so fewer bytes gain little"
-        was_compared = summary.chosen_format in AUTO_CHOICES
-        return (
-            cause if was_compared else f"{cause}; try --topology allreduce --averaging plain, which is exact"
-        )
-    # The fastest host idles for this part of the computing; then that explains half of the mean wait.
-    if not summary.shares and 1 - 1 / metrics.get("slowest_factor", 1) > waited:
-        cure = "see why the shares are equal" if summary.equal_reason else "try balance=speed"
-        return f"the others wait for {summary.names[int(metrics['slowest'])]} to compute; {cure}"
-    if metrics.get("averaged_bytes_per_step", 0.0) > sent / 2:
-        return "most bytes served to average all replicas; evaluate and save less often"
-    if sent > ddp / 3 and sent / rate > waited * step / 2:
-        return "this run's own bytes fill the link; try --topology allreduce --averaging int4"
-    return "steps are short against their waits, as for latency; try more gradient accumulation"
-
-
-def _format_range(low: str, high: str) -> str:
-    return low if low == high else f"{low} to {high}"
+        cure = "so try more gradient accumulation" if summary.follows_speeds else "so try balance=speed"
+    behind = computing[slowest] - own[0].compute_seconds
+    return [*waits, (steps * behind, f"{summary.names[slowest]} computes for longer, {cure}")]

@@ -110,7 +110,8 @@ class TrainingLoopHelpersMixin:
     def _save_loop_state(self: Plugin, *args: Any, **kwargs: Any) -> Any:
         from hf_decentral.checkpoint.state import save_state
 
-        return save_state(self, *args, **kwargs)
+        with self.handler.tally.time_part("checkpoints"):
+            return save_state(self, *args, **kwargs)
 
     def _load_loop_state(self: Plugin, *args: Any, **kwargs: Any) -> Any:
         from hf_decentral.checkpoint.state import load_state

@@ -1,4 +1,4 @@
-"""Print the start line of a run, and the report at its end.
+"""Print the start line of a run, its early comparison with one machine, and the report at its end.
 
 Only the start is collective. At the end each process leaves its totals in the launcher's store, and the first
 one waits a few seconds for them. So a report needs no process group, and survives workers that have gone.
@@ -37,6 +37,7 @@ from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
+from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import to_local
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
 _PATIENCE_SECONDS = 5.0
+_EARLY_STEP, _EARLY_SAMPLES = 15, 6  # by that step the format is chosen, and the shares have settled
 _LOW_LATENCY_SECONDS = 0.005  # of a small All-Reduce
 _LARGE_BUFFER_BYTES = 4_000_000
 _unfinished: dict[RunReport, None] = {}
@@ -85,6 +87,8 @@ class RunReport:
         self._equal_reason = ""
         self.data, self._awaits_backward = DataCheck(), False
         self._result: tuple[Figures, str] | None = None
+        self._steps, self._format, self._has_compared = 0, "", False
+        self._waited = 0.0
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Start counting steps; the first call also announces the run and measures bandwidth. Collective.
@@ -93,13 +97,70 @@ class RunReport:
             sharding: the name of the library, such as FSDP, that shards one model over all processes.
                 Its traffic cannot be counted, so such a run gets no final report.
         """
-        self._awaits_backward = True
+        self._awaits_backward, began = True, time.perf_counter()
         if not self._units and (handler := self._handler()) is not None:
             self._print_start_line(handler, model, device, sharding)
         if self._tally.remote is not None:
             atexit.unregister(_finish_reports_at_exit)
             atexit.register(_finish_reports_at_exit)
+            if self not in _unfinished and self._spans_machines():
+                self._start_comparison(began, device)
             _unfinished[self] = None
+        if self._tally.clock is not None and not self._steps:
+            self._tally.clock.end_lap("start")
+
+    def _spans_machines(self) -> bool:
+        return self.num_hosts > 1
+
+    def _start_comparison(self, began: float, device: torch.device) -> None:
+        from hf_decentral.handlers.job_clock import JobClock
+
+        self._steps, self._has_compared, self._tally.on_step = 0, False, self._end_step
+        if self._rank == 0 and device.type in ("cpu", "cuda"):
+            self._tally.clock = JobClock(began, device, self._read_waits)
+
+    def _read_waits(self) -> tuple[float, float]:
+        if (handler := self._handler()) is not None:
+            self._waited = handler.read_traffic_counters().waited_seconds or self._waited
+        return self._waited, script_collectives.seconds
+
+    @contextmanager
+    def time_part(self, part: str) -> Iterator[None]:
+        """Count a block or a function as "evaluation", "checkpoints" or "logging", and not as passes."""
+        with self._tally.time_part(part):
+            yield
+
+    def record_evaluation(self, alone_seconds: float) -> None:
+        """Note how long this machine alone would take for the evaluation that has just ended."""
+        if self._tally.clock is not None:
+            self._tally.clock.end_evaluation_lap(alone_seconds)
+
+    def _count_workers(self, handler: SyncHandler) -> tuple[float, int]:
+        """Return how many processes as fast as this one its machine is worth, and the run's processes."""
+        own = [rank for rank, unit in enumerate(self._units) if unit == self._units[0]]
+        seconds = self._tally.equal_share_seconds
+        return sum(seconds[0] / seconds[rank] for rank in own) if seconds else len(own), len(self._units)
+
+    def _end_step(self) -> None:
+        """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
+        tally, handler = self._tally, self._handler()
+        self._steps += 1
+        if self._rank and self._steps == _EARLY_STEP - 3:
+            with _suppress_errors():
+                self._publish_totals("early")
+        if (clock := tally.clock) is None or handler is None:
+            return
+        (own, workers), sizes = self._count_workers(handler), tally.pass_sizes if tally.is_balanced else ()
+        before, self._format = self._format, "".join(tally.chosen_formats)
+        has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
+        clock.end_step((1 / sum(sizes) if any(sizes) else workers) / own, sizes, has_chosen)
+        if not self._has_compared and self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
+            self._has_compared = True
+            with _suppress_errors():
+                from hf_decentral.plugin.figures import format_early_line
+
+                if (run := self._summarize("early")).times is not None:
+                    print_status(format_early_line(run, clock.recent))
 
     def _print_start_line(
         self, handler: SyncHandler, model: nn.Module, device: torch.device, sharding: str
@@ -219,7 +280,7 @@ class RunReport:
         if self._tally.get_totals().steps:  # else they belong to the steps to come
             transfer_totals.nbytes, transfer_totals.seconds = 0, 0.0
         self._tally.reset()
-        self._result = None
+        self._result, self._tally.clock, self._tally.on_step = None, None, lambda: None
         _unfinished.pop(self, None)
         if not _unfinished:
             atexit.unregister(_finish_reports_at_exit)
@@ -233,10 +294,13 @@ class RunReport:
             with _suppress_errors():
                 from hf_decentral.plugin.figures import compute_run_metrics, format_report
 
-                if self._tally.get_totals().steps and (run := self._collect_summary()) is not None:
-                    run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
-                    run = replace(run, chosen_format=", ".join(filter(None, self._tally.chosen_formats)))
-                    figures = compute_run_metrics(run := self._add_batch_shares_to_summary(run))
+                if not self._tally.get_totals().steps:
+                    return {}
+                self._round += 1
+                if self._rank:
+                    self._publish_totals("end")
+                else:
+                    figures = compute_run_metrics(run := self._summarize("end"))
                     self._result = figures, format_report(run, figures)
         return self._result[0]
 
@@ -254,16 +318,26 @@ class RunReport:
         self.discard_statistics()
         return figures
 
-    def _collect_summary(self) -> RunSummary | None:
+    def _publish_totals(self, stage: str) -> None:
+        self._store.set(f"{self._round}/{stage}/{self._rank}", json.dumps(asdict(self._tally.get_totals())))
+
+    def _summarize(self, stage: str) -> RunSummary:
+        """Return what rank 0 knows of the run at the stage "early" or "end"."""
+        tally = self._tally
+        is_timed = tally.get_totals().waited_seconds is not None
+        times = tally.clock.read_job_times() if tally.clock and is_timed else None
+        run = replace(self._collect_summary(stage), times=times)
+        run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
+        run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
+        return self._add_batch_shares_to_summary(run)
+
+    def _collect_summary(self, stage: str) -> RunSummary:
         from hf_decentral.plugin.figures import RunSummary
 
         own, tally = self._tally.get_totals(), self._tally
-        self._round += 1
-        if self._rank:
-            self._store.set(f"{self._round}/{self._rank}", json.dumps(asdict(own)))
-            return None
-        everybody = {0: own} | self._read_totals_of_other_ranks()
-        self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
+        everybody = {0: own} | self._read_totals_of_other_ranks(stage)
+        if stage == "end":
+            self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
         by_unit: dict[int, list[TrainingTotals]] = {}
         for rank, totals in everybody.items():
@@ -287,9 +361,9 @@ class RunReport:
                 *(steps[0], ", ".join(f"process {rank} took {count}" for rank, count in others.items())),
             )
 
-    def _read_totals_of_other_ranks(self) -> dict[int, TrainingTotals]:
-        keys = {rank: f"{self._round}/{rank}" for rank in range(1, len(self._units))}
-        deadline = time.monotonic() + _PATIENCE_SECONDS
+    def _read_totals_of_other_ranks(self, stage: str) -> dict[int, TrainingTotals]:
+        keys = {rank: f"{self._round}/{stage}/{rank}" for rank in range(1, len(self._units))}
+        deadline = time.monotonic() + (_PATIENCE_SECONDS if stage == "end" else 0.0)
         while not self._store.check(list(keys.values())) and time.monotonic() < deadline:
             time.sleep(0.01)
         there = {rank: key for rank, key in keys.items() if self._store.check([key])}

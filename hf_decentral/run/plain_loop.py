@@ -58,6 +58,7 @@ class PlainDDPLoopPatches:
         for name in names:
             method = getattr(self, f"_{name}", self._prepare)
             setattr(accelerator, name, partial(method, getattr(accelerator, name)))
+        accelerator.save_state = self._report.time_part("checkpoints")(accelerator.save_state)
 
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Call the Accelerator's original ``original``, then register the new models and optimizers for the
@@ -88,7 +89,8 @@ class PlainDDPLoopPatches:
     def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
         self._report.check_loop(self._accelerator)
         self._handler.before_backward(loss, self._accelerator.scaler)
-        original(loss, **kwargs)
+        with self._handler.time_backward(self._accelerator.sync_gradients):
+            original(loss, **kwargs)
 
     def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._report.finish()

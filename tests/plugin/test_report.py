@@ -27,7 +27,9 @@ from hf_decentral.codecs.formats import build_format
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
+from hf_decentral.launched import LaunchInfo
 from hf_decentral.log import print_status
 from hf_decentral.plugin import report
 from hf_decentral.plugin.balance import add_row_shares
@@ -88,16 +90,11 @@ def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
     return format_report(measured, compute_run_metrics(measured))
 
 
-def test_the_verdict_claims_only_what_the_bounds_allow():
-    assert "3.2 s to 3.62 s on this link: this run's steps were 3.2 to 3.6 times" in lines(
-        4.0, LinkBandwidth(8e6 / 3, False)
-    )
-    assert "this run was not clearly faster" in lines(4.0, LinkBandwidth(8e6 / 3, True))
-    assert "this run was slower than DDP" in lines(4.0, LinkBandwidth(4e7, False), sent=2e7)
-    assert "this run was not faster than DDP" in lines(4.0, LinkBandwidth(4e7, True), sent=2e7)
+def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
+    assert "3.2 s to 3.62 s on this link" in lines(4.0, LinkBandwidth(8e6 / 3, False))
+    assert "600 ms to 3.62 s on this link" in lines(4.0, LinkBandwidth(8e6 / 3, True))
     # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
-    assert "600 ms to 1.01 s on this link: this run was not faster" in lines(4.0, LinkBandwidth(1e9, False))
-    assert "this run was not faster than DDP" in lines(0.1, LinkBandwidth(1e9, False))
+    assert "600 ms to 1.01 s on this link" in lines(4.0, LinkBandwidth(1e9, False))
     text = lines(4.0, LinkBandwidth(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
     for part in (
         "125 kB per host",
@@ -110,23 +107,34 @@ def test_the_verdict_claims_only_what_the_bounds_allow():
     assert "survived 2 host losses, 1 join; paused for 12 s" in text
 
 
-def test_a_run_that_gains_nothing_gets_the_reason_and_advice():
-    def advice(waited, sent=1.25e6, averaged=0.0, seconds=(0.5, 0.5), rate=1e9, unit="host", **more):
-        totals = [[TrainingTotals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)]] * 2
-        run = RunSummary(
-            unit, totals, dict(enumerate(seconds)), {0: "a", 1: "b"}, LinkBandwidth(rate, False), **more
-        )
-        return format_report(run, compute_run_metrics(run)).partition("advice")[2]
+def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
+    def advice(part="waiting", alone=10.0, sent=1.25e6, seconds=(0.5, 0.5), rate=1e9, **more):
+        times = JobTimes.add_up()
+        times.spent["computing"], times.alone["computing"] = 5.0, alone
+        times.spent[part] += 5.0
+        totals = [[TrainingTotals(11, 10.0, 5.0, sent, 1e7, own)] for own in seconds]
+        link, names = LinkBandwidth(rate, False), {0: "a", 1: "b"}
+        run = RunSummary("host", totals, dict(enumerate(seconds)), names, link, times=times, **more)
+        text = format_report(run, compute_run_metrics(run))
+        assert f"{alone / 10:.2f} times as fast as this machine alone" in text.splitlines()[0]
+        return text.partition("advice")[2]
 
-    assert not advice(4.0, rate=1e6)
-    assert "95%" in advice(0.5) and "--averaging plain" in advice(0.5)
-    assert "balance=speed" in advice(3.0, seconds=(0.4, 1.0))
-    assert "less often" in advice(5.0, averaged=1e6)
-    assert "int4" in advice(5.0, sent=2e7, rate=4e7)
-    assert "accumulation" in advice(5.0)
-    assert "pause" in advice(5.0, faults=HostFaultCounts(1, 1, 0, 4.0))
-    assert "--averaging" not in advice(0.5, chosen_format="plain")
-    assert "one machine" in advice(5.0, unit="worker")
+    assert not advice(alone=12.0) and "round trips" in advice(alone=11.9)
+    assert "take over little" in advice("computing")
+    assert "b computes for longer, so try balance=speed" in advice(seconds=(0.5, 1.0))
+    assert "balance" not in advice(seconds=(1.0, 0.5))
+    assert "evaluation took 50%" in advice("evaluation") and "save less" in advice("checkpoints")
+    assert "the script's collectives" in advice("collectives")
+    assert "int4" in advice(sent=2e7, rate=4e7) and "smaller --averaging" in advice(rate=2e6)
+    assert "pause" in advice(faults=HostFaultCounts(1, 1, 0, 4.0))
+    monkeypatch.setenv(*LaunchInfo(loss=0.001).to_environment().popitem())
+    assert "packet loss of 0.1%" in advice(rate=2e6) and "packet loss" not in advice(seconds=(0.5, 1.0))
+
+
+def test_workers_of_one_machine_are_not_compared_with_it():
+    run = RunSummary("worker", [[TrainingTotals(11, 10.0)]], {}, {})
+    text = format_report(run, compute_run_metrics(run))
+    assert "one machine has no slow link" in text and "as fast as" not in text
 
 
 def test_shares_say_whose_they_are():
@@ -243,7 +251,7 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
     (seen, said), *others = run(3, _three_workers_on_two_hosts, str(tmp_path))
     assert not [line for _, lines in others for line in lines if "hf-decentral" in line]
     assert sum("3 workers on 2 hosts" in line for line in said) == 5
-    assert sum("  waiting " in line for line in said) == 6
+    assert sum("the whole job was" in line for line in said) == 6
     ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
     # In gossip on three workers, one worker of each host sends to the other host.
     for name, sent in {"plain": ddp, "int4": ddp / 8, "gossip": GRADIENT_BYTES}.items():

@@ -1,0 +1,59 @@
+"""Say how many times as fast as this machine alone a run is, and what to change if it gains little."""
+
+from __future__ import annotations
+
+from hf_decentral.handlers.job_clock import JobTimes
+from hf_decentral.launched import read_launch_info
+from hf_decentral.log import format_seconds
+
+_WORTHWHILE = 1.2
+_ACCUMULATE = "try more gradient accumulation"
+# Each part's name in the report, and what to do if it costs the most.
+_PARTS = {
+    "computing": ("computing", ""),
+    "waiting": ("waiting", f"steps are short against the round trips, so log less often or {_ACCUMULATE}"),
+    "exchange": ("encoding and sending", _ACCUMULATE),
+    "collectives": ("the script's collectives", "gather metrics once a log line, and log less often"),
+    "evaluation": ("evaluation", "evaluate less often"),
+    "checkpoints": ("checkpoints", "save less often"),
+    "start": ("the start", "a longer job gains more"),
+}
+
+
+def describe_gain(times: JobTimes, steps: int = 1) -> str:
+    """Compare ``times`` with this machine alone, in seconds for one of ``steps``."""
+    spent, alone = (format_seconds(sum(parts.values()) / steps) for parts in times)
+    return f"{times.speedup:.2f} times as fast as this machine alone ({spent} against about {alone})"
+
+
+def describe_parts(times: JobTimes) -> str:
+    """List the parts that took a noticeable share of the time."""
+    shares = {name: times.spent[part] / sum(times.spent.values()) for part, (name, _) in _PARTS.items()}
+    return ", ".join(f"{name} {share:.0%}" for name, share in shares.items() if share > 0.005)
+
+
+def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
+    """Return the largest cause of a small gain, and what to change; nothing if the gain is worthwhile.
+
+    Args:
+        waits: the known causes of waiting, each as the seconds that it explains and the advice.
+    """
+    if round(times.speedup, 2) >= _WORTHWHILE:
+        return ""
+    shortfall = {part: _WORTHWHILE * times.spent[part] - times.alone[part] for part in _PARTS}
+    part = max(shortfall, key=shortfall.__getitem__)
+    if part == "computing":
+        return f"the other machines take over little of a step's work; {_ACCUMULATE}, or a faster machine"
+    name, advice = _PARTS[part]
+    if part == "waiting" and waits and max(waits)[0] > times.spent[part] / 2:
+        advice = max(waits)[1]
+    return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
+
+
+def advise_on_full_link(is_compressed: bool) -> str:
+    """Return the advice for a run that waits for its own bytes."""
+    smaller = "a smaller --averaging" if is_compressed else "--topology allreduce --averaging int4"
+    cure = f"{_ACCUMULATE} or {smaller}"
+    if loss := read_launch_info().loss:
+        return f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"
+    return f"this run's bytes fill the link, so {cure}"
