@@ -32,7 +32,7 @@ from hf_decentral.transport.layout import (
     get_staged_backend,
 )
 from hf_decentral.transport.lost import WorkerStatusStore
-from hf_decentral.transport.mailbox import Mailbox, find_gloo_backend
+from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
 
 _serial = count()
 
@@ -123,7 +123,7 @@ class CollectivePipeline:
         self._mailboxes = {
             hop: Mailbox(gloo)
             for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
-            if (gloo := find_gloo_backend(groups[hop]))
+            if (gloo := open_striped_backend(groups[hop]))
         }
 
     @classmethod
