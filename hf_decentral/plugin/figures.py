@@ -273,7 +273,7 @@ def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
 
 
 def _list_waits(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
-    """Return how long the link and the slowest host can have held up so many steps, each with its advice."""
+    """Return how long the slowest host and the link can have held up so many steps, each with its advice."""
     waits, own = [], summary.totals[0]
     if summary.link is not None:
         sent = sum(t.sent_bytes - t.averaged_bytes for t in own)
@@ -286,4 +286,4 @@ def _list_waits(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
     else:
         cure = "so try more gradient accumulation" if summary.follows_speeds else "so try balance=speed"
     behind = computing[slowest] - own[0].compute_seconds
-    return [*waits, (steps * behind, f"{summary.names[slowest]} computes for longer, {cure}")]
+    return [(steps * behind, f"{summary.names[slowest]} computes for longer, {cure}"), *waits]

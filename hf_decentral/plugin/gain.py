@@ -36,7 +36,8 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
     """Return the largest cause of a small gain, and what to change; nothing if the gain is worthwhile.
 
     Args:
-        waits: the known causes of waiting, each as the seconds that it explains and the advice.
+        waits: the known causes of waiting, each as the seconds that it explains and the advice. The
+            first is the slowest host, for which the script's collectives wait too.
     """
     if round(times.speedup, 2) >= _WORTHWHILE:
         return ""
@@ -45,8 +46,9 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
     if part == "computing":
         return f"the other machines take over little of a step's work; {_ACCUMULATE}, or a faster machine"
     name, advice = _PARTS[part]
-    if part == "waiting" and waits and max(waits)[0] > times.spent[part] / 2:
-        advice = max(waits)[1]
+    causes = {"waiting": waits, "collectives": waits[:1]}.get(part)
+    if causes and max(causes)[0] > times.spent[part] / 2:
+        advice = max(causes)[1]
     return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
 
 

@@ -390,7 +390,7 @@ def make_tracker_logger(accelerator: Accelerator) -> Callable[[Figures], None]:
 
 
 def _all_reduce_mean_(values: Tensor) -> None:
-    dist.all_reduce(values)
+    dist.all_reduce(values, async_op=True).wait()  # torch's ring at any size; see small_collectives.py
     values.div_(dist.get_world_size())
 
 
