@@ -30,9 +30,15 @@ def plan(words):
 
 
 def extract_facts(output):
-    """Return the recommended flags, and each table row's name and figures."""
-    flags = re.findall(r"--(?:topology|averaging)\s+([\w+]+)", output.splitlines()[0])
-    return flags, [row.split() for row in re.findall(r"^[a-z]\S* {2,}\d.*$", output, flags=re.M)]
+    """Return the first line, the recommended flags, and each table row's name and figures."""
+    flags = re.findall(
+        r"--(?:topology|averaging)\s+([\w+]+)", output.partition("recommended:")[2].splitlines()[0]
+    )
+    return (
+        output.splitlines()[0],
+        flags,
+        [row.split() for row in re.findall(r"^[a-z]\S* {2,}\d.*$", output, flags=re.M)],
+    )
 
 
 def test_the_first_command_prints_what_the_page_shows():

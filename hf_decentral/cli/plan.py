@@ -13,6 +13,7 @@ from rich.table import Table
 
 from hf_decentral import files
 from hf_decentral.timing.plan_report import (
+    compare_with_one_machine,
     describe_batch_balancing_gain,
     format_cluster_summary,
     format_milliseconds,
@@ -43,7 +44,9 @@ class PlanCommand(PlanSettings):
     hf-decentral plan --model gpt2 --hosts 4 --workers-per-host 4 --link 25gbit --intra-link pcie
     --step-seconds 0.245
 
-    The first line says what to launch. Decentralized configurations need more steps for All-Reduce's loss;
+    The output begins with the gain over one machine, and with what to launch.
+
+    Decentralized configurations need more steps for All-Reduce's loss;
     --prices replaces the measured step ratios with your own. The most specific name wins: aer+int4, aer,
     gossip+int4, gossip.
 
@@ -86,9 +89,8 @@ class PlanCommand(PlanSettings):
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
-        show(
-            _wrap_lines([f"recommended: {planned.recommendation.why}", "", format_cluster_summary(given), ""])
-        )
+        head = [*compare_with_one_machine(given, planned), f"recommended: {planned.recommendation.why}"]
+        show(_wrap_lines([*head, "", format_cluster_summary(given), ""]))
         all_formats = bool(averagings)  # then only those that the user named were compared
         console.print(_build_table(planned, all_formats, self.global_batch is not None), width=WIDTH)
         show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes, all_formats)]))

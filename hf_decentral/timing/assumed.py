@@ -10,7 +10,7 @@ from typing import Any
 from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range_error
 from hf_decentral.timing.cluster import Cluster, Distribution
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
-from hf_decentral.timing.units import MODELS
+from hf_decentral.timing.units import MODELS, format_rate, parse_bit_rate, serialize_rate
 
 
 def get_parameter_count(name: str) -> int:
@@ -30,6 +30,8 @@ UNCERTAINTY: Mapping[str, float] = {"compute": 0.1, "link": 0.2, "inside": 0.3}
 _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the optimizer step
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
 _LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
+_SEGMENT_BITS = 8 * 1448
+_CONNECTIONS, _CONNECTION_USE = 32, 0.6  # on a lossy link; a message waits for the slowest of them
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 
@@ -126,6 +128,18 @@ def override_measurements(
     return _widen_measurement_uncertainty(
         replace(other, cluster=replace(cluster, **changes)), uncertain
     ), notes
+
+
+def apply_packet_loss(profile: ClusterProfile, loss: float) -> tuple[ClusterProfile, str]:
+    """Limit the link to what TCP carries if this fraction of packets is lost; also return a note on that."""
+    cluster = profile.cluster
+    one = _SEGMENT_BITS / (2 * (cluster.latency or _LATENCY)) * math.sqrt(1.5 / loss)  # Mathis's formula
+    rate = min(parse_bit_rate(cluster.link) or math.inf, _CONNECTIONS * _CONNECTION_USE * one)
+    note = (
+        f"at {100 * loss:g} % packet loss one TCP connection carries about {format_rate(min(one, rate))}; "
+        f"all rows assume {format_rate(rate)}, over the several that `hf-decentral launch` opens"
+    )
+    return replace(profile, cluster=replace(cluster, link=serialize_rate(rate))), note
 
 
 def format_lognormal_spec(mean: float, cv: float) -> str:

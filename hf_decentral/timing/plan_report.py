@@ -36,6 +36,23 @@ def format_cluster_summary(profile: ClusterProfile) -> str:
     return (f"{profile.model}: " if profile.model else "") + ", ".join(parts)
 
 
+def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[str]:
+    """Return a line on what the recommendation gains over the fastest host alone, if there are several."""
+    speeds = dict.fromkeys(profile.hosts, 0.0)
+    for worker, host in enumerate(profile.hosts):
+        speeds[host] += 1 / profile.cluster.slow.get(worker, 1.0)
+    if len(speeds) == 1:
+        return []
+    passes = profile.cluster.distribution.mean * profile.workers / max(speeds.values())
+    alone, advice = passes + profile.work.local_seconds, plan.recommendation
+    row = next(row for row in plan.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
+    machine = "one machine" if len(set(speeds.values())) == 1 else "the fastest machine"
+    return [
+        f"{len(speeds)} machines reach the same loss {alone / row.loss_adjusted_step_seconds:.2f} times as "
+        f"fast as {machine} alone, which takes {format_milliseconds(alone)} ms for their global batch"
+    ]
+
+
 def select_rows_to_print(plan: PlanResult, all_formats: bool = False) -> list[Prediction]:
     """Select the predictions to print: the recommendation, All-Reduce, each other topology's best, and
     with ``all_formats`` All-Reduce in every format that was compared.

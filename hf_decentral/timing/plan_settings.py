@@ -72,6 +72,8 @@ class PlanSettings:
     force: bool = _output_option("Let --write replace a file.", False)
     latency_us: float | None = option("Former --latency, in microseconds.", hidden=True)
     step_ms: float | None = option("Former --step-seconds, in milliseconds.", hidden=True)
+    round_trip: float | None = _cluster_option("Ping time between hosts in seconds, in place of --latency.")
+    loss: float | None = _cluster_option("Fraction of packets lost between hosts: 0.001 is 0.1 %.")
 
     def check(self) -> None:
         """Reject invalid names and values, and unusable output paths, before anything is computed.
@@ -95,6 +97,8 @@ class PlanSettings:
             ("price", 0, 1e6, "a worker and hour", "give what one worker costs in an hour"),
             ("step_cv", 0, 2, "", "0.05 is a spread of 5 %; is yours in percent?"),
             ("latency", 0, 1, "seconds", "30 microseconds are usual, which is 3e-5"),
+            ("round_trip", 0, 2, "seconds", "a ping of 50 ms is 0.05"),
+            ("loss", 0, 0.05, "", "0.001 is 0.1 %; is yours in percent?"),
             ("latency_us", 0, 1e6, "microseconds", "--latency takes seconds"),
         ):
             value = getattr(self, name)
@@ -121,6 +125,7 @@ class PlanSettings:
         """
         from hf_decentral.timing.assumed import (
             NominalClusterSpec,
+            apply_packet_loss,
             build_nominal_cluster_profile,
             override_measurements,
         )
@@ -140,7 +145,7 @@ class PlanSettings:
             intra_link=None
             if self.intra_link is None
             else units.normalize_bit_rate_flag("--intra-link", self.intra_link),
-            latency=self.latency if self.latency_us is None else self.latency_us / 1e6,
+            latency=self._resolve_latency(),
             step_seconds=self._resolve_step_seconds(
                 size or (0.0 if known is None else known.work.parameter_bytes)
             ),
@@ -155,7 +160,21 @@ class PlanSettings:
             notes = ["nothing was measured; `hf-decentral calibrate` narrows the uncertainty"]
         if self.speeds is not None:
             profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
+        if self.loss:
+            profile, note = apply_packet_loss(profile, self.loss)
+            notes.append(note)
         return profile, notes
+
+    def _resolve_latency(self) -> float | None:
+        """Return the given seconds from one host to another."""
+        latency = self.latency if self.latency_us is None else self.latency_us / 1e6
+        if self.round_trip is not None and latency is not None:
+            raise SettingsError(
+                "both --round-trip and --latency were given", "expected one of them", "leave one out"
+            )
+        if self.loss and not (self.round_trip or latency or self.cluster):
+            raise missing_flag_error("--round-trip", "to find what TCP carries at this --loss")
+        return latency if self.round_trip is None else self.round_trip / 2
 
     def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:
         """Return the given step time in seconds; reject one that is implausible for the model's size."""

@@ -101,10 +101,26 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert base["hours"] == pytest.approx(600_000 * base["step_seconds"] / 3600)
     assert base["cost"] == pytest.approx(16 * 1.2 * base["hours"])
     advice = content["recommendation"]
-    assert out.startswith(f"recommended: {advice['why']}")
+    assert out.startswith("4 machines reach") and f"global batch recommended: {advice['why']}" in out
     assert "allreduce" in out and "samples" in out and "nothing was measured" in out
     assert yaml.safe_load(launch.read_text())["mpirun_config"]["decentral_topology"] == advice["topology"]
     assert f"accelerate launch --config_file {launch} --machine_rank RANK --main_process_ip ADDRESS" in out
+
+
+def test_the_gain_over_one_machine_follows_speeds_round_trip_and_loss(typed):
+    job = "--params 10M --hosts 2 --link 100mbit --step-seconds 2 --step-cv 0"
+    job += " --topology allreduce --averaging int4"
+
+    def gain(flags):
+        code, out, _ = typed(*f"{job} {flags}".split())
+        assert code == 0 and "4,000 ms for their global batch" in out
+        return float(re.match(r"2 machines reach the same loss (\S+) times as fast as", out)[1])
+
+    assert 2 > gain("--round-trip 0.2") == gain("--latency 0.1") > 1 > gain("--round-trip 0.2 --loss 0.03")
+    assert gain("--speeds 1,3") == pytest.approx(4 / 3, abs=0.03)
+    for flags in ("--loss 0.001", "--round-trip 50", "--round-trip 1 --latency 1", "--loss 0.1 --latency 1"):
+        code, _, error = typed(*f"{job} {flags}".split())
+        assert code and flags.split()[0] in error
 
 
 def test_unequal_speeds_are_balanced(typed, tmp_path: Path):
@@ -142,7 +158,7 @@ def test_a_faster_row_that_is_passed_over_is_explained(typed, tmp_path: Path):
     (tmp_path / "prices.yaml").write_text("gossip: 1.0\nallreduce+int1: 1.14")
     compared = ("--topology", "aer", "--averaging", "int4,int1", "--prices", str(tmp_path / "prices.yaml"))
     _, out, _ = typed(*SLOW, "--hosts", "3", "--link", "1gbit", *compared)
-    assert out.startswith("recommended: All-Reduce in 1 bit")
+    assert "recommended: All-Reduce in 1 bit" in out
     assert "aer with int4" in out and out.count("All-Reduce in 1 bit") >= 2
     assert "start with --topology allreduce --averaging int4" in out
 
