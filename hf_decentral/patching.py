@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 
 @contextmanager
@@ -17,3 +18,26 @@ def temporarily_set_attributes(target: object, **methods: object) -> Iterator[No
         for name in methods:
             del vars(target)[name]
         vars(target).update(before)
+
+
+class Overlay:
+    """Stands for an object, with some attributes replaced; all others are read from it and written to it.
+
+    Passed as ``self`` to a method, it changes what that method sees, but not what the methods it calls see.
+    """
+
+    def __init__(self, target: object, /, **replaced: object) -> None:
+        vars(self).update(replaced, _overlaid=target)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:  # for super() and isinstance()
+        return type(self._overlaid)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._overlaid, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in vars(self):
+            vars(self)[name] = value
+        else:
+            setattr(self._overlaid, name, value)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from enum import Enum, auto
 
 from torch import nn
@@ -30,6 +31,7 @@ HEADS = {
     "T5ForConditionalGeneration": Divisor.LABELS,
     "BartForConditionalGeneration": Divisor.LABELS,
 }
+STOCK = ("transformers.", "hf_decentral.")
 # Their wrappers of a forward method leave its loss as it is.
 _LIBRARIES = ("torch.", "transformers.", "accelerate.", "peft.", "trl.", "hf_decentral.")
 
@@ -48,11 +50,17 @@ def find_divisor(model: nn.Module) -> Divisor | None:
     return HEADS.get(kind.__name__) if kind.__module__.startswith("transformers.models.") else None
 
 
-def explain_unknown_loss(model: nn.Module) -> str:
-    """Return why the table does not tell a model's loss, or an empty string if it does."""
+def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
+    """Return why the table does not tell a model's loss, or an empty string if it does.
+
+    Args:
+        any_head: accept every head of a listed family, for a trainer that takes only its outputs.
+    """
     layers, divisor = unwrap_to_head(model), find_divisor(model)
     head, name = layers[-1], type(layers[-1]).__name__
-    if divisor is None:
+    module = type(head).__module__
+    is_family_listed = module.startswith("transformers.models.") and HEADS.keys() & vars(sys.modules[module])
+    if divisor is None and not (any_head and is_family_listed):
         return f"the loss of {name} is not known"
     for layer in layers:
         if not all(is_defined_in(f, _LIBRARIES) for f in (layer.forward, *layer._forward_hooks.values())):
@@ -64,6 +72,12 @@ def explain_unknown_loss(model: nn.Module) -> str:
     if divisor is Divisor.NUM_ITEMS and getattr(head, "_loss_function", function) is not ForCausalLMLoss:
         return f"{name} has its own loss_function"
     return ""
+
+
+def is_method_defined_in(target: object, name: str, modules: tuple[str, ...]) -> bool:
+    """Return whether all definitions of a method come from these modules, transformers or this package."""
+    methods = (vars(owner)[name] for owner in (target, *type(target).__mro__) if name in vars(owner))
+    return all(is_defined_in(method, (*STOCK, *modules)) for method in methods)
 
 
 def is_defined_in(function: object, modules: tuple[str, ...]) -> bool:

@@ -7,7 +7,7 @@ placeholders, and the last one runs all of this worker's micro-batches.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from statistics import fmean
 from typing import Any, cast
@@ -20,7 +20,7 @@ from transformers.trainer_utils import TrainOutput
 
 from hf_decentral.balance.balancer import BatchBalancer, TrainingScript, WeightedMicroBatch
 from hf_decentral.balance.collectives import PassInterrupted
-from hf_decentral.balance.losses import SplitRule
+from hf_decentral.balance.losses import SplitRule, count_labels
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.plugin.balance import (
@@ -31,16 +31,9 @@ from hf_decentral.plugin.balance import (
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
-from hf_decentral.trainer.sft_metrics import DeferredSftMetrics, SftTrainer
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
-_WRAPPED = (
-    "_run_epoch",
-    "get_batch_samples",
-    "training_step",
-    "_maybe_log_save_evaluate",
-    "_finalize_training",
-)
+_WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training")
 
 
 class MicroBatchPlaceholder(dict[str, Tensor]):
@@ -61,7 +54,6 @@ class BalancedTrainerPatches:
         self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
-        self._metrics: DeferredSftMetrics | None = None
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -95,8 +87,6 @@ class BalancedTrainerPatches:
             rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
             if trainer._train_batch_size == accumulation == 1 and not rule.reason:
                 rule = SplitRule(rule.limits, "a worker has only one row in a step")
-            gather = trainer._make_desync_detecting_gather("the metrics of SFTTrainer")
-            self._metrics = DeferredSftMetrics(cast(SftTrainer, trainer), gather) if loss.is_sft else None
             warn = trainer.plugin.report.warn_of_balancing_fallback
             script = TrainingScript(rule, loss.count_labels, warn, is_interruptible=True)
             gather = trainer._make_desync_detecting_gather("the next batches of the data")
@@ -147,8 +137,7 @@ class BalancedTrainerPatches:
         for batch in balancer.iterate_batches(reader, inputs.step, [model]):
             if batch.is_first:
                 total, computed = zero, []
-            step, metrics = trainer.state.global_step, self._metrics
-            with suppress(PassInterrupted), metrics.record_pass(step, batch) if metrics else nullcontext():
+            with suppress(PassInterrupted), self._attribute_metrics(batch):
                 loss = original(model, batch.inputs, self._compute_num_items_in_batch(batch))
                 if batch.weight:
                     total = total + batch.weight * loss
@@ -158,21 +147,20 @@ class BalancedTrainerPatches:
             trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
         return total
 
-    def _maybe_log_save_evaluate(
-        self, original: Callable[..., None], *args: object, **kwargs: object
-    ) -> None:
-        control = self._trainer.control
-        if self._metrics and (control.should_log or control.should_evaluate):
-            self._metrics.flush()
-        original(*args, **kwargs)
+    def _attribute_metrics(self, batch: WeightedMicroBatch) -> AbstractContextManager[None]:
+        """Return a context in which TRL's metrics count for the round that these rows have under DDP."""
+        if (metrics := self._trainer._deferred_metrics) is None:
+            return nullcontext()
+        if batch.is_first:
+            metrics.forget_step()
+        labels = count_labels(batch.inputs, skip_first_label=True) or 0.0
+        return metrics.attribute_to(batch.round, rank=0, keep=bool(batch.weight), labels=labels)
 
     def _finalize_training(
         self, original: Callable[..., TrainOutput], *args: object, **kwargs: object
     ) -> TrainOutput:
         """Finish training; ``train_loss`` needs the workers' mean, as each loss is weighted by its share."""
         trainer = self._trainer
-        if self._metrics:
-            self._metrics.flush()
         if self._started is not None and not trainer.plugin.handler.replicas_differ:
             gathered = trainer._make_desync_detecting_gather("the end of training")(trainer._tr_loss.item())
             trainer._tr_loss.fill_(fmean(gathered))

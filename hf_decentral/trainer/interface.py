@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torch import nn
 
@@ -11,6 +12,9 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import WorkerMetrics
 from hf_decentral.trainer.upstream import TrainerMixin
+
+if TYPE_CHECKING:
+    from hf_decentral.trainer.trl_metrics import DeferredMetrics
 
 
 class PluginTrainer(TrainerMixin):
@@ -23,5 +27,6 @@ class PluginTrainer(TrainerMixin):
     _is_checkpoint_writer: bool
     _deferred_errors: list[Exception] | None
     _get_checkpoint_folder: Callable[[object], Path]
+    _deferred_metrics: DeferredMetrics | None
     _worker_metrics: WorkerMetrics
     _make_desync_detecting_gather: Callable[[str], Gather]

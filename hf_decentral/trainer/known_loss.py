@@ -9,9 +9,7 @@ from hf_decentral.balance import heads, losses
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.shares import LossReduction
 from hf_decentral.patching import temporarily_set_attributes
-
-_STOCK = ("transformers.", "hf_decentral.")
-_SFT = "trl.trainer.sft_trainer"
+from hf_decentral.trainer import trl_table
 
 
 class TrainerLoss:
@@ -21,7 +19,6 @@ class TrainerLoss:
         declared: the setting ``balance_loss``.
 
     Attributes:
-        is_sft: whether the loss and its metrics are those of TRL's SFTTrainer.
         uses_num_items: whether the Trainer passes ``num_items_in_batch`` for the inputs last counted.
 
     Raises:
@@ -32,8 +29,10 @@ class TrainerLoss:
         self._trainer, self._model, self.uses_num_items = trainer, model, False
         self._own_count: losses.LabelCounter | None = getattr(trainer, "balance_count_labels", None)
         self._shifts_labels = losses.has_causal_lm_loss(model)
+        metrics = getattr(trainer, "_deferred_metrics", None)
+        has_pairs = metrics is not None and metrics.is_tested and metrics.row.is_mean_over_rows
+        self._trl: trl_table.KnownTrainer = metrics.row if metrics and has_pairs else trl_table.SFT
         self._check_steps_are_stock(is_declared=bool(declared or self._own_count))
-        self.is_sft = heads.is_defined_in(trainer.compute_loss, (_SFT,)) and not self._has_own_loss()
         if getattr(trainer, "aux_loss_enabled", False):  # TRL asks for it in each call, not in the config
             self.rule = losses.ROUTER_RULE
         else:
@@ -56,6 +55,10 @@ class TrainerLoss:
             return LossReduction.MEAN_OVER_LABELS
         if self._has_own_loss():
             return "the Trainer has its own compute_loss"
+        if self._trl.is_mean_over_rows is not None:
+            if not self._trl.is_mean_over_rows(self._trainer):
+                return "this loss_type is not a mean over rows"
+            return self._explain_unknown_pairs() or LossReduction.MEAN_OVER_ROWS
         if self._trainer.label_smoother is not None:
             return "the divisor of label smoothing differs between versions of transformers"
         if reason := heads.explain_unknown_loss(self._model):
@@ -64,8 +67,17 @@ class TrainerLoss:
         is_sum = takes_items and self._trainer.model_accepts_loss_kwargs
         return LossReduction.SUM if is_sum else LossReduction.MEAN_OVER_LABELS
 
+    def _explain_unknown_pairs(self) -> str:
+        """Return why the loss of a pair of answers may depend on its micro-batch, or an empty string."""
+        collator = type(self._trainer.data_collator)
+        if (collator.__module__, collator.__name__) != (self._trl.module, "DataCollatorForPreference"):
+            return "the pairs are not padded by TRL's collator for text"
+        models = [m for m in (self._model, getattr(self._trainer, "ref_model", None)) if m is not None]
+        return next(filter(None, (heads.explain_unknown_loss(model, any_head=True) for model in models)), "")
+
     def _has_own_loss(self) -> bool:
-        return self._trainer.compute_loss_func is not None or self._overrides("compute_loss")
+        methods = "compute_loss", *self._trl.methods
+        return self._trainer.compute_loss_func is not None or any(map(self._overrides, methods))
 
     def _check_steps_are_stock(self, is_declared: bool) -> None:
         for name in ("_run_epoch", "get_batch_samples", "_prepare_inputs", "training_step"):
@@ -73,13 +85,11 @@ class TrainerLoss:
                 continue
             reason = f"the Trainer has its own {name}(), which may depend on the batch size"
             # One that the script has put around ours would get placeholders.
-            if name != "training_step" or not heads.is_defined_in(self._trainer.training_step, _STOCK):
+            if name != "training_step" or not heads.is_defined_in(self._trainer.training_step, heads.STOCK):
                 raise CannotBalanceError(reason)
             if not is_declared:
                 raise CannotBalanceError(f"{reason}. If it does not, give balance_loss (docs/balance.md)")
 
     def _overrides(self, name: str) -> bool:
-        """Return whether a method has a definition from outside transformers, SFTTrainer and this package."""
-        owners = (self._trainer, *type(self._trainer).__mro__)
-        methods = (vars(owner)[name] for owner in owners if name in vars(owner))
-        return not all(heads.is_defined_in(method, (*_STOCK, _SFT)) for method in methods)
+        """Return whether a method is defined outside transformers, this package and the TRL trainer."""
+        return not heads.is_method_defined_in(self._trainer, name, (self._trl.module,))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -24,6 +25,8 @@ def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> I
     Inside the context, the stock Trainer's gathers of that loss and of the operation count are answered from
     the same message. Each would take a round trip for every other process.
     """
+    if metrics := getattr(trainer, "_deferred_metrics", None):  # those of TRL
+        gather = partial(metrics.exchange_with, gather)
     losses, operations = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
     stock, version, is_counted = dict(vars(transformers.trainer)), loss._version, False
 

@@ -71,6 +71,10 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
         self._residuals = QuantizationResidualCache()
+        if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
+            from hf_decentral.trainer import trl_patches
+
+            trl_patches.patch_before_init(self)
         super().__init__(*args, **kwargs)
         if not self._is_plain_ddp:
             upstream.check_accelerate_prepares_model(self)
@@ -101,6 +105,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
                 setattr(self, name, self._use_optimizer_eval_mode()(getattr(self, name)))
             save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
+        self._deferred_metrics = trl_patches.patch_after_init(self) if is_trl else None
         if self.plugin.settings.balance != EQUAL:
             from hf_decentral.trainer.balance import BalancedTrainerPatches
 

@@ -1,0 +1,215 @@
+"""Give TRL's trainers the metrics that they log under DDP, without their gathers in every pass.
+
+Under DDP a metric has one value for each *round*, in which every worker runs one micro-batch. Here TRL
+computes it from a worker's own rows, and the values of each round are combined when a line is logged.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.patching import Overlay, temporarily_set_attributes
+from hf_decentral.trainer import trl_table as table
+
+_Values = dict[str, tuple[float, float]]  # each metric's value and weight
+_Round = tuple[int, str, int]  # the step, "train" or "eval", and the round's number
+
+
+class _Place(NamedTuple):
+    round: int
+    rank: int
+    keep: bool = True
+    labels: float | None = None
+
+
+class _LocalCall:
+    """Answers the collectives of one call with this worker's own tensors, and weights what the call logs."""
+
+    def __init__(self, trainer: Any, row: table.KnownTrainer, rank: int) -> None:
+        self._trainer, self._row, self._rank = trainer, row, rank
+        self.logged = defaultdict[str, list[float]](list)
+        self._gathered: list[Tensor] = []
+        self._weights: dict[str, float | None] = {}
+        self._is_cut = False
+
+    def answer(self, collective: str, tensor: Tensor, **options: object) -> Any:
+        """Stand in for the Accelerator's method of that name."""
+        self._weigh_new_metrics()
+        accelerator, position = self._trainer.accelerator, len(self._gathered)
+        self._gathered.append(tensor)
+        # Accelerate cuts a loader's last round to its real rows, even if each rank gave a single number.
+        state = accelerator.gradient_state
+        is_beyond_end = state.end_of_dataloader and 0 < state.remainder <= self._rank
+        self._is_cut = collective == "gather_for_metrics" and is_beyond_end
+        if self._row.feeds_gradient(self._trainer, position, tensor):
+            return getattr(accelerator, collective)(tensor, **options)
+        return torch.atleast_1d(tensor)
+
+    def collect_values(self) -> _Values:
+        """Return what the call has logged, in the digits of a float32."""
+        self._weigh_new_metrics()
+        return {
+            name: (float(f"{self.logged[name][-1]:.9g}"), weight)
+            for name, weight in self._weights.items()
+            if weight is not None
+        }
+
+    def _weigh_new_metrics(self) -> None:
+        for name, values in self.logged.items():
+            if values and name not in self._weights:
+                weigh = self._row.weights.get(name, lambda gathered: gathered[-1].numel() if gathered else 1)
+                self._weights[name] = None if self._is_cut else torch.as_tensor(weigh(self._gathered)).item()
+
+
+class DeferredMetrics:
+    """Patches one of TRL's trainers to keep each pass's metrics on its worker until they are exchanged."""
+
+    def __init__(self, trainer: Any, row: table.KnownTrainer) -> None:
+        self._trainer, self.row = trainer, row
+        self._gather: Gather = trainer._make_desync_detecting_gather("the metrics of TRL")
+        self._passes: list[tuple[_Round, _Values]] = []
+        self._place: _Place | None = None
+        self._rounds = itertools.count()  # of the passes that all workers run alike
+        for name in row.methods:
+            if hasattr(trainer, name) and name not in vars(trainer):
+                setattr(trainer, name, partial(self._call, name))
+
+    @cached_property
+    def is_tested(self) -> bool:
+        """Whether the table describes the TRL of all workers. Collective the first time."""
+        return all(self._gather(table.is_version_tested()))
+
+    @property
+    def is_local_in_evaluation(self) -> bool:
+        """Whether ``prediction_step`` needs no other worker. Collective the first time."""
+        return (
+            self.is_tested
+            and self.is_unchanged("prediction_step")
+            and not self.row.needs_peers(self._trainer)
+            and self._trainer.compute_loss_func is None
+        )
+
+    def is_unchanged(self, *names: str) -> bool:
+        """Return whether the loss and these methods are TRL's; an override may read a pass's metrics."""
+        return getattr(self._trainer, "_tp_size", 1) == 1 and all(
+            is_method_defined_in(self._trainer, name, (self.row.module, "trl.extras.profiling"))
+            for name in ("compute_loss", *self.row.methods, *names)
+        )
+
+    @contextmanager
+    def attribute_to(self, round: int, rank: int, keep: bool, labels: float | None = None) -> Iterator[None]:
+        """Count the pass inside the context as part of the micro-batch that DDP gives this rank and round.
+
+        Args:
+            keep: False for a pass whose rows are counted elsewhere.
+            labels: those of a balanced training pass; they weight the metrics of an untested SFTTrainer.
+        """
+        with temporarily_set_attributes(self, _place=_Place(round, rank, keep, labels)):
+            yield
+
+    def forget_step(self) -> None:
+        """Drop the passes of the current step, which begins again."""
+        while self._passes and self._passes[-1][0][:2] == (self._trainer.state.global_step, "train"):
+            self._passes.pop()
+
+    def flush(self) -> None:
+        """Hand all workers' metrics since the last exchange to the trainer. Collective."""
+        if self._passes:
+            self.exchange_with(self._gather, None)
+
+    def exchange_with(self, gather: Gather, value: object) -> list[Any]:
+        """Return ``gather(value)``, and flush in the same message."""
+        # Compressed, a step's metrics fit the first packet of a gather.
+        gathered = gather((value, zlib.compress(json.dumps(self._passes).encode())))
+        self._passes, rounds = [], defaultdict[_Round, list[_Values]](list)
+        for _, packed in gathered:
+            for (step, mode, number), values in json.loads(zlib.decompress(packed)):
+                rounds[step, mode, number].append(values)
+        for key in sorted(rounds):
+            self._log_round(self._trainer._metrics[key[1]], rounds[key])
+        return [other for other, _ in gathered]
+
+    def _call(self, name: str, /, *args: object, **kwargs: object) -> object:
+        """Run TRL's method. The code that it calls, such as the user's, keeps the real Accelerator."""
+        trainer, method = self._trainer, getattr(type(self._trainer), name)
+        mode = "train" if trainer.model.training else "eval"
+        place = self._place or _Place(next(self._rounds), trainer.accelerator.process_index)
+        if (row := self._choose_row(name, mode, place)) is None:
+            self.flush()
+            return method(trainer, *args, **kwargs)
+        call = _LocalCall(trainer, row, place.rank)
+        collectives = (
+            ("gather_for_metrics", "gather", "reduce") if self.is_tested else ("gather_for_metrics",)
+        )
+        alone = Overlay(
+            trainer,
+            accelerator=Overlay(trainer.accelerator, **{c: partial(call.answer, c) for c in collectives}),
+            state=Overlay(trainer.state, num_input_tokens_seen=0),
+            _metrics={mode: call.logged},
+            _total_train_tokens=0,
+        )
+        result = method(alone, *args, **kwargs)
+        key = trainer.state.global_step, mode, place.round
+        self._passes.append((key, call.collect_values() if place.keep else {}))
+        if name == "_generate" and mode == "train":
+            self.flush()  # GRPO counts tokens in the Trainer's state, which rewards and checkpoints read
+        return result
+
+    def _choose_row(self, name: str, mode: str, place: _Place) -> table.KnownTrainer | None:
+        """Return the row that holds for a call, or None if it must gather for itself."""
+        step = "training_step" if mode == "train" else "prediction_step"
+        callers = () if self._place else (step, "_generate_and_score_completions")
+        if not self.is_unchanged(*callers):
+            return None
+        if self.is_tested:  # a rollout_func is handed the trainer, and may gather with it
+            return None if name == "_generate" and self._trainer.rollout_func else self.row
+        if self.row is table.SFT and (labels := place.labels) is not None:
+            return self.row._replace(weights=dict.fromkeys(self.row.weights, lambda _: labels))
+        return None
+
+    def _log_round(self, logged: dict[str, list[float]], passes: list[_Values]) -> None:
+        parts = defaultdict[str, list[tuple[float, float]]](list)
+        for values in passes:
+            for name, part in values.items():
+                parts[name].append(part)
+        combined = {name: _combine(name, found) for name, found in parts.items()}
+        for name, (first, second) in self.row.differences.items():
+            if first in combined and second in combined:
+                combined[name] = combined[first] - combined[second]
+        for name, value in combined.items():
+            if name == table.TOKENS:
+                logged[name] = [self._add_tokens(int(value))]
+            else:
+                logged[name].append(value)
+
+    def _add_tokens(self, count: int) -> int:
+        if self.row is table.GRPO:
+            self._trainer.state.num_input_tokens_seen += count
+            return int(self._trainer.state.num_input_tokens_seen)
+        self._trainer._total_train_tokens += count
+        return int(self._trainer._total_train_tokens)
+
+
+def _combine(name: str, parts: list[tuple[float, float]]) -> float:
+    """Return a round's value of a metric from its passes' values and weights."""
+    if name == table.TOKENS:
+        return sum(value for value, _ in parts)
+    if not (counted := [part for part in parts if part[1]]):
+        return parts[0][0]  # what TRL logs for no rows
+    values, weights = zip(*counted, strict=True)
+    if name in table.MINIMA | table.MAXIMA:
+        return float(np.min(values) if name in table.MINIMA else np.max(values))
+    return float(np.average(values, weights=weights))

@@ -1,0 +1,136 @@
+"""Adapt one instance of a TRL trainer to a slow link and to separate disks. Loaded on demand."""
+
+from __future__ import annotations
+
+import math
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from hf_decentral import network
+from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
+from hf_decentral.log import format_with_unit, warn_once
+from hf_decentral.patching import Overlay, temporarily_set_attributes
+from hf_decentral.trainer import trl_table
+from hf_decentral.trainer.trl_metrics import DeferredMetrics
+
+_Method = Callable[..., Any]
+_PRECOMPUTE, _SCORE = "_precompute_ref_logps", "_generate_and_score_completions"
+
+
+def patch_before_init(trainer: Any) -> None:
+    """Patch what TRL's constructors call."""
+    if hasattr(trainer, _PRECOMPUTE) and is_method_defined_in(trainer, _PRECOMPUTE, ("trl.",)):
+        setattr(trainer, _PRECOMPUTE, partial(_precompute_on_each_disk, trainer))
+
+
+def patch_after_init(trainer: Any) -> DeferredMetrics | None:
+    """Defer the metrics of a known trainer that has other workers. TRL's constructor may not have ended."""
+    _warn_of_remote_vllm_server(trainer)
+    row = trl_table.find_known_trainer(trainer)
+    if row is None or (trainer.plugin.processes == 1 and trainer.plugin.elastic is None):
+        return None
+    metrics = DeferredMetrics(trainer, row)
+
+    def log_save_evaluate(original: _Method, *args: object, **kwargs: object) -> None:
+        if trainer.control.should_log and trainer._is_plain_ddp:  # otherwise they travel with the loss
+            metrics.flush()
+        original(*args, **kwargs)
+
+    def evaluate(original: _Method, *args: object, **kwargs: object) -> object:
+        output = original(*args, **kwargs)
+        metrics.flush()
+        return output
+
+    def finalize(original: _Method, *args: object, **kwargs: object) -> object:
+        metrics.flush()
+        return original(*args, **kwargs)
+
+    trainer._maybe_log_save_evaluate = partial(log_save_evaluate, trainer._maybe_log_save_evaluate)
+    trainer.evaluation_loop = partial(evaluate, trainer.evaluation_loop)
+    trainer._finalize_training = partial(finalize, trainer._finalize_training)
+    if row is trl_table.GRPO:
+        setattr(trainer, _SCORE, partial(_score_with_one_gather_of_texts, trainer, metrics))
+    return metrics
+
+
+def _score_with_one_gather_of_texts(trainer: Any, metrics: DeferredMetrics, *args: Any, **kwargs: Any) -> Any:
+    """Generate and score GRPO's completions, and answer the four gathers for its tables from one message."""
+    score, module = getattr(type(trainer), _SCORE), sys.modules[metrics.row.module]
+    if not (metrics.is_unchanged(_SCORE) and metrics.is_tested):
+        return score(trainer, *args, **kwargs)
+
+    def calculate_rewards(inputs: object, prompts: object, completions: object, ids: object) -> object:
+        rewards, gather = trainer._calculate_rewards(inputs, prompts, completions, ids), module.gather_object
+        texts = map(module.redact_secrets, (prompts, completions))
+        gathered = gather([(*texts, list(trainer._pending_extra_logs), list(trainer._pending_metrics))])
+        *first, columns, names = ([x for own in part for x in own] for part in zip(*gathered, strict=True))
+        answers = iter([*first, columns, *[None] * len(set(columns)), names])
+
+        def answer(value: object) -> object:  # a reward function's own columns, and images, are still sent
+            return gather(value) if (known := next(answers, None)) is None else known
+
+        stack.enter_context(temporarily_set_attributes(module, gather_object=answer))
+        return rewards
+
+    with ExitStack() as stack:
+        return score(Overlay(trainer, _calculate_rewards=calculate_rewards), *args, **kwargs)
+
+
+def _precompute_on_each_disk(trainer: Any, dataset: Any, *args: object, **kwargs: object) -> object:
+    """Compute the reference model's log-probabilities, which TRL would cache on rank 0's disk alone."""
+    from datasets.fingerprint import generate_random_fingerprint, get_temporary_cache_files_directory
+
+    gather, rank = trainer.plugin.handler.gather, trainer.accelerator.process_index
+    accelerator = Overlay(trainer.accelerator, is_main_process=rank == 0)
+
+    def choose_file(fingerprint: str) -> str:
+        path = Path(type(dataset)._get_cache_file_path(dataset, fingerprint))
+        if not all(gather(path.exists())):
+            if path.exists():  # this worker would skip the passes, and the others wait for its rows
+                path = Path(get_temporary_cache_files_directory(), f"{generate_random_fingerprint()}.arrow")
+            accelerator.is_main_process = rank in elect_one_writer_per_disk(
+                path.parent, rank, gather, path.name
+            )
+        return str(path)
+
+    with temporarily_set_attributes(dataset, _get_cache_file_path=choose_file):
+        precompute = getattr(type(trainer), _PRECOMPUTE)
+        return precompute(Overlay(trainer, accelerator=accelerator), dataset, *args, **kwargs)
+
+
+def _warn_of_remote_vllm_server(trainer: Any) -> None:
+    args = trainer.args
+    if (
+        args.process_index
+        or not getattr(args, "use_vllm", False)
+        or getattr(args, "vllm_mode", "") != "server"
+    ):
+        return
+    url = getattr(args, "vllm_server_base_url", None) or ""
+    host = urlsplit(url).hostname or getattr(args, "vllm_server_host", "localhost")
+    if _is_this_machine(host):
+        return
+    # TRL merges the adapters into the weights, and dequantizes those of 4 bits.
+    weights = [
+        getattr(p, "quant_state", p) for name, p in trainer.model.named_parameters() if "lora_" not in name
+    ]
+    size = sum(math.prod(weight.shape) * weight.dtype.itemsize for weight in weights if weight is not None)
+    warn_once(
+        f"The vLLM server at {host} is on another machine. TRL sends it the whole model, "
+        f"{format_with_unit(size, 'B')}, in every step that generates, also under LoRA. If that link is "
+        "slow, give vllm_mode='colocate', or start the server on this machine."
+    )
+
+
+def _is_this_machine(host: str) -> bool:
+    with suppress(OSError):  # TRL reports a server that it cannot reach
+        own = network.get_local_address_for_host(host)
+        return network.is_loopback(own) or own in {found[4][0] for found in socket.getaddrinfo(host, None)}
+    return False
