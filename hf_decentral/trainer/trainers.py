@@ -41,6 +41,14 @@ _ON_CONSENSUS = {
     "predict": "evaluate() or predict()",
     "save_model": "save_model()",
 }
+# The methods that the report counts apart from the passes.
+_TIMED_PARTS = {
+    "_maybe_log_save_evaluate": "logging",
+    "evaluate": "evaluation",
+    "predict": "evaluation",
+    "_save_checkpoint": "checkpoints",
+    "save_model": "checkpoints",
+}
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
@@ -106,6 +114,11 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             save = partial(self._save_atomically, save)
         self._save_checkpoint = save  # type: ignore[method-assign]
         self._deferred_metrics = trl_patches.patch_after_init(self) if is_trl else None
+        self._patch_for_balance_and_lost_hosts()
+        for name, part in _TIMED_PARTS.items():
+            setattr(self, name, self._time_part(part)(getattr(self, name)))
+
+    def _patch_for_balance_and_lost_hosts(self) -> None:
         if self.plugin.settings.balance != EQUAL:
             from hf_decentral.trainer.balance import BalancedTrainerPatches
 
@@ -114,6 +127,11 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 
             ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic)
+
+    @contextmanager
+    def _time_part(self, part: str) -> Iterator[None]:
+        with self.plugin.report.time_part(part):  # a hyperparameter search has a plugin for each trial
+            yield
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Accelerator and attach the plugin to it."""
