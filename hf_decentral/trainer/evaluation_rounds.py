@@ -1,0 +1,241 @@
+"""Compute an evaluation's batches with few exchanges, and give each round's results to every worker."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from copy import copy
+from dataclasses import dataclass, replace
+from itertools import chain, islice
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate.utils import recursively_apply, send_to_device
+from torch import Tensor
+
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.patching import temporarily_set_attributes
+from hf_decentral.trainer.evaluation_plan import Costs, Delivery, Plan, make_plan
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.known_evaluation import keeps_labels
+from hf_decentral.transport.link_test import measure_link_bandwidth
+from hf_decentral.transport.processes import get_comm_device
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.workers.handshake import check_same_on_all_workers
+
+PADDING = -100
+_MAX_SECONDS = 20.0  # between exchanges, so that the progress bar moves
+_SMALL_BYTES, _ASSUMED_RATE = 2**16, 1e8  # results of this size are not worth a link test
+Result = tuple[Any, ...]
+"""A batch's loss, logits, labels and main input."""
+
+
+@dataclass
+class Batch:
+    """The batch of one rank in one round, with the number and the largest width of that round's labels."""
+
+    round: int
+    rank: int
+    inputs: Any
+    is_last: bool
+    is_copy: bool = False  # its own rank computes it too
+    items: float | None = None
+    width: int = 0
+    result: Result | None = None
+    others: Sequence[Batch] = ()  # those of this round that this worker has taken over
+
+    def copy_inputs_to(self, device: torch.device) -> Any:
+        """Return the inputs on a device; a BatchEncoding itself would move there, and stay."""
+        return send_to_device(copy(self.inputs), device)
+
+
+def list_leaves(value: Any) -> list[Any]:
+    """Return all but the Nones in nested tuples, lists and mappings."""
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, tuple | list):
+        return [leaf for item in value for leaf in list_leaves(item)]
+    return [] if value is None else [value]
+
+
+def _count_bytes(value: Any) -> int:
+    return 1 + sum(getattr(leaf, "nbytes", 8) for leaf in list_leaves(value))
+
+
+def _get_width(value: object) -> int:
+    return value.shape[1] if isinstance(value, Tensor) and value.ndim > 1 else 0
+
+
+def _widen(tensor: Tensor, own: int, widest: int) -> Tensor:
+    if not 0 < _get_width(tensor) == own < widest:
+        return tensor
+    return torch.nn.functional.pad(tensor, (0, 0) * (tensor.ndim - 2) + (0, widest - own), value=PADDING)
+
+
+class SharedRounds:
+    """The rounds of one evaluation.
+
+    Each worker reads only its own loader, and sends the inputs that another is to compute. So random
+    collators and streams yield the stock batches.
+
+    Attributes:
+        step: computes a batch's loss, logits and labels; set it before :meth:`compute_rounds`.
+        trl_metrics: the deferred metrics of a TRL trainer, if batches may move.
+    """
+
+    step: Callable[[Any], Result]
+    trl_metrics: Any = None
+
+    def __init__(self, trainer: PluginTrainer, loader: Any, gather: Gather, is_movable: bool) -> None:
+        self._trainer, self._loader, self._gather, self._is_movable = trainer, loader, gather, is_movable
+        self._rank, self._device = trainer.accelerator.process_index, trainer.args.device
+        self._preprocess, self._keeps_labels = trainer.preprocess_logits_for_metrics, keeps_labels(trainer)
+        self._has_ended, self._needs_labels, self._is_sendable = False, True, True
+        self.costs, self.has_recomputed = Costs(), False
+        self.count, self.ended_at = 0, 0.0
+
+    def read_batches(self, iterator: Iterator[Any]) -> Iterator[Batch]:
+        """Yield this worker's batches, and leave the loader active, since Accelerate asks it for the end."""
+        for index, inputs in enumerate(iterator):
+            self.count, self._has_ended = index + 1, self._loader.end_of_dataloader
+            yield Batch(index, self._rank, inputs, self._has_ended)
+            if self._has_ended:
+                break
+        self._has_ended = True
+
+    def compute_rounds(self, first: Batch, rest: Iterator[Batch]) -> Iterator[tuple[Batch, list[Result]]]:
+        """Yield each own batch with its round's results, or only its own if they are left to the Trainer."""
+        waiting = list(self._exchange_inputs([first], Plan(Delivery.TOGETHER, 1)))
+        self._needs_labels = first.items is not None or first.width > 0
+        random_state = self._get_random_state()
+        first.result = self._compute(first)  # for its time and size
+        self._is_sendable = all(isinstance(leaf, Tensor) for leaf in list_leaves(first.result))
+        self._is_movable &= random_state.equal(self._get_random_state())  # ViTMAE draws masks even now
+        self._is_movable &= all(isinstance(leaf, Tensor | int | str) for leaf in list_leaves(first.inputs))
+        while waiting or not self._has_ended:
+            plan = self._agree_on_plan()
+            batches, waiting = self._exchange_inputs(chain(waiting, islice(rest, plan.rounds)), plan), []
+            if plan.delivery is Delivery.TOGETHER:
+                yield from self._exchange_results(batches)
+                continue
+            self.has_recomputed |= plan.delivery is Delivery.RECOMPUTED
+            for batch in batches:
+                yield batch, self._compute_round(batch)
+        self.ended_at = time.perf_counter()
+
+    def _get_random_state(self) -> Tensor:
+        module = torch if self._device.type == "cpu" else torch.get_device_module(self._device)
+        return module.get_rng_state()
+
+    def _agree_on_plan(self) -> Plan:
+        handler = self._trainer.plugin.handler
+        own = self.costs, self._is_movable, self._is_sendable, handler.tally.link
+        costs, movable, sendable, links = zip(*self._gather(own), strict=True)
+        link, size = links[0], max(each.result_bytes // each.batches for each in costs)
+        if link is None and all(movable) and size > _SMALL_BYTES:  # before train()
+            link = handler.tally.link = measure_link_bandwidth(
+                lambda x: dist.all_reduce(x.div_(len(costs))), len(costs), size, get_comm_device(self._device)
+            )
+        rate = link.bits_per_second if link else _ASSUMED_RATE
+        plan = make_plan(costs, rate, all(movable), min(_MAX_SECONDS, handler.config.comm_timeout / 4))
+        if self._preprocess is not None:  # it may call a collective, so all workers call it equally often
+            plan = replace(plan, seconds=())
+        return plan if all(sendable) else Plan(Delivery.EACH_ROUND, plan.rounds)
+
+    def _gather_by_round(self, values: list[Any]) -> Iterator[tuple[Any, ...]]:
+        every = self._gather((values, self._has_ended))
+        left = [f"{'' if has_ended else 'more than '}{len(own)}" for own, has_ended in every]
+        check_same_on_all_workers("the number of batches left to evaluate", left)
+        return zip(*(own for own, _ in every), strict=True)
+
+    def _describe_labels(self, inputs: Any) -> tuple[float | None, int]:
+        """Return the number and the width of a batch's labels, where the rest of its round needs them."""
+        trainer, items = self._trainer, None
+        if not self._keeps_labels or not isinstance(inputs, Mapping):
+            return None, 0
+        if trainer.args.average_tokens_across_devices:
+            with temporarily_set_attributes(trainer.args, average_tokens_across_devices=False):
+                items = trainer._get_num_items_in_batch([inputs], torch.device("cpu"))
+        width = _get_width(inputs.get("labels")) if self._preprocess else 0
+        return items.item() if isinstance(items, Tensor) else items, width
+
+    def _exchange_inputs(self, batches: Iterable[Batch], plan: Plan) -> Iterator[Batch]:
+        """Yield the batches with what they need of other workers; one given away has an empty result."""
+        to_all = plan.delivery is Delivery.RECOMPUTED
+        if not (to_all or plan.seconds or self._needs_labels):
+            yield from batches  # without reading ahead, loading overlaps with computing
+            return
+        ahead = [_offload_inputs(batch) for batch in batches]
+        takers = plan.reassign_batches([batch.round for batch in ahead if batch.result is None])
+        own = [
+            (*self._describe_labels(b.inputs), b.inputs if to_all or (b.round, b.rank) in takers else None)
+            for b in ahead
+        ]
+        for batch, parts in zip(ahead, self._gather_by_round(own), strict=True):
+            items, widths, inputs = zip(*parts, strict=True)
+            batch.items, batch.width = None if None in items else sum(items), max(widths)
+            batch.others = [
+                replace(batch, rank=k, inputs=given, result=None, is_copy=to_all)
+                for k, given in enumerate(inputs)
+                if k != self._rank and (to_all or takers.get((batch.round, k)) == self._rank)
+            ]
+            if (batch.round, batch.rank) in takers:
+                batch.result = ()
+            yield batch
+
+    def _exchange_results(self, batches: Iterable[Batch]) -> Iterator[tuple[Batch, list[Result]]]:
+        done, own = [], []
+        for batch in batches:
+            results = {b.rank: send_to_device(self._compute(b), "cpu") for b in (batch, *batch.others)}
+            own.append({rank: result for rank, result in results.items() if result})
+            done.append(_offload_inputs(batch))
+        for batch, parts in zip(done, self._gather_by_round(own), strict=True):
+            by_rank = {rank: result for part in parts for rank, result in part.items()}
+            yield batch, [by_rank[rank] for rank in range(len(parts))]
+
+    def _compute_round(self, batch: Batch) -> list[Result]:
+        args, batches = self._trainer.args, sorted((batch, *batch.others), key=lambda b: b.rank)
+        # Otherwise the Trainer keeps all results on the device anyway.
+        offloads = batch.others and (args.batch_eval_metrics or args.eval_accumulation_steps)
+        return [send_to_device(self._compute(b), "cpu") if offloads else self._compute(b) for b in batches]
+
+    def _compute(self, batch: Batch) -> Result:
+        """Return a batch's result as its rank would compute it in the stock loop."""
+        if batch.result is not None:
+            result, batch.result = batch.result, None
+            return result
+        trainer, began = self._trainer, time.perf_counter()
+        self._loader.end_of_dataloader = batch.is_last
+        inputs = batch.copy_inputs_to(self._device)
+        self.costs.input_bytes += _count_bytes(inputs)
+        with ExitStack() as stack:
+            if batch.items is not None:
+                items = torch.tensor(batch.items, device=self._device)
+                stack.enter_context(
+                    temporarily_set_attributes(trainer, _get_num_items_in_batch=lambda *_: items)
+                )
+            if self.trl_metrics is not None:
+                stack.enter_context(self.trl_metrics.attribute_to(batch.round, batch.rank, not batch.is_copy))
+            loss, logits, labels = self.step(inputs)
+        if logits is not None and self._preprocess is not None:
+            logits, labels = recursively_apply(_widen, (logits, labels), _get_width(labels), batch.width)
+            logits = self._preprocess(logits, labels)
+        result = loss, logits, labels, get_main_input(trainer, inputs)
+        self.costs.batches += 1
+        self.costs.seconds += read_clock_after_device_sync(self._device) - began
+        self.costs.result_bytes += _count_bytes(result)
+        return result
+
+
+def get_main_input(trainer: PluginTrainer, inputs: Any) -> Any:
+    """Return the input that ``compute_metrics`` has asked for, or None."""
+    if "inputs" not in trainer.args.include_for_metrics:
+        return None
+    return inputs[getattr(trainer.model, "main_input_name", "input_ids")]
+
+
+def _offload_inputs(batch: Batch) -> Batch:
+    batch.inputs = send_to_device(batch.inputs, "cpu")
+    return batch

@@ -1,0 +1,199 @@
+"""An evaluation between hosts gives the stock Trainer's results, without an exchange in each batch."""
+
+import weakref
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+import torch
+import transformers
+from accelerate.utils import operations
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import IterableDataset
+
+from hf_decentral import trainer as ours
+from hf_decentral.trainer import evaluation_rounds
+from hf_decentral.trainer.evaluation_plan import Costs, Delivery, make_plan
+from tests.processes import run_cases
+from tests.trainer.runs import VOCABULARY, Rows, model, settings
+
+WORKERS, ROWS, ROUNDS = 3, 27, 5  # the last round has a full, a half and a repeated batch
+SMALL, LARGE = Costs(1, 1.0, 100, 100), Costs(1, 1.0, 100, 10**8)
+# What the planner is told in place of measurements: costs, the link's rate, and seconds between exchanges.
+CONDITIONS = {
+    "long": ([SMALL] * 3, 1e8, 1),
+    "slow host": ([SMALL, replace(SMALL, seconds=20.0), SMALL], 1e8, 999),
+    "slow link": ([LARGE] * 3, 1e8, 99),
+    "fast link": ([LARGE] * 3, 1e11, 99),
+}
+MOVING = ("slow host", "slow link")
+
+
+def list_rows(count=ROWS):
+    return [{"input_ids": labels[labels >= 0]} for labels in Rows(count).labels]
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return ({"input_ids": ids} for ids in Rows(ROWS).ids)
+
+
+def collate(rows):
+    labels = pad_sequence([row["input_ids"] for row in rows], batch_first=True, padding_value=-100)
+    return transformers.BatchEncoding({"input_ids": labels.clamp(min=0), "labels": labels})
+
+
+def collate_at_random(rows):
+    batch = collate(rows)
+    return {**batch, "input_ids": torch.randint_like(batch["input_ids"], VOCABULARY)}
+
+
+class GathersInLoss:
+    def compute_loss(self, *args, **kwargs):
+        loss, outputs = super().compute_loss(*args, **kwargs)
+        return self.accelerator.gather_for_metrics(loss.repeat(2)).mean(), outputs
+
+
+MOVABLE = {
+    "logits": {"args": {"include_for_metrics": ["inputs", "loss"]}},
+    "loss": {"args": {"prediction_loss_only": True}},
+    "argmax": {"preprocess": lambda logits, _: (logits.argmax(-1), {"mean": logits.mean(1)})},
+    "by batch": {"args": {"batch_eval_metrics": True, "include_for_metrics": ["loss"]}},
+    "offloaded": {"args": {"eval_accumulation_steps": 2, "eval_do_concat_batches": False}},
+    "random collator": {"collate": collate_at_random},
+    "generation": {"generate": {"max_length": 4}},
+}
+PINNED = {
+    "sampling": {"generate": {"max_length": 4, "do_sample": True}},
+    "collective": {"bases": (GathersInLoss,)},
+    "other weights": {"noise": 0.1},
+}
+CASES = MOVABLE | PINNED | {
+    "stream": {"data": Stream},
+    "one row": {"data": lambda: list_rows(1)},
+    "drop last": {"args": {"dataloader_drop_last": True}},
+    "plain DDP": {"averaging": "plain"},
+}  # fmt: skip
+
+
+def _make_trainer(rank, folder, case, package, prefix="", **more):
+    net, args = model(), settings(folder, per_device_eval_batch_size=2, **case.get("args", {}), **more)
+    if "generate" in case:
+        sizes = {"d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "num_heads": 1}
+        config = transformers.T5Config(vocab_size=VOCABULARY, decoder_start_token_id=0, **sizes)
+        net, prefix = transformers.T5ForConditionalGeneration(config), f"{prefix}Seq2Seq"
+        args["predict_with_generate"] = True
+    net.lm_head.weight.data[0] += rank * case.get("noise", 0)
+    kind = type("Trainer", (*case.get("bases", ()), getattr(package, f"{prefix}Trainer")), {})
+    args = getattr(package, f"{prefix}TrainingArguments")(**args)
+    return kind(net, args, case.get("collate", collate), preprocess_logits_for_metrics=case.get("preprocess"))
+
+
+def _predict(rank, trainer, case):
+    seen = []
+
+    def compute_metrics(prediction, compute_result=True):
+        seen.append((tuple(prediction), compute_result))
+        return {"calls": len(seen)}
+
+    trainer.compute_metrics = compute_metrics
+    torch.manual_seed(rank)
+    output = trainer.predict(case.get("data", list_rows)(), **case.get("generate", {}))
+    assert not trainer.accelerator.gradient_state.in_dataloader
+    return [*output[:2], output.metrics["test_loss"], output.metrics.get("test_calls"), seen, torch.rand(1)]
+
+
+def _observe(rank, trainer, case, condition):
+    (costs, rate, seconds), handler, made, alive = CONDITIONS[condition], trainer.plugin.handler, [], []
+    compute, exchanges = evaluation_rounds.SharedRounds._compute, []
+
+    def count_exchanges(gather):  # a mock would keep the logits alive
+        return lambda value: exchanges.append(gather) or gather(value)
+
+    def count_batches(rounds, batch):
+        is_new, result = batch.result is None, compute(rounds, batch)
+        if is_new:
+            made.append(weakref.ref(evaluation_rounds.list_leaves(result[:2])[-1]))
+            alive.append(sum(logits() is not None for logits in made))
+        return result
+
+    with (
+        patch.object(
+            evaluation_rounds, "make_plan", lambda *given: make_plan(costs, rate, given[2], seconds)
+        ),
+        patch.object(evaluation_rounds.SharedRounds, "_compute", count_batches),
+        patch.object(handler, "gather", count_exchanges(handler.gather)),
+        patch.object(operations, "_gpu_gather", count_exchanges(operations._gpu_gather)),
+    ):
+        result = _predict(rank, trainer, case)
+    return {"result": result, "batches": len(made), "alive": max(alive), "exchanges": len(exchanges)}
+
+
+def _compare(rank, folder, name):
+    case = CASES[name]
+    stock = _make_trainer(rank, folder, case, transformers)
+    with patch.object(stock, "evaluation_loop", _without_padding_rows(stock)):
+        found = {"stock": _predict(rank, stock, case)}
+    strategy = {"topology": "allreduce", "averaging": case.get("averaging", "int4"), "hosts": "1,1,1"}
+    trainer = _make_trainer(rank, folder, case, ours, "Decentralized", **strategy)
+    conditions = CONDITIONS if name in ("logits", "argmax", "by batch", "stream") else MOVING
+    found |= {condition: _observe(rank, trainer, case, condition) for condition in conditions}
+    return found | {"measured": {"result": _predict(rank, trainer, case)}}
+
+
+def _without_padding_rows(stock):
+    """The stock Seq2SeqTrainer would keep them."""
+    loop = stock.evaluation_loop
+
+    def run(*args, **kwargs):
+        stock.gather_function = stock.accelerator.gather_for_metrics
+        return loop(*args, **kwargs)
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory):
+    folder = str(tmp_path_factory.mktemp("run"))
+    return run_cases(WORKERS, _compare, {name: (folder, name) for name in CASES})
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", CASES)
+def test_predictions_metrics_and_random_state_are_stock(runs, name):
+    for worker in runs[name]:
+        for condition in worker.keys() - {"stock"}:
+            torch.testing.assert_close(worker[condition]["result"], worker["stock"], rtol=0, atol=0)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", MOVABLE)
+def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs, name):
+    expected = {"slow host": [7, 1, 7], "slow link": [WORKERS * ROUNDS] * 3}
+    if "preprocess" in CASES[name]:
+        expected["slow host"] = [ROUNDS] * 3
+    for condition, batches in expected.items():
+        assert [worker[condition]["batches"] for worker in runs[name]] == batches
+        # Two checks, the first round's labels, the plan, the inputs, and the results or metrics.
+        assert runs[name][0][condition]["exchanges"] <= 6
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", PINNED)
+def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
+    assert {worker[condition]["batches"] for worker in runs[name] for condition in MOVING} == {ROUNDS}
+
+
+@pytest.mark.processes
+def test_large_logits_are_kept_for_one_round(runs):
+    for worker in runs["by batch"]:
+        assert (worker["slow link"]["alive"], worker["fast link"]["alive"]) == (WORKERS, 1)
+
+
+def test_a_worker_with_long_rows_does_not_count_as_slow():
+    plan = make_plan([SMALL, Costs(1, 4.0, 400, 100)], 1e8, True, 20)
+    assert (plan.delivery, plan.rounds, plan.reassign_batches(range(5))) == (Delivery.TOGETHER, 5, {})
+
+
+def test_results_that_wait_for_an_exchange_are_bounded():
+    assert make_plan([Costs(1, 0.01, 100, 2**20)] * 2, 1e10, True, 20).rounds == 8
