@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Work, _create_work_from_future  # type: ignore[attr-defined]
 from torch._compile import _disable_dynamo
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
@@ -24,7 +23,7 @@ from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import CollectivePipeline, Steps, UncountedRequest
 from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.transport.mailbox import Mailbox, find_gloo_backend
-from hf_decentral.transport.staged import ProcessGroup
+from hf_decentral.transport.staged import ProcessGroup, make_completed_work
 from hf_decentral.workers.ddp import comm_hook
 
 _SMALL_BYTES = 1 << 16  # up to which latency matters more than a copy for each worker
@@ -69,7 +68,7 @@ class UsedParametersGroup(ProcessGroup):  # type: ignore[misc]
             self._pipeline.submit(_leave_uncounted(collectives), used)
         self._run_postponed()
         tensors[0].copy_(used > 0)
-        return _make_completed_work()
+        return make_completed_work()
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Any:
         """Broadcast on the real group."""
@@ -81,13 +80,6 @@ def _leave_uncounted(collectives: Steps) -> Steps:
         request = next(collectives)
         while True:
             request = collectives.send((yield UncountedRequest(*request)))
-
-
-def _make_completed_work() -> Work:
-    done: torch.futures.Future[None] = torch.futures.Future()
-    done.set_result(None)
-    work: Work = _create_work_from_future(done)
-    return work
 
 
 def broadcast_buffers_early(model: DistributedDataParallel) -> None:

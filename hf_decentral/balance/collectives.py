@@ -6,19 +6,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
 from typing import ClassVar, NoReturn
 
 import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import ParameterError, PeerLost
+from hf_decentral.transport.interception import observers, wrap_process_group_methods
 
-# The functions of torch.distributed end in these methods, under whichever name a script has imported them.
-_METHOD_PREFIXES = (
-    "allgather", "all_gather", "allreduce", "alltoall", "all_to_all", "barrier", "broadcast", "gather",
-    "monitored_barrier", "recv", "reduce", "scatter", "send",
-)  # fmt: skip
 _ARRIVALS_KEY = "hf_decentral/interrupted_passes"
 _REFUSED_KEY = "hf_decentral/refused_collective"
 _MIN_WAIT_SECONDS, _WAIT_STEPS, _POLL_SECONDS = 10.0, 5, 0.02
@@ -35,7 +30,7 @@ class CollectiveWatch:
 
     def __init__(self, on_call: Callable[[str], None]) -> None:
         self._on_call, self._thread = on_call, threading.get_ident()
-        _wrap_process_group_methods()
+        wrap_process_group_methods()
 
     def start(self) -> None:
         """Begin or resume watching."""
@@ -64,18 +59,7 @@ class CollectiveWatch:
             watch._on_call(name)
 
 
-@cache
-def _wrap_process_group_methods() -> None:
-    def wrap(name: str, method: Callable[..., object]) -> Callable[..., object]:
-        def call(group: dist.ProcessGroup, /, *args: object, **kwargs: object) -> object:
-            CollectiveWatch.notify(name, group)
-            return method(group, *args, **kwargs)
-
-        return call
-
-    for name in dir(dist.ProcessGroup):
-        if name.lstrip("_").startswith(_METHOD_PREFIXES) and not name.startswith("__"):
-            setattr(dist.ProcessGroup, name, wrap(name, getattr(dist.ProcessGroup, name)))
+observers.append(CollectiveWatch.notify)
 
 
 def wait_until_all_interrupted(step_seconds: float) -> bool:

@@ -205,7 +205,8 @@ class TransferTimer:
 
     def all_reduce(self, size: int) -> bool:
         """Sum ``size`` bytes of float32 over all workers."""
-        dist.all_reduce(self._outbox[: size - size % 4].view(torch.float32))
+        # Asynchronous, so that small sizes take the way of gradients too.
+        dist.all_reduce(self._outbox[: size - size % 4].view(torch.float32), async_op=True).wait()
         return True
 
     def barrier(self) -> None:

@@ -33,6 +33,14 @@ _Start = Callable[[Tensors, Tensors], Finish]
 """Starts an operation, given the CPU copies of its inputs and outputs."""
 
 
+def make_completed_work() -> Work:
+    """Return the handle of an operation that has succeeded."""
+    done: torch.futures.Future[None] = torch.futures.Future()
+    done.set_result(None)
+    work: Work = torch._C._distributed_c10d._create_work_from_future(done)  # type: ignore[attr-defined]
+    return work
+
+
 class StagedGroup(ProcessGroup):  # type: ignore[misc]
     """A process group for CPU and CUDA tensors. Its methods are those that torch.distributed and DDP call.
 
@@ -55,11 +63,15 @@ class StagedGroup(ProcessGroup):  # type: ignore[misc]
             weakref.finalize(self, thread.close)  # also at exit, which a thread inside torch would abort
         self._works: list[weakref.ref[StagedWork]] = []
 
+    def list_running_works(self) -> list[StagedWork]:
+        """Return the handles of the collectives that have not ended."""
+        return [work for ref in self._works if (work := ref()) and not work.is_completed()]
+
     def _submit(
         self, start: _Start, inputs: Tensors, outputs: Tensors | None = None, in_order: bool = True
     ) -> Work:
         """Queue an operation; without ``outputs`` it is in place."""
-        running = [work for ref in self._works if (work := ref()) and not work.is_completed()]
+        running = self.list_running_works()
         for earlier in running:  # NCCL's stream lets a call read the result of the one before
             if any(map(earlier.writes_to, inputs)):
                 earlier.wait()

@@ -1,5 +1,9 @@
 """Check a script's own collectives on the default group, against values that each rank can compute."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
 import torch
 import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
@@ -8,6 +12,22 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from hf_decentral import QuantizedAllReduce
+from hf_decentral.balance.collectives import CollectiveWatch
+from hf_decentral.transport.frames import FrameExchange
+from hf_decentral.transport.small_collectives import shorten_small_collectives
+
+
+@contextmanager
+def record_shortened_calls() -> Iterator[list[bool]]:
+    """Yield a list that says of each collective whether it took one message, rather than torch's way."""
+    calls, exchange = [], FrameExchange.exchange
+
+    def record(*args):
+        calls.append((received := exchange(*args)) is not None)
+        return received
+
+    with patch.object(FrameExchange, "exchange", record):
+        yield calls
 
 
 def make_inputs(device: torch.device) -> tuple[int, int, torch.Tensor]:
@@ -63,6 +83,22 @@ def check_transfers(device: torch.device) -> None:
     dist.all_gather_object(values := [None] * size, "x" * rank)
     dist.broadcast_object_list(last := [rank], size - 1)
     assert (values, last) == (["x" * k for k in range(size)], [size - 1])
+
+
+def check_small_collectives(device: torch.device) -> None:
+    """Repeat the checks as after the start of a training, when balancing must see the collectives too."""
+    shorten_small_collectives()
+    with record_shortened_calls() as calls:
+        check_reductions(device)
+        check_transfers(device)
+    assert all(calls[:5] + calls[-2:]), calls
+    seen = []
+    watch = CollectiveWatch(seen.append)
+    watch.start()
+    dist._broadcast_coalesced(dist.group.WORLD, [torch.ones(1, device=device)], 100, 0)  # DDP's own
+    dist.all_reduce(torch.ones(1, device=device))
+    watch.stop()
+    assert seen == ["allreduce"], seen
 
 
 def check_ddp(device: torch.device) -> DistributedDataParallel:

@@ -56,6 +56,7 @@ def communicate() -> None:
     assert (world.device, dist.get_backend()) == (GPU, "nccl")
     collectives.check_reductions(GPU)
     collectives.check_transfers(GPU)
+    collectives.check_small_collectives(GPU)
     stock = collectives.check_ddp(GPU)
     check_traffic()
     check_overlap()
