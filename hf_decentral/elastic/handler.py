@@ -138,7 +138,7 @@ class ElasticHandler(SyncHandler):
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
-        with state.forbid_saving_if_load_fails():
+        with state.forbid_saving_if_load_fails(), self.tally.time_part("start"):
             step, self.started_run = self._run_on_first_process(
                 lambda: self._membership.join(step, saved_step)
             )
