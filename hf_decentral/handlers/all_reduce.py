@@ -59,6 +59,7 @@ class AllReduceHandler(SyncHandler):
         super().__init__(config)
         self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
         self._gradient_bytes = 0
+        self._found_hosts: Hosts = None
         self._counters: list[RemovableHandle] = []
         self._has_ddp = self._times_ddp = self._warned_of_local_steps = False
         self.on_forward: Callable[[], None] = lambda: None
@@ -76,8 +77,9 @@ class AllReduceHandler(SyncHandler):
         As a side effect it always opens the handler's own process groups, so that later small collectives
         have a timeout and use no GPU.
         """
-        found = find_host_of_each_worker(self.transport) if self.config.workers > 1 else None
-        return self.config.hosts or found
+        if self.config.workers > 1 and (self._transport is None or self._found_hosts is None):
+            self._found_hosts = find_host_of_each_worker(self.transport)
+        return self.config.hosts or self._found_hosts
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
         """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or

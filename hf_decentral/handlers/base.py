@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -328,7 +329,11 @@ class SyncHandler:
         )
         params = {str(index): p for index, p in enumerate(trained)}
         shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
-        every = self.gather((shard, replicas.compute_param_fingerprints(params.values())))
+        fingerprints = replicas.compute_param_fingerprints(params.values())
+        digests = self.gather((shard, zlib.crc32(fingerprints.numpy().tobytes())))
+        if len(set(digests)) == len(dict(digests)):  # one for each shard: the usual case, in one message
+            return []
+        every = self.gather((shard, fingerprints))
         first = dict(reversed(every))
         found = [
             k
