@@ -58,7 +58,10 @@ def _quantize(tiles: Tensor, scales: Tensor, packed: bool) -> Tensor:
     integers = torch.div(tiles, step, out=step).round_()
     # Packed, a byte holds an element of the tile's upper half and one of its lower half.
     half = height // 2
-    words = integers[:, :half].add(integers[:, half:], alpha=16) if packed else integers.clone()
+    if packed:
+        words = integers[:, :half].add(integers[:, half:], alpha=16)
+    else:
+        words = integers.clone() if torch.compiler.is_compiling() else integers.to(torch.int8)
     tiles.addcmul_(integers.mul_(columns), rows, value=-1)
     return words
 
@@ -68,8 +71,8 @@ def _dequantize(messages: Sequence[tuple[Tensor, Tensor]], packed: bool) -> Tens
     and column scales; ``packed`` means two 4-bit integers per value.
     """
     total, *others = (_dequantize_halves(*message, packed) for message in messages)
-    for halves in others:
-        total = [x.add_(y) for x, y in zip(total, halves, strict=True)]
+    while others:  # each is freed before the halves are joined
+        total = [x.add_(y) for x, y in zip(total, others.pop(0), strict=True)]
     return torch.cat(total, 1) if packed else total[0]
 
 
@@ -78,7 +81,9 @@ def _dequantize_halves(integers: Tensor, scales: Tensor, packed: bool) -> list[T
     _, half, width = integers.shape
     rows, columns = scales[:, :-width, None], scales[:, None, -width:]
     if not packed:
-        return [integers.mul(columns).mul_(rows)]
+        # The integers are a copy. Compiled code needs no temporary, and would have to write them back.
+        scaled = integers.mul(columns) if torch.compiler.is_compiling() else integers.mul_(columns)
+        return [scaled.mul_(rows)]
     high = integers.mul(1 / 16).round_()
     low = integers.sub(high, alpha=16)
     return [low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])]
