@@ -70,6 +70,10 @@ class Event:
         stream = stream or self.gpu.current
         self.clock, self.seconds = stream.clock.copy(), stream.seconds
 
+    def synchronize(self):
+        self.gpu.host_waits.append(_place())
+        self.gpu.main.follow(self)
+
     def query(self):
         return True
 

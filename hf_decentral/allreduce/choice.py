@@ -18,10 +18,11 @@ from torch import Tensor
 
 from hf_decentral.allreduce import step_model
 from hf_decentral.allreduce.reduction import QuantizedReducer
+from hf_decentral.allreduce.residuals import fits_host_memory
 from hf_decentral.codecs import formats
 from hf_decentral.launched import read_launch_info
 from hf_decentral.log import PREFIX, format_seconds, format_with_unit, print_status
-from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
+from hf_decentral.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import compute_ring_traffic_factor
@@ -30,7 +31,6 @@ TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or sav
 _WORTH_SUGGESTING = 0.1  # of a step
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by scripts/maintenance/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
-_COPIES_IN_FLIGHT = 4  # of a message, in the buffers of an exchange between two hosts
 
 
 class RunConditions(NamedTuple):
@@ -70,10 +70,10 @@ class FormatChooser:
         self._like = self.reducers[0].checksum
         self._shards = len(self.gather_shards(self._like))
 
-    def choose(self, averaging: str) -> str:
-        """Return the same format on all workers, and say why. Collective."""
+    def choose(self, averaging: str, timed: str) -> str:
+        """Return the same format on all workers after steps in ``timed``, and say why. Collective."""
         rate = self._find_largest([self.conditions.link_rate])[0] or self._measure_link_rate()
-        seconds = self._predict(averaging, formats.list_choices(averaging), rate)
+        seconds = self._predict(timed, formats.list_choices(averaging), rate)
         chosen = formats.choose_most_exact(averaging, seconds)
         times = ", ".join(f"{format_seconds(own)} in {name}" for name, own in seconds.items())
         line = (
@@ -81,20 +81,20 @@ class FormatChooser:
             f"the fastest: at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
         )
         if chosen == formats.AUTO_CHOICES[-1]:
-            smaller = self._predict(averaging, formats.AUTO_SUGGESTIONS, rate)
+            smaller = self._predict(timed, formats.AUTO_SUGGESTIONS, rate)
             line += _describe_savings(seconds[chosen], smaller)
         announce(line)
         return chosen
 
-    def _predict(self, averaging: str, names: Sequence[str], rate: float) -> dict[str, float]:
+    def _predict(self, timed: str, names: Sequence[str], rate: float) -> dict[str, float]:
         """Return the slowest worker's step time in each format that all workers can use."""
-        step = min(self.timer.steps, key=lambda timed: timed.seconds)
+        step = min(self.timer.steps, key=lambda own: own.seconds)
         # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
         balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
         scale = balanced / step.seconds if self.conditions.is_balanced else 1.0
         step = step.scaled(scale)
         per_byte = 8 * self._shards * compute_ring_traffic_factor(self.position.hosts) / rate
-        timed_work = scale * self._estimate_work(averaging)
+        timed_work = scale * self._estimate_work(timed)
         # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
         overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
 
@@ -106,7 +106,7 @@ class FormatChooser:
                 return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer)
             return step.seconds + work + transfer
 
-        own = [predict(name) if self._can_use(name, averaging) else math.inf for name in names]
+        own = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
         return {name: x for name, x in zip(names, self._find_largest(own), strict=True) if x < math.inf}
 
     def _estimate_work(self, name: str) -> float:
@@ -122,17 +122,17 @@ class FormatChooser:
         fmt, device = step_model.build_wire_format(name)[0], self._like.device
         if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
             return False  # bf16 is as exact as DDP for them, in half the bytes
-        if device.type != "cuda":
-            return not (fmt and fmt.needs_float64 and device.type == "mps")
-        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
-        spare = max(0, within_reach - torch.cuda.max_memory_allocated(device))
-        return self._estimate_peak_bytes(name) - self._estimate_peak_bytes(current) <= spare
+        if fmt and fmt.needs_float64 and device.type == "mps":
+            return False
+        return not fmt or formats.is_quantized(current) or self._has_memory_for_residuals()
 
-    def _estimate_peak_bytes(self, name: str) -> float:
-        """Return the memory for residuals and messages, if all gradients queue for the link at once."""
-        residuals = formats.is_quantized(name) * step_model.count_message_bytes(self.reducers, formats.PLAIN)
-        messages = _COPIES_IN_FLIGHT * step_model.count_message_bytes(self.reducers, name)
-        return (residuals + messages) / self.position.workers_per_host
+    def _has_memory_for_residuals(self) -> bool:
+        numel, device = sum(sum(own.sizes.values()) for own in self.reducers), self._like.device
+        if device.type != "cuda" or self.reducers[0].offloads:
+            return fits_host_memory(numel, self.position.workers_per_host)
+        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+        copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
+        return copies * numel * self._like.itemsize <= within_reach - torch.cuda.max_memory_allocated(device)
 
     def _measure_link_rate(self) -> float:
         def average_(values: Tensor) -> None:
@@ -150,17 +150,21 @@ class FormatChooser:
         return self._gather(numbers).amax(0).tolist()
 
     def _gather(self, numbers: Sequence[float]) -> Tensor:
-        row = self._like.new_tensor([numbers])
-        rows = row.new_empty(self.position.hosts * self.position.workers_per_host, len(numbers))
+        return self.gather_shards(gather_rows(self._like.new_tensor([numbers]), self.position, self.run))
 
-        def exchange() -> Steps:
-            received = yield CollectiveRequest(CollectiveKind.GATHER, row)
-            if self.position.workers_per_host > 1:
-                received = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, received)
-            rows.copy_(received)
 
-        self.run([exchange()])
-        return self.gather_shards(rows)
+def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[Steps]], None]) -> Tensor:
+    """Return every worker's ``row``, a tensor ``[1, columns]``. Collective."""
+    rows = row.new_empty(position.hosts * position.workers_per_host, row.shape[1])
+
+    def exchange() -> Steps:
+        received = yield UncountedRequest(CollectiveKind.GATHER, row)
+        if position.workers_per_host > 1:
+            received = yield UncountedRequest(CollectiveKind.GATHER_INSIDE, received)
+        rows.copy_(received)
+
+    run([exchange()])
+    return rows
 
 
 def _describe_savings(seconds: float, smaller: Mapping[str, float]) -> str:

@@ -118,13 +118,13 @@ class QuantizedAllReduce:
         return self._pipeline.waited_seconds
 
     def attach(self, model: nn.Module) -> None:
-        """Average a model's gradients with this All-Reduce from the next backward pass on.
+        """Average a model's gradients with this All-Reduce from the next backward pass on. Collective.
 
         Backward then raises :class:`PeerLost` if a worker does not answer.
 
         Args:
             model: a DistributedDataParallel, or a model that ``fully_shard`` has sharded inside each worker.
-                For the latter this call is collective, and broadcasts the first worker's weights as DDP does.
+                For the latter this call broadcasts the first worker's weights as DDP does.
 
         Raises:
             RuntimeError: the model already has a communication hook.
@@ -150,8 +150,9 @@ class QuantizedAllReduce:
         )
         # Offloaded shards are on the CPU, but their gradients are reduced on the mesh's device.
         device = next((p.device_mesh.device_type for p in names if is_dtensor(p)), None)
-        self._pipeline.init_nccl_communicators(torch.zeros(1, device=device))
+        self._pipeline.init_nccl_communicators(like := torch.zeros(1, device=device))
         self._numel = count_trainable_elements(model)
+        self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
             cast("FSDPModule", module).set_all_reduce_hook(partial(self._reduce_fsdp_gradients, name))
@@ -191,6 +192,7 @@ class QuantizedAllReduce:
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.init_nccl_communicators(like)
+        self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
         self._mean.plan({name: self._shapes[name] for name in reduced}, like.device, self._numel)
         broadcast_buffers_early(model)
         if model.find_unused_parameters:
@@ -210,7 +212,7 @@ class QuantizedAllReduce:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's quantization residuals (the rounding errors that are added to the next
-        gradients), as flat tensors by parameter name.
+        gradients), as flat tensors by parameter name. Those of a GPU are usually on the CPU.
 
         Each process has its own: a checkpoint must keep all of them, though their names are the same.
         """
@@ -244,7 +246,7 @@ class QuantizedAllReduce:
         futures of a backward pass complete when its last bucket is reduced.
         """
         self._check_not_closed()
-        reduction, buffer = self._mean.reducers[""], bucket.buffer()
+        buffer = bucket.buffer()
         if bucket.index() == 0:
             self._mean.begin()
             self._buckets = []
@@ -252,7 +254,7 @@ class QuantizedAllReduce:
         sizes = {name: math.prod(self._shapes[name]) for name in names}
         gradients = split_by_parameter(buffer, sizes)
         for name, parameter in zip(names, bucket.parameters(), strict=True):
-            reduction.warn_if_gradient_masked(name, parameter, gradients[name])
+            self._mean.reducers[""].warn_if_gradient_masked(name, parameter, gradients[name])
         self._mean.submit(gradients)
         future = make_gradient_future(buffer)
         self._buckets.append((future, buffer))

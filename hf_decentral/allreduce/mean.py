@@ -18,8 +18,13 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from hf_decentral.allreduce.choice import TIMED_STEPS, FormatChooser, RunConditions
-from hf_decentral.allreduce.reduction import QuantizedReducer, get_param_name_from_state_key
+from hf_decentral.allreduce.choice import TIMED_STEPS, FormatChooser, RunConditions, announce, gather_rows
+from hf_decentral.allreduce.reduction import (
+    OffloadingReducer,
+    QuantizedReducer,
+    get_param_name_from_state_key,
+)
+from hf_decentral.allreduce.residuals import fits_host_memory
 from hf_decentral.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.codecs import formats
 from hf_decentral.codecs.tiles import GradientChunk, Shapes
@@ -27,6 +32,8 @@ from hf_decentral.log import warn_once
 from hf_decentral.transport.collectives import Steps, WorkerPosition
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
+_WITHOUT_RESIDUALS = "bf16"
+_PIECE = 1 << 20  # elements of a kept residual that are brought to the device at a time
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
 _FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
 
@@ -40,8 +47,8 @@ class Runner(Protocol):
     def waited_seconds(self) -> float:
         """Seconds spent in :meth:`wait` so far."""
 
-    def submit(self, collectives: Steps, like: Tensor) -> None:
-        """Start a generator that computes on the device of ``like``."""
+    def submit(self, collectives: Steps, like: Tensor, nbytes: int = 0) -> None:
+        """Start a generator that computes on the device of ``like``, and has ``nbytes`` in flight."""
 
     def wait(self) -> None:
         """Wait for all that were submitted."""
@@ -67,7 +74,8 @@ class HostMean:
 
     def __init__(self, averaging: str, runner: Runner, in_order: bool = False, compiles: bool = True) -> None:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
-        self._configured = averaging
+        self._configured = self._initial = averaging
+        self._offloads = False
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
         if caution := formats.get_caution(averaging):
@@ -84,6 +92,25 @@ class HostMean:
         self._unsent: list[GradientChunk] = []
         self._preparations: list[Callable[[], object]] = []
 
+    def check_memory(self, numel: int, like: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> None:
+        """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
+        lacks the memory, ``auto`` begins without any on all workers. Collective.
+        """
+        position = self._runner.position
+        self._offloads = fits_host_memory(numel, position.workers_per_host)
+        if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
+            return
+        row = like.new_tensor([[self._offloads]], dtype=torch.float32)
+        if not gather_shards(gather_rows(row, position, partial(self._run, like))).all():
+            self._initial = _WITHOUT_RESIDUALS
+            self._select_format(self.chosen or None)
+            announce(f"auto begins in {self._initial}: a host lacks the memory for the residuals of int4.")
+
+    def _run(self, like: Tensor, reductions: Iterable[Steps]) -> None:
+        for collectives in reductions:
+            self._runner.submit(collectives, like)
+        self._runner.wait()
+
     def plan(self, shapes: Shapes, device: torch.device, numel: int, unit: str = "") -> None:
         """Split a unit's gradients into chunks, for a model of ``numel`` elements. Residuals of an earlier
         plan are kept, also those of parameters that this one leaves out.
@@ -98,7 +125,9 @@ class HostMean:
     def _build_reducer(self, unit: str) -> QuantizedReducer:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
-        reducer = QuantizedReducer(shapes, self._format, position, device, numel, self._dtype, splits)
+        self.reducers.pop(unit, None)  # frees its residuals first
+        kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
+        reducer = kind(shapes, self._format, position, device, numel, self._dtype, splits)
         self.reducers[unit] = reducer
         if self._should_compile(unit) and self.averaging != formats.AUTO_FORMAT:  # it may choose no quantizer
             reducer.compile_quantizers()
@@ -137,7 +166,8 @@ class HostMean:
         for chunk in chunks:
             if all(part.name in self._gradients for part in reversed(chunk.parts)):
                 collectives = reducer.iter_all_reduce_collectives(chunk, self._gradients)
-                self._runner.submit(_run_after(self._preparations, collectives), reducer.checksum)
+                nbytes = reducer.count_bytes_in_flight(chunk)
+                self._runner.submit(_run_after(self._preparations, collectives), reducer.checksum, nbytes)
                 self._preparations = []
             else:
                 self._unsent += [chunk, *chunks] if self._in_order else [chunk]
@@ -157,7 +187,7 @@ class HostMean:
             for name in gradients.keys() & kept.keys():
                 # The mean of an unused parameter may be discarded.
                 if kept is not self._carried or gradients[name].any():
-                    gradients[name].add_(kept.pop(name).to(gradients[name].device))
+                    _add_across_devices(gradients[name], kept.pop(name))
 
     def wait(self) -> dict[str, Tensor]:
         """Wait for the chunks in flight, and return the gradients submitted since :meth:`begin`."""
@@ -178,8 +208,8 @@ class HostMean:
         """
         own = [reducer.checksum for reducer in self.reducers.values()]
         checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
-        for reducer in self.reducers.values():
-            reducer.finish_step(checksums)
+        for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
+            self.reducers[unit].finish_step(checksums)
         if self._timer is None:
             return
         self._timer.finish_step(own[0].device)
@@ -200,7 +230,8 @@ class HostMean:
             return
         rest, self._stored = self._stored, {}
         for unit in self._plans:
-            _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
+            if before is not None:
+                _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
             reducer = self._build_reducer(unit)
             # From 4 bits up, a residual of a coarser format would be dropped as that of a spike.
             if formats.is_gradient_only(averaging):
@@ -212,22 +243,17 @@ class HostMean:
     def _select_format(self, chosen: str | None) -> None:
         name = self._configured if chosen is None else chosen
         formats.check_all_reduce_averaging(name)
-        self._format, self._dtype = build_wire_format(name)
+        self._format, self._dtype = build_wire_format(self._initial if name == self._configured else name)
         self.averaging, self.chosen, runner = name, chosen or "", self._runner
         measures = formats.list_choices(name) and runner.position.hosts > 1
         self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
 
     def _choose_format(self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]) -> str:
         reducers, compiles = list(self.reducers.values()), self._should_compile(self._unit)
-
-        def run(reductions: Iterable[Steps]) -> None:
-            for collectives in reductions:
-                self._runner.submit(collectives, reducers[0].checksum)
-            self._runner.wait()
-
+        run = partial(self._run, reducers[0].checksum)
         position, conditions = self._runner.position, self.get_conditions()
         chooser = FormatChooser(timer, reducers, position, run, gather_shards, conditions, compiles)
-        return chooser.choose(self.averaging)
+        return chooser.choose(self.averaging, self.averaging if self._format else self._initial)
 
     # ---- checkpoints ----
 
@@ -288,6 +314,12 @@ def split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Te
 def _add_by_name(totals: dict[str, Tensor], tensors: Mapping[str, Tensor]) -> None:
     for name, tensor in tensors.items():
         totals[name] = tensor + totals[name].to(tensor) if name in totals else tensor
+
+
+def _add_across_devices(total: Tensor, other: Tensor) -> None:
+    size = len(total) if other.device == total.device else _PIECE
+    for target, piece in zip(torch.split(total, size), torch.split(other, size), strict=True):
+        target.add_(piece.to(total.device))
 
 
 def _run_after(preparations: Sequence[Callable[[], object]], collectives: Steps) -> Steps:

@@ -29,6 +29,7 @@ from functools import cache
 import torch
 from torch import Tensor
 
+from hf_decentral.allreduce.residuals import OffloadedResidual, Residual
 from hf_decentral.codecs import tiles as tiling
 from hf_decentral.codecs.formats import build_format, count_hops_between_hosts
 from hf_decentral.codecs.tiles import CompilableQuantizer, GradientChunk, Shapes, TileFormat, TileQuantizer
@@ -44,6 +45,7 @@ from hf_decentral.transport.collectives import (
 logger = logging.getLogger(__name__)
 _Hops = Generator[CollectiveRequest, Tensor, Tensor]
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
+_LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the largest has in int4
 
 
 @cache
@@ -86,6 +88,8 @@ class QuantizedReducer:
             :meth:`finish_step`.
     """
 
+    offloads = False
+
     def __init__(
         self,
         shapes: Shapes,
@@ -113,10 +117,12 @@ class QuantizedReducer:
         self._quantizers = {
             p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
         }
+        self._home = torch.device("cpu") if self.offloads else device
+        store = OffloadedResidual if self.offloads else Residual
         # [hosts, tiles, height, width]. Where shards are scattered, the own one and the last one swap places,
         # so that all shards that are sent away form one tensor.
         self._residuals = {
-            p: self.checksum.new_zeros(position.hosts, p.shape[0] // self._workers, *p.shape[1:])
+            p: store((position.hosts, p.shape[0] // self._workers, *p.shape[1:]), self.checksum)
             for p in self._quantizers
         }
         self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
@@ -127,7 +133,8 @@ class QuantizedReducer:
 
     def plan_chunks(self, fmt: TileFormat | None) -> list[GradientChunk]:
         """Return the chunks in which a format would send these gradients."""
-        chunks = tiling.split_gradients_into_chunks(self._shapes, self._chunk_size, self._workers, fmt)
+        size = self._chunk_size if fmt else min(self._chunk_size, _LARGEST_UNQUANTIZED)
+        chunks = tiling.split_gradients_into_chunks(self._shapes, size, self._workers, fmt)
         return self._split_last_chunks(chunks) if fmt is None and self._splits else chunks
 
     def _split_last_chunks(self, chunks: list[GradientChunk]) -> list[GradientChunk]:
@@ -145,7 +152,7 @@ class QuantizedReducer:
         return chunks
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
-        residual = self._residuals[chunk]
+        residual = self._residuals[chunk].read()
         state = chunk.format.make_state(residual.flatten(0, 1)) if chunk.format else {}
         return {kind: torch.unflatten(x.contiguous(), 0, residual.shape[:2]) for kind, x in state.items()}
 
@@ -181,6 +188,13 @@ class QuantizedReducer:
                 )
         return fused
 
+    def count_bytes_in_flight(self, chunk: GradientChunk) -> int:
+        """Return the size of a chunk's message between hosts, and of the shard that waits for the answer."""
+        if chunk.format is None:
+            return chunk.shape[0] * self._dtype.itemsize
+        shard = 0 if self._one_hop else math.prod(self._residuals[chunk].shape[1:])
+        return chunk.message_bits // 8 + shard * torch.float32.itemsize
+
     def iter_all_reduce_collectives(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> Steps:
         """Average one chunk of the gradients over the workers, as a generator that yields each collective to
         run and is sent its result.
@@ -190,8 +204,9 @@ class QuantizedReducer:
         message = yield from exchange(chunk, gradients)
         if self._position.workers_per_host > 1:
             message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
-        message = message if quantizer else message.float()
-        self.checksum.add_((quantizer.view_scales(message) if quantizer else message).sum())
+        self.checksum.add_(
+            (quantizer.view_scales(message) if quantizer else message).sum(dtype=torch.float32)
+        )
         chunk.unpack_from_tiles(self._decode_mean_over_workers(quantizer, message), gradients)
 
     def _sum_inside_host(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
@@ -229,10 +244,13 @@ class QuantizedReducer:
         """Return a chunk's mean tiles from the gathered messages: the shards' sums, or both hosts' chunks."""
         if not self._one_hop:
             weight = 1 / self._workers
-            return quantizer.decode(gathered, weight) if quantizer else gathered * weight
+            return quantizer.decode(gathered, weight) if quantizer else gathered.float() * weight
         inside = self._position.workers_per_host
         first, second = (x.flatten(0, 1) for x in torch.unflatten(gathered, 0, (inside, 2, -1)).unbind(1))
-        mean = quantizer.decode_mean(first, second) if quantizer else first.add(second).mul_(0.5)
+        if quantizer:
+            mean = quantizer.decode_mean(first, second)
+        else:
+            mean = first.to(torch.float32, copy=True).add_(second).mul_(0.5)
         return mean if inside == 1 else mean.mul_(1 / inside)
 
     def _quantize_outgoing_shards(self, chunk: GradientChunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
@@ -240,7 +258,7 @@ class QuantizedReducer:
         sums, unquantized, and the message with a quantized shard for each other host.
         """
         host, residual = self._position.host, self._residuals[chunk]
-        shards = tiles.view_as(residual)
+        shards = tiles.view(residual.shape)
         own = shards[host].clone()
         shards[host] = shards[-1]
         message = self._quantize_with_residuals(chunk, shards[:-1].flatten(0, 1), slice(-1))
@@ -263,9 +281,8 @@ class QuantizedReducer:
     def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
         state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items()}
         turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
-        return self._quantizers[chunk].encode(
-            tiles, self._residuals[chunk][shards].flatten(0, 1), **state, **turn
-        )
+        with self._residuals[chunk].edit(shards) as residual:
+            return self._quantizers[chunk].encode(tiles, residual.flatten(0, 1), **state, **turn)
 
     def finish_step(self, checksums: Tensor) -> None:
         """Finish a step's reduction: zero the error-feedback residuals if any of ``checksums`` (sums over the
@@ -274,18 +291,19 @@ class QuantizedReducer:
         overflow = ~checksums.sum().isfinite()
         if not overflow.is_cpu or overflow:  # asking an accelerator would stall the host
             for chunk, residual in self._residuals.items():
-                for kept in (residual, *self._states[chunk].values()):
+                residual.zero_if(overflow)
+                for kept in self._states[chunk].values():
                     kept.masked_fill_(overflow, 0.0)
         self.checksum.zero_()
 
     def copy_residuals(self) -> dict[str, Tensor]:
         """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
-        flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
+        flat = {name: self.checksum.new_zeros(size, device=self._home) for name, size in self.sizes.items()}
         for chunk, residual in self._residuals.items():
-            chunk.unpack_from_tiles(self._zero_pad_to_full_chunk(residual), flat)
+            chunk.unpack_from_tiles(self._zero_pad_to_full_chunk(residual.read().to(self._home)), flat)
             for kind, own in self._states[chunk].items():
                 parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(own))
-                flat |= {key: x.clone() for key, x in parts.items()}
+                flat |= {key: x.to(self._home, copy=True) for key, x in parts.items()}
         return flat
 
     def load_residuals(
@@ -300,27 +318,41 @@ class QuantizedReducer:
         Raises:
             CheckpointError: a residual of another size than its parameter.
         """
-        flat = {name: self.checksum.new_zeros(size) for name, size in self.sizes.items()}
-        for name in flat.keys() & residuals.keys():
+        for name in self.sizes.keys() & residuals.keys():
             if residuals[name].numel() != self.sizes[name]:
                 raise CheckpointError(
                     f"the residual of {name!r} has {residuals[name].numel()} elements",
                     f"expected {self.sizes[name]}, as many as this process holds of that parameter",
                     "load the state that this process saved for the same model",
                 )
-            flat[name].copy_(residuals[name].flatten())
-        for chunk, residual in self._residuals.items():
-            tiles = chunk.pack_into_tiles(flat, residual.dtype).view(-1, *residual.shape)
-            residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
-            tiles[self._position.local] = 0.0
-            chunk.unpack_from_tiles(tiles, flat)
-        self._load_states(residuals, estimates_state)
         rest = {
-            key: flat.get(key, x)
-            for key, x in residuals.items()
-            if get_param_name_from_state_key(key) not in flat
+            key: x for key, x in residuals.items() if get_param_name_from_state_key(key) not in self.sizes
         }
-        return {name: residual for name, residual in rest.items() if name not in flat or residual.any()}
+        for chunk in self._residuals:
+            self._take_residual(chunk, rest, residuals)
+        self._load_states(residuals, estimates_state)
+        for name in self.sizes.keys() & rest.keys():
+            if (unused := rest.pop(name)).any():
+                rest[name] = unused.to(self._home, torch.float32, copy=True).flatten()
+        return rest
+
+    def _take_residual(
+        self, chunk: GradientChunk, rest: dict[str, Tensor], saved: Mapping[str, Tensor]
+    ) -> None:
+        """Move this worker's part of a chunk out of ``rest``, leaving the tensors of ``saved`` unchanged."""
+        for name, *_ in chunk.parts:
+            if name not in rest:
+                rest[name] = self.checksum.new_zeros(self.sizes[name], device=self._home)
+            elif rest[name] is saved.get(name):
+                rest[name] = saved[name].to(self._home, torch.float32, copy=True).flatten()
+        with self._residuals[chunk].edit() as residual:
+            tiles = chunk.pack_into_tiles(rest, residual.dtype).view(-1, *residual.shape)
+            residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
+        tiles[self._position.local] = 0.0
+        chunk.unpack_from_tiles(tiles, rest)
+        for name, first, height, width in chunk.parts:
+            if (first + height) * width == self.sizes[name] and not rest[name].any():
+                del rest[name]  # or the copies would add up to a whole model
 
     def _load_states(self, saved: Mapping[str, Tensor], estimates: bool) -> None:
         """Restore the format's state of each tile that the checkpoint has in the same place."""
@@ -346,6 +378,12 @@ class QuantizedReducer:
         order, host = list(range(len(shards))), self._position.host
         order[host], order[-1] = order[-1], order[host]
         return shards[order]
+
+
+class OffloadingReducer(QuantizedReducer):
+    """A reducer for a GPU that keeps its residuals, and the copies of them, in the host's memory."""
+
+    offloads = True
 
 
 def _split_state_by_parameter(chunk: GradientChunk, kind: str, state: Tensor) -> dict[str, Tensor]:

@@ -130,7 +130,7 @@ def measure_work_seconds(
     largest = max((chunk for own in reducers for chunk in own.chunks), key=lambda c: math.prod(c.shape))
     shapes: Shapes = {str(k): (part.height, part.width) for k, part in enumerate(largest.parts)}
     (fmt, dtype), draw = build_wire_format(averaging), torch.Generator(device).manual_seed(0)
-    sample = QuantizedReducer(shapes, fmt, position, device, numel, dtype)
+    sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype)
     gradients = {
         name: torch.randn(size, generator=draw, dtype=torch.float32, device=device)
         for name, size in sample.sizes.items()

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 
-from hf_decentral.transport.stopwatch import Stopwatch
+from hf_decentral.transport.stopwatch import Stopwatch, wait_wrappers
 
 _RECENT_SAMPLES, _MAX_SAMPLES = 3, 32
 _FEW_SAMPLES_ERROR = 0.12
@@ -104,9 +104,11 @@ class ComputeTimer:
         self._stopwatch = Stopwatch()
         self._stopwatch.on_gpu = self._on_gpu
         self._began = self._stopwatch.record_timestamp()
+        wait_wrappers.append(self.exclude_from_timing)
         try:
             yield
         finally:
+            wait_wrappers.remove(self.exclude_from_timing)
             for hook in hooks:
                 hook.remove()
         if self._is_warm and self._has_gradient and is_typical:

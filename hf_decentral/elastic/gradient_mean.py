@@ -31,7 +31,7 @@ class _GroupRunner:
         self._jobs: list[Job] = []
         self.position, self.waited_seconds = WorkerPosition(group.rank, group.size), 0.0
 
-    def submit(self, collectives: Steps, like: Tensor | None) -> None:
+    def submit(self, collectives: Steps, like: Tensor | None, nbytes: int = 0) -> None:
         self._jobs.append(self._group.start_all_reduce(collectives, MessageTag.GRADIENTS, like))
 
     def wait(self) -> None:

@@ -99,9 +99,9 @@ def _get_stream(device: int, lane: int | None) -> torch.cuda.Stream:
     return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
 
 
-def get_side_stream(device: torch.device) -> torch.cuda.Stream:
-    """Return the CUDA side stream on which fault-tolerant training communicates with other hosts."""
-    return _get_stream(device.index or 0, 0)
+def get_side_stream(device: torch.device, lane: int = 0) -> torch.cuda.Stream:
+    """Return a CUDA side stream; by default that on which fault-tolerant training communicates."""
+    return _get_stream(device.index or 0, lane)
 
 
 def get_copy_stream(device: torch.device) -> torch.cuda.Stream:

@@ -8,6 +8,7 @@ before is decoded. CUDA tensors in staged groups need threads too, since waiting
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -23,7 +24,7 @@ from torch import Tensor
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
-from hf_decentral.transport.background import BackgroundThread, run_on_side_stream
+from hf_decentral.transport.background import BackgroundThread, get_side_stream, run_on_side_stream
 from hf_decentral.transport.exchange import DeadlineWaiter
 from hf_decentral.transport.layout import (
     ShardLayout,
@@ -33,7 +34,11 @@ from hf_decentral.transport.layout import (
 )
 from hf_decentral.transport.lost import WorkerStatusStore
 from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
+from hf_decentral.transport.stopwatch import wait_wrappers
 
+# Eight round trips of 50 ms at 1 Gbit/s, and all of an adapter with 12 M parameters in float32.
+_MAX_BYTES_IN_FLIGHT = 48 << 20
+_MIN_CHUNKS_IN_FLIGHT = 3  # however large: one on each hop between hosts, and one that is being encoded
 _serial = count()
 
 
@@ -118,6 +123,7 @@ class CollectivePipeline:
         self.position = WorkerPosition(*(number for group in axes for number in (group.rank(), group.size())))
         self._threads = [BackgroundThread() for _ in range(2 * len(axes) + 1)]
         self._pending: list[Callable[[], object]] = []
+        self._in_flight: deque[tuple[int, Callable[[], object]]] = deque()  # bytes, and the host's wait
         self._sent = dict.fromkeys(CollectiveKind, 0)  # by hop, since each is started by another thread
         self._lost: PeerLost | None = None
         self._mailboxes = {
@@ -174,12 +180,14 @@ class CollectivePipeline:
                     received, sent = (like.new_zeros(group.size()) for _ in range(2))
                     dist.all_to_all_single(received, sent, group=group)
 
-    def submit(self, collectives: Steps, like: Tensor) -> None:
+    def submit(self, collectives: Steps, like: Tensor, nbytes: int = 0) -> None:
         """Start averaging one gradient chunk in the background; all workers must submit in the same order.
 
         ``collectives`` is a generator that yields the collectives to run, on tensors on the device of
         ``like``. All that are in flight must yield the same hops, so that one thread starts each hop.
+        If ``nbytes`` more would be too many in flight, the call first waits for the oldest chunks.
         """
+        self._make_room(nbytes)
         previous: Callable[..., _PendingCollective | None] | None = None
         blocks = self._staged or not like.is_cuda
         for lane, thread in enumerate(self._threads):
@@ -191,6 +199,20 @@ class CollectivePipeline:
         if blocks:
             done = partial(self._waiter.wait_for_job, done, self._peers)
         self._pending.append(partial(self._waiter.time_stream_wait, done) if like.is_cuda else done)
+        if blocks:
+            self._in_flight.append((nbytes, self._pending[-1]))
+        else:  # the host must wait, not only a stream, since memory is taken when a kernel is queued
+            ended = get_side_stream(like.device, lane).record_event()  # type: ignore[no-untyped-call]
+            self._in_flight.append((nbytes, partial(self._waiter.time_stream_wait, ended.synchronize)))
+
+    def _make_room(self, nbytes: int) -> None:
+        flights, room = self._in_flight, _MAX_BYTES_IN_FLIGHT - nbytes
+        while nbytes and len(flights) >= _MIN_CHUNKS_IN_FLIGHT and sum(size for size, _ in flights) > room:
+            _, wait = flights.popleft()
+            for wrap in wait_wrappers:
+                wait = wrap(wait)
+            with suppress(PeerLost):  # wait() raises it, once the host's GPUs have all made the same calls
+                wait()
 
     def wait(self) -> None:
         """Wait for all reductions; under NCCL only the current stream waits.
@@ -199,6 +221,7 @@ class CollectivePipeline:
             PeerLost: a worker did not answer.
         """
         pending, self._pending = self._pending, []
+        self._in_flight.clear()
         for done in pending:
             done()
         for mailbox in self._mailboxes.values():
@@ -255,7 +278,9 @@ class CollectivePipeline:
             work = self._start_all_to_all(hop, received, tensor)
         if not isinstance(exchange, UncountedRequest):
             self._sent[hop] += received.nbytes // members * (members - 1)
-        return _PendingCollective(exchange._replace(tensor=tensor), received, work)
+        # A staged group has queued its copy of the expanded tensor on this stream.
+        is_copied = self._staged and hop.is_gather and hop in self._mailboxes
+        return _PendingCollective(exchange if is_copied else exchange._replace(tensor=tensor), received, work)
 
     def _start_all_to_all(self, hop: CollectiveKind, received: Tensor, sent: Tensor) -> Any:
         group, mailbox = self._groups[hop], self._mailboxes.get(hop)

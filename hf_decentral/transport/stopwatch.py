@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 
 DEVICES_WITH_STREAMS = ("cuda", "xpu", "npu")
+wait_wrappers: list[Callable[[Callable[[], object]], Callable[[], object]]] = []
+"""Wrap each wait for the link in the middle of backward, for timers that must leave it out."""
 
 
 class Stopwatch:

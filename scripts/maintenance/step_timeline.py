@@ -76,9 +76,9 @@ def time_step(run: BenchmarkTrainingRun, number: int) -> StepTimes:
     chunks: list[ChunkTimes] = []
     submit, origin = CollectivePipeline.submit, perf_counter()
 
-    def submit_timed(pipeline: CollectivePipeline, collectives: Steps, like: Tensor) -> None:
+    def submit_timed(pipeline: CollectivePipeline, collectives: Steps, like: Tensor, nbytes: int = 0) -> None:
         chunks.append(ChunkTimes(perf_counter() - origin))
-        submit(pipeline, time_stages(collectives, chunks[-1], origin), like)
+        submit(pipeline, time_stages(collectives, chunks[-1], origin), like, nbytes)
 
     with patch.object(CollectivePipeline, "submit", submit_timed):
         run.step(number)

@@ -113,3 +113,8 @@ def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
 def test_a_second_pass_needs_free_memory(python):
     ended = run_on_two_gpus(python, "second_pass.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
+    ended = run_on_two_gpus(python, "memory.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
