@@ -117,6 +117,11 @@ class LaunchCommand:
         "With --elastic, restarts of failed workers.", RESTARTS, metavar="N", **_ANY_MACHINE_PANEL
     )
     attached: bool = option("Started by the first machine through ssh.", False, hidden=True)
+    connections: int | None = option(
+        "TCP connections to each machine for large messages. Default: as many as the link needs.",
+        metavar="N",
+        **_FIRST_MACHINE_PANEL,
+    )
 
     def run(self) -> None:
         """Start the training script on this machine, and exit with its status."""

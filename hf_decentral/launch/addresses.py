@@ -137,13 +137,14 @@ def find_prefix_length(address: str) -> int:
     )
 
 
-def is_port_of_this_launch(port: int) -> bool:
-    """Return whether this process or one of its descendants listens at a port."""
+def list_ports_of_this_launch() -> set[int]:
+    """Return the ports at which this process and its descendants listen, except for ssh's forwards."""
+    ports: set[int] = set()
     for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
         with suppress(psutil.Error):
-            if port in list_listening_ports(process):
-                return True
-    return False
+            if process.name() != "ssh":
+                ports |= list_listening_ports(process)
+    return ports
 
 
 def describe_socket_error(error: OSError) -> str:

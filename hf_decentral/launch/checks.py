@@ -34,14 +34,17 @@ def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -
     the first machine.
     """
     rows = [("machine", "host", "address", "devices", "workers", "rate", "round trip")]
-    from_first = links.get(test_request.machines[0].id, {})
+    from_first, notes = links.get(test_request.machines[0].id, {}), []
     for machine in test_request.machines:
         link = from_first.get(machine.id, ConnectionTestResult())
         rate, round_trip = _format_bit_rate(link.bits_per_second), f"{link.round_trip_seconds * 1000:.2f} ms"
         address = ("ssh" if machine.rank else "-") if machine.tunnelled else machine.address
         cells = (str(machine.rank), machine.host, address, describe_devices(machine))
         rows.append((*cells, str(machine.processes), rate, round_trip if link.round_trip_seconds else "-"))
-    return format_table(rows)
+        if link.connections > 1:
+            loss = f"lost {link.loss:.2%} of the test's packets, and " if link.loss else ""
+            notes.append(f"The link to {machine} {loss}gets {link.connections} connections.")
+    return "\n".join([format_table(rows), *notes])
 
 
 def _format_bit_rate(bits: float) -> str:

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Sequence
 
 from hf_decentral.launch import nccl
 from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
+from hf_decentral.launch.bandwidth import DISTANT_SECONDS
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import SharedRunState
 from hf_decentral.launched import LaunchInfo
 from hf_decentral.network import make_socket_ifname_vars, read_nccl_setting
-
-_DISTANT_SECONDS = 0.01  # of a round trip
 
 
 def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -> list[dict[str, str]]:
@@ -76,7 +76,8 @@ def describe_launch(
     ordered = [by_rank[rank] for rank in range(offer.machines)]
     hosts = [escape_control_characters(machine.host) for machine in ordered]
     links = list(state.links[state.checks[0].id].get(offer.sender, {}).values())
-    is_distant_pair = len(links) == 1 and links[0].round_trip_seconds > _DISTANT_SECONDS
+    is_distant_pair = len(links) == 1 and links[0].round_trip_seconds > DISTANT_SECONDS
+    senders = 1 if offer.elastic else min(machine.processes for machine in ordered)  # which share a link
     return LaunchInfo(
         names=[host if hosts.count(host) == 1 else f"{host}#{rank}" for rank, host in enumerate(hosts)],
         workers=[machine.processes for machine in ordered],
@@ -86,4 +87,7 @@ def describe_launch(
         tunnel_port=store_port if me.tunnelled else 0,
         ssh_index=me.ssh_index,
         link=links[0].bits_per_second if is_distant_pair else 0.0,
+        round_trip=max((link.round_trip_seconds for link in links), default=0.0),
+        loss=max((link.loss for link in links), default=0.0),
+        connections=math.ceil(max((link.connections for link in links), default=1) / senders),
     )

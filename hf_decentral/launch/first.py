@@ -12,6 +12,7 @@ from hf_decentral.elastic import lighthouse
 from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch import addresses, checks, commands, rendezvous, route
 from hf_decentral.launch.admission import MachineAdmitter
+from hf_decentral.launch.bandwidth import BandwidthTest
 from hf_decentral.launch.cures import RemoteCures, append_commands, format_commands
 from hf_decentral.launch.machine import MachineLauncher
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
@@ -125,6 +126,8 @@ class FirstLauncher(MachineLauncher):
                 raise error  # nobody would start it again
             print_message(f"Refused a machine, which may join again. {type(error).__name__}: {error}")
 
+        connections = 1 if offer.joins_by_nccl(self._me) else self._options.connections  # NCCL opens its own
+        session.bandwidth_test = BandwidthTest(offer.machines - 1, connections, self._tunnel)
         session.log.post(offer)
         exits = [remote.raise_if_exited for remote in self._remotes.values()]
         session.callbacks += [MachineAdmitter(session, offer, self._me, report_refusal), *exits]

@@ -83,6 +83,8 @@ class ConnectionTestResult:
         seen_as: the testing machine's address, as the tested machine saw it.
         bits_per_second: the rate of the slower direction; 0 if it was not measured.
         is_nccl: whether the problem is that of the address which the user has set for NCCL.
+        loss: the fraction of packets that the bandwidth test lost.
+        connections: the number of TCP connections that the link gets for large messages.
     """
 
     problem: str = ""
@@ -90,6 +92,8 @@ class ConnectionTestResult:
     round_trip_seconds: float = 0.0
     bits_per_second: float = 0.0
     is_nccl: bool = False
+    loss: float = 0.0
+    connections: int = 1
 
 
 @dataclass(frozen=True)

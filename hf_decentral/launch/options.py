@@ -11,6 +11,7 @@ from hf_decentral.launch.addresses import PORT
 
 COMPARED = ("versions", "script", "arguments", "data")
 MAX_MACHINES = 256
+MAX_CONNECTIONS = 64
 JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
 
 
@@ -44,6 +45,7 @@ class LaunchOptions:
     tunnel: bool = False
     no_tunnel: bool = False
     config_file: str = ""
+    connections: int | None = None
 
     def __post_init__(self) -> None:
         self._check_flags_match_machine_role()
@@ -110,7 +112,7 @@ class LaunchOptions:
                 "start with `hf-decentral launch --machines 2 SCRIPT`, which prints the line for the others",
             )
         first_only = ("machines", "ssh", "address", "port", "allow_different", "elastic", "dry_run")
-        given = [name for name in (*first_only, "tunnel", "no_tunnel") if getattr(self, name)]
+        given = [name for name in (*first_only, "tunnel", "no_tunnel", "connections") if getattr(self, name)]
         if self.join and given:
             raise SettingsError(
                 f"{_format_flag(given[0])} was given with --join",
@@ -134,6 +136,7 @@ _LAUNCHER_ONLY_FLAGS = (
 )
 _RANGES = {
     "machines": (1, MAX_MACHINES),
+    "connections": (1, MAX_CONNECTIONS),
     "port": (0, 65535),
     "processes": (1, math.inf),
     "max_restarts": (0, math.inf),

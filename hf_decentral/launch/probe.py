@@ -1,7 +1,7 @@
 """Probe the links between machines as gloo and NCCL will use them: by TCP, to an arbitrary port.
 
 The prober sends the target's id and one letter. The target answers with the address that it sees, then echoes
-what it receives.
+what it receives. At the end it tells how many packets its machine has lost meanwhile.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ import threading
 import time
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from dataclasses import replace
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_socket_error, open_listener
@@ -22,11 +23,11 @@ from hf_decentral.launch.messages import ConnectionTestResult
 from hf_decentral.network import list_addresses, parse_ip
 
 STALLS = "small packets pass and large ones do not"
+PACKET_BYTES = 1448  # of data, on Ethernet
 _ECHO = b"e"
 _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
-_RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
 
 
 class ProbeTarget(NamedTuple):
@@ -87,26 +88,16 @@ class ProbeServer:
             if request != self._me + _ECHO:
                 return
             _send_padded_text(connection, peer[0].removeprefix("::ffff:"))
+            lost = _count_lost_packets()
             while data := connection.recv(len(_ZEROS)):
                 connection.sendall(data)
+            _send_padded_text(connection, str(_count_lost_packets() - lost))
 
 
-def probe_links(targets: Sequence[ProbeTarget], *, rates: bool) -> dict[str, ConnectionTestResult]:
-    """Test the connection to each target machine, and return the results by machine id.
-
-    With ``rates``, also measure the bandwidths, one after the other.
-    """
+def probe_links(targets: Sequence[ProbeTarget]) -> dict[str, ConnectionTestResult]:
+    """Test the connection to each target machine, and return the results by machine id."""
     with ThreadPoolExecutor(len(targets) or 1) as pool:
-        links = dict(zip((target.id for target in targets), pool.map(_probe_link, targets), strict=True))
-    if rates and not any(link.problem for link in links.values()):
-        for target in targets:
-            link = links[target.id]
-            # TCP needs several round trips to reach its rate.
-            seconds = min(_RATE_SECONDS + 8 * link.round_trip_seconds, _ALL_RATES_SECONDS / len(targets))
-            with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
-                rate = _probe_bandwidth(target, seconds, link.round_trip_seconds)
-                links[target.id] = replace(link, bits_per_second=rate)
-    return links
+        return dict(zip((target.id for target in targets), pool.map(_probe_link, targets), strict=True))
 
 
 def _connect_to_probe_server(target: ProbeTarget) -> tuple[socket.socket, str]:
@@ -155,16 +146,41 @@ def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     return time.perf_counter() - began
 
 
-def _probe_bandwidth(target: ProbeTarget, seconds: float, round_trip: float) -> float:
-    """Return the bits per second of the slower direction, from echoes that grow to about ``seconds``.
+def probe_bandwidth(
+    paths: Sequence[ProbeTarget], seconds: float, round_trip: float, settle_seconds: float
+) -> tuple[float, float]:
+    """Return the bits per second of the slower direction, and the fraction of packets that were lost.
 
+    Echoes on a connection for each path grow to about ``seconds``, and repeat for ``settle_seconds``.
     Sending for a fixed time would leave megabytes in ssh's buffers, ahead of the first gradients.
     """
-    with _connect_to_probe_server(target)[0] as connection:
-        size = 4 * _LARGE
-        while (elapsed := _measure_round_trip_seconds(connection, size) - round_trip) < seconds / 2:
-            size = int(size * seconds / max(elapsed, seconds / 8))
-    return 8 * size / elapsed
+    with ExitStack() as stack, ThreadPoolExecutor(len(paths)) as pool:
+        connections = [stack.enter_context(opened) for opened, _ in pool.map(_connect_to_probe_server, paths)]
+        size, sent, lost_before = 4 * _LARGE, 0, _count_lost_packets()
+        settled = time.perf_counter() + settle_seconds
+        while True:
+            began = time.perf_counter()
+            list(pool.map(partial(_measure_round_trip_seconds, size=size), connections))
+            elapsed, sent = time.perf_counter() - began - round_trip, sent + size * len(paths)
+            if elapsed >= seconds / 2 and time.perf_counter() > settled:
+                break
+            size = max(_LARGE, int(size * seconds / max(elapsed, seconds / 8)))
+        connections[0].shutdown(socket.SHUT_WR)
+        lost = int(_receive_padded_text(connections[0])) + _count_lost_packets() - lost_before
+    return 8 * size * len(paths) / elapsed, max(lost, 0) / (2 * sent / PACKET_BYTES + max(lost, 0))
+
+
+def _count_lost_packets() -> int:
+    """Return how many TCP packets this machine has had to resend. ssh's own sockets cannot be asked."""
+    counters: dict[str, str] = {}
+    with suppress(OSError):  # some sandboxes lack these files
+        for name in ("snmp", "netstat"):
+            rows = [line.split() for line in Path("/proc/net", name).read_text().splitlines()]
+            for names, values in zip(rows[::2], rows[1::2], strict=False):
+                counters.update(zip(names, values, strict=False))
+    # A DSACK says that the packet was only late, and a SYN is resent to any firewall.
+    needless = sum(int(counters.get(name, 0)) for name in ("TCPDSACKRecvSegs", "TCPSynRetrans"))
+    return int(counters.get("RetransSegs", 0)) - needless
 
 
 def _receive_some(connection: socket.socket, size: int) -> bytes:

@@ -69,7 +69,7 @@ def _find_reason_to_tunnel(targets: Sequence[SshTarget], addresses: Sequence[str
             return "" if None in answers else UNREACHABLE
         first = ProbeTarget(me, choose_training_address(answers[0][0]), port)
         others = [ProbeTarget(*target) for _, target in answers]
-        links = probe_links(others, rates=False)
+        links = probe_links(others)
         if any(link.problem for link in links.values()) or not all(_ask(clients, [first, *others])):
             return UNREACHABLE
     own = f"{first.address}/{find_prefix_length(first.address)}"

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from hf_decentral.elastic.config import is_majority
 from hf_decentral.launch import messages
+from hf_decentral.launch.bandwidth import BandwidthTest
 from hf_decentral.launch.messages import (
     ConnectionTestRequest,
     ConnectionTestResult,
@@ -113,6 +114,7 @@ class LauncherSession:
     Attributes:
         callbacks: the functions to call after each poll, such as the first machine's handler of join
             requests.
+        bandwidth_test: set on the first machine.
     """
 
     def __init__(self, address: str, port: int, me: str) -> None:
@@ -120,6 +122,7 @@ class LauncherSession:
         self.state = SharedRunState()
         self.log = SharedMessageLog(address, port, me)
         self.callbacks: list[Callable[[], None]] = []
+        self.bandwidth_test: BandwidthTest | None = None
 
     def poll(self) -> None:
         """Sleep briefly, apply the new messages to the state, and run the callbacks."""
@@ -155,23 +158,24 @@ class LauncherSession:
             for m in test_request.machines
             if m.id != self.me and {m.id, self.me}.intersection(test_request.new)
         ]
-        links = self._probe(targets, "address", rates=self.me == test_request.sender)
+        links = self._probe(targets, "address")
+        if self.bandwidth_test and not any(link.problem for link in links.values()):
+            is_start, joined = test_request is self.state.checks[0], self.state.applicants
+            links = {m: self.bandwidth_test.run(joined[m], link, is_start) for m, link in links.items()}
         offer = self.state.offer
         preset = [
             m for m in targets if offer and offer.joins_by_nccl(m) and m.nccl_address not in ("", m.address)
         ]
-        for machine, link in self._probe(preset, "nccl_address", rates=False).items():
+        for machine, link in self._probe(preset, "nccl_address").items():
             if link.problem and not links[machine].problem:
                 links[machine] = replace(link, is_nccl=True)
         self.log.post(messages.ConnectionTestReport(self.me, test_request.id, links))
 
-    def _probe(
-        self, machines: list[MachineInfo], attribute: str, *, rates: bool
-    ) -> dict[str, ConnectionTestResult]:
+    def _probe(self, machines: list[MachineInfo], attribute: str) -> dict[str, ConnectionTestResult]:
         """Test the links to an address of each machine, as it gave that address when it joined."""
         first, peers = self.state.checks[0].machines[0], list_peer_addresses(self.port)
         known = self.state.applicants | {first.id: first}
         joined = [known[machine.id] for machine in machines if machine.id in known]
         targets = [ProbeTarget(m.id, getattr(m, attribute), m.probe_port) for m in joined]
-        links = probe_links([target for target in targets if may_probe(target, peers)], rates=rates)
+        links = probe_links([target for target in targets if may_probe(target, peers)])
         return {m.id: links.get(m.id, ConnectionTestResult("it has not joined from there")) for m in machines}

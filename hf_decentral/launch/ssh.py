@@ -15,7 +15,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.launch.output import escape_control_characters
@@ -77,6 +77,12 @@ class SshTarget:
     def destination(self) -> str:
         """The host as ssh takes it."""
         return re.sub(r"[\[\]]", "", self.host)
+
+    def forbid_prompts(self) -> SshTarget:
+        """Return this machine with BatchMode ahead of the user's flags, since ssh takes the first value."""
+        program, *flags = self.client
+        is_openssh = os.path.basename(program) == "ssh"
+        return replace(self, client=[program, "-oBatchMode=yes", *flags]) if is_openssh else self
 
     def start(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start ``hf-decentral ARGV`` in the machine's folder."""

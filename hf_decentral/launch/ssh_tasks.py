@@ -35,7 +35,7 @@ def try_direct_path() -> None:
         address = choose_training_address(get_local_address_for_host(endpoint[0]))
         _answer([endpoint[0], ProbeTarget(me, address, server.port)])
         for line in sys.stdin:
-            links = probe_links([ProbeTarget(*target) for target in json.loads(line)], rates=False)
+            links = probe_links([ProbeTarget(*target) for target in json.loads(line)])
             _answer(not any(link.problem for link in links.values()))
 
 

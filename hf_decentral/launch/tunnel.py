@@ -10,19 +10,26 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launch.addresses import is_port_of_this_launch, open_listener
+from hf_decentral.launch.addresses import list_ports_of_this_launch, open_listener
+from hf_decentral.launch.output import print_message
 from hf_decentral.launch.ssh import SshTarget, end_client, read_marked_line
 from hf_decentral.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS
 from hf_decentral.network import COMM_TIMEOUT, LOOPBACK
 
 _READY = "hf-decentral is connected"
 _POLL_SECONDS = 0.05
+_LOGINS_AT_ONCE = 8  # by default sshd drops some beyond ten (MaxStartups)
+_LOGIN_SECONDS = 15.0
+_FORWARDS_AT_ONCE = 16
 _MASTER_OPTIONS = (
     "ControlMaster=yes",
     "ControlPersist=no",
@@ -43,6 +50,7 @@ class _Connection:
         flags = ["-S", self._socket, *(f"-o{option}" for option in _MASTER_OPTIONS)]
         # Without a command (-N), sshd would leave Nagle's algorithm on, which delays small messages.
         self.client = target.start_shell(f"echo {_READY}; exec cat", flags=flags)
+        self._aliases: dict[int, int] = {}
 
     def wait_until_ready(self) -> None:
         answer, output = read_marked_line(self.client, _READY)
@@ -56,9 +64,21 @@ class _Connection:
         command = ["ssh", "-F", "/dev/null", "-S", self._socket, "-oProxyCommand=false", *words]
         return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True)
 
-    def request(self, verb: str, direction: str, port: int) -> bool:
+    def request(self, verb: str, direction: str, port: int, alias: int = 0) -> bool:
         """Add (``forward``) or remove (``cancel``) a forward, and return whether that has succeeded."""
-        return not self._run("-O", verb, direction, f"{LOOPBACK}:{port}:{LOOPBACK}:{port}", "_").returncode
+        forward = f"{LOOPBACK}:{alias or port}:{LOOPBACK}:{port}"
+        return not self._run("-O", verb, direction, forward, "_").returncode
+
+    def open_alias(self, port: int) -> int:
+        """Return a port here that leads through this connection to ``port`` there; 0 if that fails."""
+        for _ in range(FORWARD_ATTEMPTS):
+            if port in self._aliases:
+                break
+            with open_listener(LOOPBACK, 0) as listener:
+                alias = listener.getsockname()[1]
+            if self.request("forward", "-L", port, alias):
+                self._aliases[port] = alias
+        return self._aliases.get(port, 0)
 
     def listens_beyond_loopback(self, port: int) -> bool:
         """Return whether sshd has bound a forwarded port to all interfaces, as ``GatewayPorts yes`` does."""
@@ -81,20 +101,56 @@ def _close_next_connection(listener: socket.socket) -> None:
         listener.accept()[0].close()
 
 
-class _Link(NamedTuple):
-    """Two connections to one machine, so that heartbeats do not queue behind gradients."""
+class _Link:
+    """The connections to one machine. Heartbeats have their own, so as not to queue behind gradients."""
 
-    control: _Connection
-    data: _Connection
+    def __init__(self, target: SshTarget) -> None:
+        self.control, self.data = _Connection(target), [_Connection(target)]
+        self.was_refused = self._is_closed = False
+        self._opened = [self.control, *self.data]  # also those that still log in
 
     def is_open(self) -> bool:
-        return all(connection.client.poll() is None for connection in self)
+        return all(connection.client.poll() is None for connection in (self.control, *self.data))
+
+    def grow(self, count: int) -> None:
+        """Log in until there are ``count`` data connections, or one is refused."""
+        target = self.control.target.forbid_prompts()
+        while len(self.data) < count and not (self.was_refused or self._is_closed):
+            # The first goes alone, since several failed logins can get this machine banned.
+            size = 1 if len(self.data) == 1 else min(_LOGINS_AT_ONCE, count - len(self.data))
+            batch = [_Connection(target) for _ in range(size)]
+            self._opened += batch
+            deadline = time.monotonic() + _LOGIN_SECONDS
+            for connection in batch:
+                self._finish_login(connection, deadline)
+        if self._is_closed:
+            self.close()
+        elif self.was_refused:
+            print_message(f"{target} refused a further ssh login: using {len(self.data)} of {count}.")
+
+    def _finish_login(self, connection: _Connection, deadline: float) -> None:
+        # A key may wait for a touch, which BatchMode does not prevent.
+        timer = threading.Timer(max(1.0, deadline - time.monotonic()), connection.close)
+        timer.start()
+        try:
+            connection.wait_until_ready()
+            self.data.append(connection)
+        except LaunchError:
+            self.was_refused = True
+        finally:
+            timer.cancel()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for connection in self._opened:
+            connection.close()
 
 
 class _Port(NamedTuple):
     number: int
     owner: int  # the position in --ssh; 0 is this machine
     is_control: bool
+    stripe: int = 0  # which data connection carries it
 
 
 class Tunnel:
@@ -105,6 +161,10 @@ class Tunnel:
         self._ports: list[_Port] = []
         self._lock, self._closed = threading.Lock(), threading.Event()
         self._server: threading.Thread | None = None
+        # One lasting thread: a client ends with the thread that started it, and machines may share a gateway.
+        self._dialler = ThreadPoolExecutor(1)
+        self._logins: list[Future[None]] = []
+        self._pool = ThreadPoolExecutor(_FORWARDS_AT_ONCE)  # a forward takes a round trip
 
     def connect(self, targets: Sequence[SshTarget]) -> None:
         """Connect to machines, and forward the open ports from them.
@@ -112,29 +172,42 @@ class Tunnel:
         Raises:
             LaunchError: the login fails, sshd does not forward as needed, or a port is taken there.
         """
-        links = {target.role.index: _Link(_Connection(target), _Connection(target)) for target in targets}
+        links = {target.role.index: _Link(target) for target in targets}
         try:
             for index, link in links.items():
-                for connection in link:
+                for connection in (link.control, *link.data):
                     connection.wait_until_ready()
                 _check_sshd(link.control)
+                # Where logins are limited, the launcher's own, which comes next, must not be refused.
+                if (former := self._links.get(index)) and not former.was_refused:
+                    link.grow(len(former.data))
                 with self._lock:
                     self._links[index] = link
-                    if taken := [p for p in self._ports if not self._request("forward", p, index)]:
+                    done = self._pool.map(partial(self._request, "forward", index=index), self._ports)
+                    if taken := [port for port, ok in zip(self._ports, done, strict=True) if not ok]:
                         raise _make_taken_error(self._describe_taken(taken[0], index))
         except BaseException:
-            for connection in (connection for link in links.values() for connection in link):
-                connection.close()
+            for link in links.values():
+                link.close()
             raise
 
+    def add_connections(self, index: int, count: int) -> None:
+        """Start to log in to a machine until it has ``count`` connections for data."""
+        self._logins.append(self._dialler.submit(self._links[index].grow, count))
+
+    def open_paths(self, index: int, port: int, deadline: float) -> list[int]:
+        """Return a way to a machine's forwarded port through each connection that is open by the deadline."""
+        wait(self._logins, max(0.0, deadline - time.monotonic()))
+        aliases = self._pool.map(lambda connection: connection.open_alias(port), self._links[index].data[1:])
+        return [port, *filter(None, aliases)]
+
     def is_connected(self, index: int) -> bool:
-        """Return whether both ssh clients of a machine still run."""
+        """Return whether all ssh clients of a machine still run."""
         return self._links[index].is_open()
 
     def disconnect(self, index: int) -> None:
         """Close a machine's connections, which fails all that workers have through them."""
-        for connection in self._links[index]:  # first: the lock's holder may be waiting for this machine
-            connection.close()
+        self._links[index].close()  # first: the lock's holder may be waiting for this machine
         with self._lock:
             for port in [port for port in self._ports if port.owner == index]:
                 self._ports.remove(port)
@@ -145,8 +218,9 @@ class Tunnel:
         """Return a socket of this machine for small messages, which all reach. Port 0 takes a free one."""
         for _ in range(1 if port else FORWARD_ATTEMPTS):
             listener = open_listener(LOOPBACK, port)
-            if not (problem := self._forward(_Port(listener.getsockname()[1], 0, True))):
-                return listener
+            with self._lock:
+                if not (problem := self._forward(_Port(listener.getsockname()[1], 0, True))):
+                    return listener
             listener.close()
         raise _make_taken_error(problem)
 
@@ -158,8 +232,8 @@ class Tunnel:
     def close(self) -> None:
         """Close all connections."""
         self._closed.set()
-        for connection in [connection for link in self._links.values() for connection in link]:
-            connection.close()
+        for link in self._links.values():
+            link.close()
         if self._server:
             self._server.join(2.0)  # a thread that is inside torch when Python exits aborts the process
 
@@ -168,43 +242,51 @@ class Tunnel:
 
         with suppress(RuntimeError):  # the store ends with the run
             store: Any = TCPStore(LOOPBACK, store_port, timeout=timedelta(seconds=COMM_TIMEOUT))
-            answered = 0
+            answered: set[str] = set()
             store.append(FORWARD_REQUESTS, "")
             while not self._closed.wait(_POLL_SECONDS):
-                for request in store.get(FORWARD_REQUESTS).decode(errors="replace").splitlines()[answered:]:
-                    answered += 1
-                    store.set(f"{FORWARD_REQUESTS}/{request}", self._answer(request))
+                lines = store.get(FORWARD_REQUESTS).decode(errors="replace").splitlines()
+                if requests := [line for line in lines if line not in answered and self._is_due(line)]:
+                    answered.update(requests)
+                    answer = partial(self._answer, own_ports=list_ports_of_this_launch())
+                    with self._lock:
+                        answers = list(self._pool.map(answer, requests))
+                    store.multi_set([f"{FORWARD_REQUESTS}/{request}" for request in requests], answers)
 
-    def _answer(self, request: str) -> str:
+    def _is_due(self, request: str) -> bool:
+        """Return whether a request's connection is known: only the first is, until the logins have ended."""
+        return request.endswith(" 0") or all(login.done() for login in self._logins)
+
+    def _answer(self, request: str, own_ports: set[int]) -> str:
+        words = request.split()
         try:
-            owner, number = map(int, request.split()[:2])
+            owner, number, stripe = map(int, words[:2] + (words[3:] or ["0"]))  # older versions name none
         except ValueError:
             return "the request is malformed"
         # Otherwise another machine could ask for any service on this one's loopback.
-        if owner not in self._links and (owner or not is_port_of_this_launch(number)):
+        if owner not in self._links and (owner or number not in own_ports):
             return f"port {number} does not belong to this run"
-        return self._forward(_Port(number, owner, False))
+        return self._forward(_Port(number, owner, False, stripe))
 
     def _forward(self, port: _Port) -> str:
-        """Forward a port on all machines or on none; return the problem, or ""."""
-        with self._lock:
-            if any(known.number == port.number for known in self._ports):
-                return f"port {port.number} is forwarded already"
-            order = sorted(self._links, key=lambda index: index != port.owner)
-            for done, index in enumerate(order):
-                # A lost machine gets the ports of the others when it returns.
-                if not self._request("forward", port, index) and (
-                    index == port.owner or self.is_connected(index)
-                ):
-                    for earlier in order[:done]:
-                        self._request("cancel", port, earlier)
-                    return self._describe_taken(port, index)
-            self._ports.append(port)
+        """Forward a port on all machines or on none; return the problem, or "". Call it under the lock."""
+        if any(known.number == port.number for known in self._ports):
+            return f"port {port.number} is forwarded already"
+        order = sorted(self._links, key=lambda index: index != port.owner)
+        for done, index in enumerate(order):
+            # A lost machine gets the ports of the others when it returns.
+            if not self._request("forward", port, index) and (
+                index == port.owner or self.is_connected(index)
+            ):
+                for earlier in order[:done]:
+                    self._request("cancel", port, earlier)
+                return self._describe_taken(port, index)
+        self._ports.append(port)
         return ""
 
     def _request(self, verb: str, port: _Port, index: int) -> bool:
         link = self._links[index]
-        connection = link.control if port.is_control else link.data
+        connection = link.control if port.is_control else link.data[port.stripe % len(link.data)]
         return connection.request(verb, "-L" if index == port.owner else "-R", port.number)
 
     def _describe_taken(self, port: _Port, index: int) -> str:

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from hf_decentral.launch import checks, environment, nccl, probe
-from hf_decentral.launch.addresses import REFUSED, is_port_of_this_launch
+from hf_decentral.launch.addresses import REFUSED, list_ports_of_this_launch
 from hf_decentral.launch.messages import ConnectionTestResult
 from hf_decentral.launch.route import crosses_public_network
 from tests.launch.test_parts import FIRST, OFFER, OTHER, PROGRAM, problems
@@ -59,10 +59,10 @@ def test_a_probe_sends_only_an_id_and_posts_no_answer_of_another_program():
         port = server.getsockname()[1]
         threading.Thread(target=answer, daemon=True).start()
         for name in ("any text\r\n", ID):
-            (link,) = probe.probe_links([probe.ProbeTarget(name, "127.0.0.1", port)], rates=False).values()
+            (link,) = probe.probe_links([probe.ProbeTarget(name, "127.0.0.1", port)]).values()
             assert link.problem and "secret" not in repr(link)
-        assert is_port_of_this_launch(port)
-    assert received == [f"{ID}e".encode()] and not is_port_of_this_launch(port)
+        assert port in list_ports_of_this_launch()
+    assert received == [f"{ID}e".encode()] and port not in list_ports_of_this_launch()
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,87 @@
+"""Measure the links from the first machine, and choose the number of TCP connections that fills each."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo
+from hf_decentral.launch.options import MAX_CONNECTIONS
+from hf_decentral.launch.probe import PACKET_BYTES, ProbeTarget, probe_bandwidth
+from hf_decentral.launch.tunnel import Tunnel
+
+DISTANT_SECONDS = 0.01
+"""The round trip above which TCP's window matters."""
+_RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
+ALL_RETESTS_SECONDS = 10.0
+_SETTLE_SECONDS = 4.0  # a window reaches its lasting size only after several losses
+# After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
+_CLEAN_WINDOW, _LOSSY_WINDOW = 30, 7
+
+
+def count_needed_connections(link: ConnectionTestResult) -> int:
+    """Return the power of two of connections whose windows hold what a link carries in a round trip."""
+    packets = link.bits_per_second / 8 * link.round_trip_seconds / PACKET_BYTES
+    windows = packets / (_LOSSY_WINDOW if link.loss else _CLEAN_WINDOW)
+    is_limited = link.round_trip_seconds > DISTANT_SECONDS and windows > 2
+    return 1 << math.ceil(math.log2(windows)) if is_limited else 1
+
+
+@dataclass(frozen=True)
+class BandwidthTest:
+    """The first machine's test of its links. It tests one at a time, since they share its uplink.
+
+    Attributes:
+        others: the number of other machines, which share the time and the connections.
+        connections: a fixed number for each link, or None to choose it.
+    """
+
+    others: int
+    connections: int | None
+    tunnel: Tunnel | None
+
+    def run(self, machine: MachineInfo, link: ConnectionTestResult, is_start: bool) -> ConnectionTestResult:
+        """Return a link with its rate and loss; at the start of the run, also with its connections."""
+        target = ProbeTarget(machine.id, machine.address, machine.probe_port)
+        deadline = time.monotonic() + ALL_RETESTS_SECONDS / self.others
+        with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
+            link = self._measure([target], link)
+            while is_start and (count := self._choose_connections(link)) > link.connections:
+                link = replace(link, connections=count)
+                if self.tunnel:
+                    self.tunnel.add_connections(machine.ssh_index, count)
+                # One connection shows a clean link's rate, so the logins overlap with the workers' imports.
+                if not link.loss or time.monotonic() > deadline:
+                    return link
+                paths = self._open_paths(machine, target, count, deadline)
+                if len(paths) < count and time.monotonic() < deadline:  # a login was refused
+                    return self._measure(paths, replace(link, connections=len(paths)), settle=True)
+                link = self._measure(paths, link)
+            if is_start and link.loss and count_needed_connections(link) > 2 * link.connections:
+                paths = self._open_paths(machine, target, link.connections, deadline)
+                link = self._measure(paths, link, settle=True)
+        return link
+
+    def _choose_connections(self, link: ConnectionTestResult) -> int:
+        return self.connections or min(count_needed_connections(link), MAX_CONNECTIONS // self.others)
+
+    def _open_paths(
+        self, machine: MachineInfo, target: ProbeTarget, count: int, deadline: float
+    ) -> list[ProbeTarget]:
+        if not self.tunnel:
+            return [target] * count
+        ports = self.tunnel.open_paths(machine.ssh_index, target.port, deadline)
+        return [target._replace(port=port) for port in ports]
+
+    def _measure(
+        self, paths: list[ProbeTarget], link: ConnectionTestResult, settle: bool = False
+    ) -> ConnectionTestResult:
+        # TCP needs several round trips to reach its rate.
+        seconds = min(_RATE_SECONDS + 8 * link.round_trip_seconds, _ALL_RATES_SECONDS / self.others)
+        rate, loss = probe_bandwidth(
+            paths, seconds, link.round_trip_seconds, settle * _SETTLE_SECONDS / self.others
+        )
+        # A test that overfills a queue loses more than the link does, and a short one may lose nothing.
+        return replace(link, bits_per_second=rate, loss=min(filter(None, (loss, link.loss)), default=0.0))
