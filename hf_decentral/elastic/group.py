@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
 from functools import partial
+from itertools import product
 from typing import Any, NamedTuple
 
 import psutil
@@ -21,8 +22,9 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 from hf_decentral.codecs.tiles import choose_chunk_size
 from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LaunchError
+from hf_decentral.launched import read_launch_info
 from hf_decentral.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
-from hf_decentral.transport import tunnel
+from hf_decentral.transport import striped, tunnel
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps
 from hf_decentral.transport.lost import summarize_distributed_error
@@ -72,6 +74,8 @@ def start_tcp_store_server(host: str) -> tuple[Any, str]:
     listen = partial(_open_tcp_store, host)
     if tunnel.is_tunnelled():
         tunnel.get_gloo_device()  # now, so that no other host waits for its forward
+        if read_launch_info().connections > 1:
+            striped.start_forwarding_devices().result()
     store, port = tunnel.open_forwarded(listen) if tunnel.is_tunnelled() else listen()
     return store, join_host_port(host, port)
 
@@ -142,6 +146,7 @@ class HostGroup:
         self.peers = [peer for peer in range(size) if peer != rank]
         self.sent_bytes = [0] * max(MessageTag)
         self._gloo: Any = None
+        self._backends: list[Any] = []  # one for each connection to a peer
         self._closed = False
         self._next_barrier: dict[MessageTag, list[Any]] = {}
         self._threads = [BackgroundThread() for _ in range(3)]
@@ -156,10 +161,14 @@ class HostGroup:
             device = tunnel.get_gloo_device() if tunnel.is_tunnelled() else gloo.create_device(address)
             options._devices, options._threads = [device], 1
             options._timeout = timedelta(seconds=min(self._timeout, _CONNECT_SECONDS))
-            client = TCPStore(*split_host_port(store), is_master=False, timeout=options._timeout)
-            self._gloo = gloo(PrefixStore(name, client), self.rank, self.size, options)
+            dial = partial(TCPStore, *split_host_port(store), is_master=False, timeout=options._timeout)
+            first, stripes = gloo(PrefixStore(name, dial()), self.rank, self.size, options), []
+            if self.peers and read_launch_info().connections > 1:
+                stripes = striped.connect_stripes(first, lambda _: dial(), name, options._timeout)
+        self._backends = [first, *stripes]
+        self._gloo = striped.StripedGloo(first, lambda: stripes) if stripes else first
         if self._closed:
-            self._gloo = None
+            self._gloo, self._backends = None, []
 
     def start_connecting(self, store: str, name: str, address: str) -> Job:
         """Run :meth:`connect` in the background, and give it up after the group's timeout.
@@ -314,11 +323,11 @@ class HostGroup:
 
     def close(self) -> None:
         """Close the gloo connections to the other hosts. The background threads then end by themselves."""
-        for peer in self.peers:
+        for gloo, peer in product(self._backends, self.peers):
             # Gloo's abort() leaves the sockets open, but a receive that times out closes them all.
-            with suppress(GroupBrokenError):
-                self.wait_for_works(self.check_connection(peer), 0.001)
-        self._closed, self._gloo = True, None
+            with suppress(RuntimeError):
+                gloo.recv([torch.zeros(1)], peer, MessageTag.UNANSWERED).wait(timedelta(milliseconds=1))
+        self._closed, self._gloo, self._backends = True, None, []
         self._next_barrier.clear()
         self._threads = [BackgroundThread() for _ in self._threads]
 

@@ -16,16 +16,16 @@ DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""
 _RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
 ALL_RETESTS_SECONDS = 10.0
-_SETTLE_SECONDS = 4.0  # a window reaches its lasting size only after several losses
+_SETTLE_SECONDS = 6.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
-_CLEAN_WINDOW, _LOSSY_WINDOW = 30, 7
+_CLEAN_WINDOW, _LOSSY_WINDOW = 30, 15
 
 
 def count_needed_connections(link: ConnectionTestResult) -> int:
     """Return the power of two of connections whose windows hold what a link carries in a round trip."""
     packets = link.bits_per_second / 8 * link.round_trip_seconds / PACKET_BYTES
     windows = packets / (_LOSSY_WINDOW if link.loss else _CLEAN_WINDOW)
-    is_limited = link.round_trip_seconds > DISTANT_SECONDS and windows > 2
+    is_limited = link.round_trip_seconds > DISTANT_SECONDS and windows > (1 if link.loss else 2)
     return 1 << math.ceil(math.log2(windows)) if is_limited else 1
 
 
@@ -59,7 +59,7 @@ class BandwidthTest:
                 if len(paths) < count and time.monotonic() < deadline:  # a login was refused
                     return self._measure(paths, replace(link, connections=len(paths)), settle=True)
                 link = self._measure(paths, link)
-            if is_start and link.loss and count_needed_connections(link) > 2 * link.connections:
+            if is_start and link.loss and count_needed_connections(link) > link.connections:
                 paths = self._open_paths(machine, target, link.connections, deadline)
                 link = self._measure(paths, link, settle=True)
         return link
@@ -79,9 +79,8 @@ class BandwidthTest:
         self, paths: list[ProbeTarget], link: ConnectionTestResult, settle: bool = False
     ) -> ConnectionTestResult:
         # TCP needs several round trips to reach its rate.
-        seconds = min(_RATE_SECONDS + 8 * link.round_trip_seconds, _ALL_RATES_SECONDS / self.others)
-        rate, loss = probe_bandwidth(
-            paths, seconds, link.round_trip_seconds, settle * _SETTLE_SECONDS / self.others
-        )
+        seconds = min(_RATE_SECONDS + 16 * link.round_trip_seconds, _ALL_RATES_SECONDS / self.others)
+        seconds = _SETTLE_SECONDS / self.others if settle else seconds
+        rate, loss = probe_bandwidth(paths, seconds, link.round_trip_seconds)
         # A test that overfills a queue loses more than the link does, and a short one may lose nothing.
         return replace(link, bits_per_second=rate, loss=min(filter(None, (loss, link.loss)), default=0.0))

@@ -28,6 +28,7 @@ _ECHO = b"e"
 _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
+_AHEAD_ROUND_TRIPS, _AHEAD_SECONDS = 4, 0.02
 
 
 class ProbeTarget(NamedTuple):
@@ -136,38 +137,54 @@ def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     """Return the time from sending the first of ``size`` bytes to receiving the echo of the last."""
     began, sent, received = time.perf_counter(), 0, 0
     while received < size:
-        readable, writable, _ = select.select([connection], [connection] * (sent < size), [], CONNECT_SECONDS)
-        if writable:
-            sent += connection.send(_ZEROS[: size - sent])
-        elif not readable:
-            raise TimeoutError
-        if readable:
-            received += len(_receive_some(connection, len(_ZEROS)))
+        written, read = _send_and_receive(connection, size - sent)
+        sent, received = sent + written, received + read
     return time.perf_counter() - began
 
 
-def probe_bandwidth(
-    paths: Sequence[ProbeTarget], seconds: float, round_trip: float, settle_seconds: float
-) -> tuple[float, float]:
-    """Return the bits per second of the slower direction, and the fraction of packets that were lost.
-
-    Echoes on a connection for each path grow to about ``seconds``, and repeat for ``settle_seconds``.
-    Sending for a fixed time would leave megabytes in ssh's buffers, ahead of the first gradients.
+def probe_bandwidth(paths: Sequence[ProbeTarget], seconds: float, round_trip: float) -> tuple[float, float]:
+    """Return the bits per second of the slower direction with a connection on each path, and the fraction of
+    packets that were lost.
     """
     with ExitStack() as stack, ThreadPoolExecutor(len(paths)) as pool:
         connections = [stack.enter_context(opened) for opened, _ in pool.map(_connect_to_probe_server, paths)]
-        size, sent, lost_before = 4 * _LARGE, 0, _count_lost_packets()
-        settled = time.perf_counter() + settle_seconds
-        while True:
-            began = time.perf_counter()
-            list(pool.map(partial(_measure_round_trip_seconds, size=size), connections))
-            elapsed, sent = time.perf_counter() - began - round_trip, sent + size * len(paths)
-            if elapsed >= seconds / 2 and time.perf_counter() > settled:
-                break
-            size = max(_LARGE, int(size * seconds / max(elapsed, seconds / 8)))
-        connections[0].shutdown(socket.SHUT_WR)
-        lost = int(_receive_padded_text(connections[0])) + _count_lost_packets() - lost_before
-    return 8 * size * len(paths) / elapsed, max(lost, 0) / (2 * sent / PACKET_BYTES + max(lost, 0))
+        lost_before = _count_lost_packets()
+        echo = partial(_stream_echoes, began=time.perf_counter(), seconds=seconds, round_trip=round_trip)
+        rates, sizes = zip(*pool.map(echo, connections), strict=True)
+        lost = max(0, _count_lost_packets() - lost_before)
+        with suppress(ConnectionError):  # an older version does not tell
+            lost += max(0, int(_receive_padded_text(connections[0])))
+    return sum(rates), lost / (2 * sum(sizes) / PACKET_BYTES + lost)
+
+
+def _stream_echoes(
+    connection: socket.socket, began: float, seconds: float, round_trip: float
+) -> tuple[float, int]:
+    """Return the bits per second in the second half of ``seconds``, and the bytes of the whole time."""
+    sent = received = early_bytes = 0
+    elapsed = early_seconds = 0.0
+    ahead = _AHEAD_ROUND_TRIPS * round_trip + _AHEAD_SECONDS
+    while elapsed < seconds:
+        # Without a limit, megabytes would wait in ssh's buffers, ahead of the first gradients.
+        room = 2 * _LARGE + int(received * ahead / max(elapsed, round_trip)) - (sent - received)
+        written, read = _send_and_receive(connection, room)
+        sent, received = sent + written, received + read
+        if read and (elapsed := time.perf_counter() - began) < seconds / 2:
+            early_bytes, early_seconds = received, elapsed
+    rate = 8 * (received - early_bytes) / (elapsed - early_seconds)
+    connection.shutdown(socket.SHUT_WR)
+    while received < sent:
+        received += len(_receive_some(connection, sent - received))
+    return rate, sent
+
+
+def _send_and_receive(connection: socket.socket, most: int) -> tuple[int, int]:
+    """Wait until some of ``most`` bytes can be sent or any have arrived, and return both numbers."""
+    readable, writable, _ = select.select([connection], [connection] * (most > 0), [], CONNECT_SECONDS)
+    if not readable and not writable:
+        raise TimeoutError
+    written = connection.send(_ZEROS[:most]) if writable else 0
+    return written, len(_receive_some(connection, len(_ZEROS))) if readable else 0
 
 
 def _count_lost_packets() -> int:

@@ -72,16 +72,18 @@ class StripedGloo:
         return [(stripes[(tag + k) % len(stripes)], part) for k, part in enumerate(parts)]
 
 
-def connect_stripes(
-    gloo: Any, devices: Sequence[Any], get_store: Callable[[int], Any], name: str, timeout: timedelta
-) -> list[Any]:
-    """Return a backend with the ranks of ``gloo`` on each device. Collective.
+def connect_stripes(gloo: Any, get_store: Callable[[int], Any], name: str, timeout: timedelta) -> list[Any]:
+    """Return a backend with the ranks of ``gloo`` for each stripe. Collective.
 
     Each takes several round trips, so all connect at once.
 
     Args:
         get_store: returns the store client for a stripe. They cannot share one, since waiting blocks it.
     """
+    if tunnel.is_tunnelled():
+        devices = start_forwarding_devices().result()
+    else:  # each device has a thread that polls, and only ssh needs a port for each connection
+        devices = [gloo.options._devices[0]] * read_launch_info().connections
 
     def connect(stripe: int) -> Any:
         backend: Any = ProcessGroupGloo
@@ -104,13 +106,6 @@ def start_forwarding_devices() -> Future[list[Any]]:
     return _connector.submit(tunnel.open_gloo_devices, range(first, first + count))
 
 
-def get_devices(gloo: Any) -> list[Any]:
-    """Return a device for each stripe of a backend. Direct connections can share its own."""
-    if tunnel.is_tunnelled():
-        return start_forwarding_devices().result()
-    return [gloo.options._devices[0]] * read_launch_info().connections
-
-
 def stripe_group(group: dist.ProcessGroup, gloo: Any) -> StripedGloo:
     """Add stripes to a group's gloo backend. They connect while the first step computes. Collective."""
     members = tuple(dist.get_process_group_ranks(group))
@@ -118,9 +113,7 @@ def stripe_group(group: dist.ProcessGroup, gloo: Any) -> StripedGloo:
     name = f"hf_decentral/stripes/{members}/{_groups[members]}"
     if tunnel.is_tunnelled():
         start_forwarding_devices()  # ahead of the job that waits for them
-    stripes = _connector.submit(
-        lambda: connect_stripes(gloo, get_devices(gloo), _get_store_client, name, _CONNECT_TIMEOUT)
-    )
+    stripes = _connector.submit(connect_stripes, gloo, _get_store_client, name, _CONNECT_TIMEOUT)
     return StripedGloo(gloo, stripes.result)
 
 
