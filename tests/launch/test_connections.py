@@ -1,0 +1,94 @@
+"""A long link gets several connections, as far as its sshd allows, and large messages use them all."""
+
+import json
+import re
+
+import pytest
+
+from hf_decentral.bench import sshd
+from hf_decentral.launch.bandwidth import count_needed_connections
+from hf_decentral.launch.messages import ConnectionTestResult
+from tests.launch.rig import Machines, needs_namespaces, needs_sshd
+
+EXCHANGES = """
+import json, re, subprocess
+import torch, torch.distributed as dist
+from hf_decentral.launched import read_launch_info
+from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
+
+def count_received():
+    table = subprocess.getoutput("ss -HOtni not dst 127.0.0.1")
+    return {ends: int(n) for ends, n in re.findall(r"(\\S+:\\d+ +\\S+:\\d+).*bytes_received:(\\d+)", table)}
+
+dist.init_process_group("gloo")
+rank, info, before = dist.get_rank(), read_launch_info(), count_received()
+mailbox = Mailbox(open_striped_backend(dist.new_group()))
+large = 4099 * info.connections + 1
+for sizes in ([large, 3, large, 0], [5001, large, large, large]):  # then with early receives
+    sent = [torch.arange(2.0 * size).view(2, size) + k + rank / 2 for k, size in enumerate(sizes)]
+    received = list(map(torch.empty_like, sent))
+    for wait in list(map(mailbox.start_all_to_all, received, sent)):
+        wait()
+    assert all(got[1 - rank].equal(own[rank] + 0.5 - rank) for got, own in zip(received, sent))
+    mailbox.expect_again()
+used = sum(n - before.get(ends, 0) > 80_000 for ends, n in count_received().items())
+open("seen.json", "w").write(json.dumps(vars(info) | {"used": used}))
+dist.barrier()
+"""
+
+
+def on_machines(test):
+    return needs_namespaces(needs_sshd(pytest.mark.processes(test)))
+
+
+def exchange(machines, flags, **variables):
+    machines.write("exchanges.py", EXCHANGES)
+    first = machines.launch_by_ssh(f"{flags} exchanges.py", **variables)
+    assert first.end() == 0, first.output
+    return json.loads((machines.folders[1] / "seen.json").read_text()), first.output
+
+
+@pytest.mark.parametrize(
+    ("rate", "round_trip", "loss", "expected"),
+    [(1e10, 0.001, 0.01, 1), (1e7, 0.05, 0, 1), (9.5e7, 0.05, 0, 16), (9.5e7, 0.05, 0.001, 32), (0, 1, 0, 1)],
+)
+def test_only_long_links_get_more_connections(rate, round_trip, loss, expected):
+    assert count_needed_connections(ConnectionTestResult("", "", round_trip, rate, loss=loss)) == expected
+
+
+@on_machines
+@pytest.mark.parametrize("route", ["--tunnel", "--no-tunnel"])
+def test_loss_is_measured_and_every_connection_carries_its_share(tmp_path, route):
+    machines = Machines(tmp_path, 2, "20mbit")
+    machines.network.latency, machines.network.loss = 0.006, 0.03
+    with machines:
+        machines.start_sshd(1)
+        seen, output = exchange(machines, f"{route} --connections 12")  # more than MaxStartups
+    assert seen["used"] == seen["connections"] == 12 and "gets 12 connections" in output, output
+    assert 0.003 < seen["loss"] < 0.2 and seen["round_trip"] >= 0.012 and seen["link"]
+
+
+@on_machines
+def test_logins_stop_when_the_machine_refuses_one(tmp_path):
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.rent()
+        limit = f"tcp dport {sshd.PORT} limit rate 1/hour burst 6 packets accept"  # as `ufw limit` does
+        machines.firewall(1, *sshd.FIREWALL, limit, "reject")
+        seen, output = exchange(machines, "--tunnel --connections 12")
+    assert seen["used"] == 4 and re.findall(r"refused a further ssh login: using (\d+)", output) == ["4"]
+
+
+@on_machines
+def test_further_logins_never_prompt(tmp_path):
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        (server,) = machines.rent()
+        machines.run(0, f"ssh-keygen -q -p -a 1 -P '' -N secret -f {tmp_path}/user")
+        askpass = tmp_path / "askpass"
+        askpass.write_text(f"#!/bin/sh\necho asked >> {tmp_path}/prompts; echo secret")
+        askpass.chmod(0o755)
+        flags = (
+            f"--tunnel --connections 4 --ssh-command '{sshd.make_client_command(tmp_path)} -oBatchMode=no'"
+        )
+        seen, _ = exchange(machines, flags, SSH_ASKPASS=str(askpass), SSH_ASKPASS_REQUIRE="force")
+    assert seen["used"] == 1 and server.output.count("[preauth]") == 1, server.output
+    assert (tmp_path / "prompts").read_text().count("asked") == 3  # the launcher, heartbeats and data
