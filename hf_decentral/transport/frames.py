@@ -49,15 +49,20 @@ class FrameExchange:
         if not self._is_closed:
             self._start(kind.encode(), size, payloads)
         frames = {}
-        while not self._is_closed and len(self._unread) > (_MAX_UNREAD if size == _DECLINED else 0):
-            frames = self._read_oldest()
+        try:
+            while not self._is_closed and len(self._unread) > (_MAX_UNREAD if size == _DECLINED else 0):
+                frames = self._read_oldest()
+        except BaseException:  # also Ctrl-C, after which a script may save; gloo's handles wait only once
+            self.close()
+            raise
         if self._is_closed or size == _DECLINED or any(other != size for other, _ in frames.values()):
             return None
         return [payloads[k] if k == self.rank else frames[k][1] for k in range(self.ranks)]
 
     def close(self) -> None:
         """Decline all further calls. The other ranks need not call this."""
-        self.exchange("close", 0, None)
+        if not self._is_closed:
+            self._start(b"close", _DECLINED, [b""] * self.ranks)
         self._is_closed = True
 
     def _start(self, kind: bytes, size: int, payloads: Sequence[bytes]) -> None:
@@ -83,7 +88,6 @@ class FrameExchange:
 
     def _read_oldest(self) -> dict[int, tuple[int, bytes]]:
         (own_kind, receives, sends), frames, kinds = self._unread[0], {}, set()
-        self._is_closed = True  # and stays so after an error, since gloo's handles can be waited for once
         for peer, (buffer, work) in receives.items():
             work.wait()
             frame = buffer.numpy().data

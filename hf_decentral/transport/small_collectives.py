@@ -1,4 +1,4 @@
-"""Run the default group's small blocking collectives in half a round trip, where gloo takes one to three.
+"""Run the default group's small blocking collectives in half a round trip, where gloo takes one or more.
 
 Every rank sends its values to all others, and computes the result. A rank whose call is large, asynchronous
 or unusual says so instead, and all leave that call to torch. Sums follow the order of the ranks.
@@ -56,12 +56,15 @@ class _SmallCollectives:
 
     def __call__(self, name: str, call: partial[Any]) -> Any:
         began, blocks = time.perf_counter(), name in _OBJECT_KINDS or is_blocking(call)
-        with self._lock:  # so that frames and torch's calls have one order
-            if name in _OBJECT_KINDS:
+        if name in _KINDS:
+            with self._lock:  # so that frames and torch's calls have one order
+                work = make_completed_work() if self._run(_KINDS[name], call) else call()
+        elif name in _OBJECT_KINDS:
+            with self._lock:
                 work = None if self._run_on_objects(name, call.keywords) else call()
-            else:
-                work = make_completed_work() if name in _KINDS and self._run(_KINDS[name], call) else call()
-            self._has_async_calls = not blocks or (self._has_async_calls and name != "barrier")
+        else:
+            work = call()  # another thread may send what a peer needs before it joins a collective
+        self._has_async_calls = not blocks or (self._has_async_calls and name != "barrier")
         if blocks:
             if work is not None:
                 work.wait()

@@ -1,6 +1,9 @@
 """A script's small collectives take one message, and give the results and errors of torch's own."""
 
 import os
+import signal
+import threading
+import time
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from itertools import product
@@ -134,6 +137,24 @@ def _use_a_name_imported_earlier(rank):
     assert values == [0, 1]
 
 
+def _send_and_interrupt_from_a_thread(rank):
+    def disturb():
+        while not interception.runners[dist.group.WORLD]._frames._unread:
+            time.sleep(0.01)
+        time.sleep(0.1)
+        signal.raise_signal(signal.SIGINT)
+        dist.send(torch.ones(1), 1)
+
+    if rank:
+        dist.recv(torch.ones(1), 0)
+        return dist.all_reduce(torch.ones(1))
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    (thread := threading.Thread(target=disturb)).start()
+    with pytest.raises(KeyboardInterrupt):
+        dist.all_reduce(torch.ones(1))
+    return thread.join()
+
+
 def _reach_torch_in_different_ways(rank):
     store = dist.distributed_c10d._get_default_store()
 
@@ -143,7 +164,7 @@ def _reach_torch_in_different_ways(rank):
         dist.init_process_group("gloo", None, timedelta(seconds=seconds), 2, rank, own)
         _start(rank)
 
-    for case in (_join, _compile_on_one_rank, _use_a_name_imported_earlier):
+    for case in (_join, _compile_on_one_rank, _use_a_name_imported_earlier, _send_and_interrupt_from_a_thread):
         restart(case.__name__, 60)
         with _expect_shortened(True):
             torch.compile(lambda: dist.barrier(), backend="eager")()
