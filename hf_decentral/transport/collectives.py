@@ -129,7 +129,7 @@ class CollectivePipeline:
         self._mailboxes = {
             hop: Mailbox(gloo)
             for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
-            if (gloo := open_striped_backend(groups[hop]))
+            if (hop.is_gather or self.position.hosts != 2) and (gloo := open_striped_backend(groups[hop]))
         }
 
     @classmethod
@@ -142,10 +142,10 @@ class CollectivePipeline:
         if len(set(map(len, machines))) > 1:
             machines = group_by_host(workers, None)
         staged = get_staged_backend()  # for all hops that a thread starts, which must not call NCCL
-        groups = {
-            hop: layout.new_group(zip(*machines, strict=True), timeout, staged)
-            for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
-        }
+        connect = partial(layout.new_group, list(zip(*machines, strict=True)), timeout, staged)
+        groups = {CollectiveKind.GATHER: connect()}
+        # Two hosts only gather, and each group takes about seven round trips to connect.
+        groups[CollectiveKind.SCATTER] = groups[CollectiveKind.GATHER] if len(machines) == 2 else connect()
         if len(machines) < workers:
             groups[CollectiveKind.SCATTER_INSIDE] = layout.new_group(machines, timeout)
             groups[CollectiveKind.GATHER_INSIDE] = layout.new_group(machines, timeout, staged)
@@ -175,7 +175,7 @@ class CollectivePipeline:
         """
         if like.is_cuda:
             with self._waiter.translate_errors(self._peers, -1):
-                for group in self._groups.values():
+                for group in dict.fromkeys(self._groups.values()):
                     # The hops' own collective: NCCL allocates the buffers for a peer at the first send to it.
                     received, sent = (like.new_zeros(group.size()) for _ in range(2))
                     dist.all_to_all_single(received, sent, group=group)

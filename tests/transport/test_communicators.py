@@ -92,7 +92,7 @@ def workers():
 
 def test_two_hosts_of_two_gpus_hold_few_communicators(workers):
     for results in workers:
-        assert results["counts"] == {"plain": 1, "int4": 5, "aer": 2, "aer and a frozen model": 2}
+        assert results["counts"] == {"plain": 1, "int4": 4, "aer": 2, "aer and a frozen model": 2}
 
 
 def test_sharded_workers_average_on_the_axis_of_their_mesh(workers):
