@@ -219,6 +219,10 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             self.optimizer or self.optimizer_cls_and_kwargs
         ):
             self.plugin.report.optimizer = arguments.parse_optimizer_name(self.args.optim)
+        if self.accelerator.device.type == "cuda" and not self._is_plain_ddp:
+            from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
+
+            use_bucket_views_if_safe(self)
         prepared = super()._prepare_for_training(*args, **kwargs)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
