@@ -181,7 +181,12 @@ def test_no_collective_unpickles():
             found.append(place)
     found += [place for place, node in places(PATHS, ast.Attribute) if is_plugins_gather(node)]
     as_torch = ["hf_decentral/transport/small_collectives.py"] * 2  # runs the banned functions for a script
-    assert [place.partition(":")[0] for place in found] == ["hf_decentral/plugin/objects.py", *as_torch]
+    as_trl = "hf_decentral/trainer/trl_patches.py"  # joins four of GRPOTrainer's own calls into one
+    assert [place.partition(":")[0] for place in found] == [
+        "hf_decentral/plugin/objects.py",
+        as_trl,
+        *as_torch,
+    ]
 
 
 def is_plugins_gather(node: ast.Attribute) -> bool:

@@ -34,7 +34,7 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     """Defer the metrics of a known trainer that has other workers. TRL's constructor may not have ended."""
     _warn_of_remote_vllm_server(trainer)
     row = trl_table.find_known_trainer(trainer)
-    if row is None or (trainer.plugin.processes == 1 and trainer.plugin.elastic is None):
+    if row is None or trainer.plugin.settings.has_one_worker(trainer.plugin.processes):
         return None
     metrics = DeferredMetrics(trainer, row)
 
@@ -114,7 +114,7 @@ def _warn_of_remote_vllm_server(trainer: Any) -> None:
     ):
         return
     url = getattr(args, "vllm_server_base_url", None) or ""
-    host = urlsplit(url).hostname or getattr(args, "vllm_server_host", "localhost")
+    host = urlsplit(url).hostname or str(getattr(args, "vllm_server_host", "localhost"))
     if _is_this_machine(host):
         return
     # TRL merges the adapters into the weights, and dequantizes those of 4 bits.
