@@ -137,7 +137,7 @@ def _use_a_name_imported_earlier(rank):
     assert values == [0, 1]
 
 
-def _send_and_interrupt_from_a_thread(rank):
+def _disturb_from_a_thread(rank):
     def disturb():
         while not interception.runners[dist.group.WORLD]._frames._unread:
             time.sleep(0.01)
@@ -164,7 +164,7 @@ def _reach_torch_in_different_ways(rank):
         dist.init_process_group("gloo", None, timedelta(seconds=seconds), 2, rank, own)
         _start(rank)
 
-    for case in (_join, _compile_on_one_rank, _use_a_name_imported_earlier, _send_and_interrupt_from_a_thread):
+    for case in (_join, _compile_on_one_rank, _use_a_name_imported_earlier, _disturb_from_a_thread):
         restart(case.__name__, 60)
         with _expect_shortened(True):
             torch.compile(lambda: dist.barrier(), backend="eager")()
