@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, Protocol, TypeVar, cast
 
@@ -248,13 +248,15 @@ class ElasticHandler(SyncHandler):
     def _begin_step_on_first_process(self, step: int) -> None:
         self._membership.begin_step(step)
 
-    def backward_context(self, sync_gradients: bool) -> AbstractContextManager[None]:
+    @contextmanager
+    def backward_context(self, sync_gradients: bool) -> Iterator[None]:
         """Return the context for a backward pass; raise if this host has not joined the run and would train
         alone.
         """
         if not self.joined:
             raise make_loop_not_fault_tolerant_error()
-        return super().backward_context(sync_gradients)
+        with super().backward_context(sync_gradients):
+            yield
 
     def mean(self, value: float) -> float:
         """Return the mean over the processes of all live hosts, bitwise equal on all. Collective."""
