@@ -40,17 +40,15 @@ def run_evaluation_loop(
     trainer.gather_function = partial(
         trainer.accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
     )
-    is_replicated = plugin.workers > 1 and not get_sharding_backend_name(trainer.accelerator)
-    if not is_replicated or plugin.elastic or not is_method_defined_in(trainer, "evaluation_loop", ()):
+    is_replicated = plugin.processes > 1 and not get_sharding_backend_name(trainer.accelerator)
+    if not is_replicated or not is_method_defined_in(trainer, "evaluation_loop", ()):
         return loop(dataloader, *args, **kwargs)
-    trl_metrics = getattr(trainer, "_deferred_metrics", None)
+    trl_metrics = trainer._deferred_metrics
     freedom = find_freedom(
         trainer, dataloader, trl_metrics is not None and trl_metrics.is_local_in_evaluation
     )
     gather = trainer._make_desync_detecting_gather("an evaluation")
-    machines, freedoms, weights = zip(
-        *gather((get_machine(), freedom, sample_weights(trainer.model))), strict=True
-    )
+    machines, freedoms, weights = zip(*gather((get_machine(), freedom, sample_weights(trainer))), strict=True)
     hosts = plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1 or min(freedoms) is Freedom.NONE:
         return loop(dataloader, *args, **kwargs)

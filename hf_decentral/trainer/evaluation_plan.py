@@ -11,7 +11,8 @@ from enum import Enum, auto
 
 # What may wait in a worker's host memory for the next exchange.
 _MAX_INPUT_BYTES, _MAX_RESULT_BYTES = 2**26, 2**24
-_SLOW_FACTOR = 1.5  # a smaller difference between workers may be noise
+_MARGIN = 1.5  # times are noisy, so sending results or handing over batches must be clearly quicker
+_ROUND_TRIPS = 5  # of one exchange of large results
 
 
 class Delivery(Enum):
@@ -49,7 +50,13 @@ class Plan:
         return dict(zip(given, (k for k in ranks for _ in range(shares[k] - len(rounds))), strict=True))
 
 
-def make_plan(costs: Sequence[Costs], bits_per_second: float, is_movable: bool, max_seconds: float) -> Plan:
+def make_plan(
+    costs: Sequence[Costs],
+    bits_per_second: float,
+    is_movable: bool,
+    max_seconds: float,
+    round_trip: float = 0.0,
+) -> Plan:
     """Return the quickest plan; ``is_movable`` says whether any worker may compute any batch."""
     workers = len(costs)
     inputs = max(own.input_bytes / own.batches for own in costs)
@@ -58,9 +65,11 @@ def make_plan(costs: Sequence[Costs], bits_per_second: float, is_movable: bool, 
     seconds = [own.seconds / own.input_bytes * inputs for own in costs]
     slowest, per_byte = max(seconds), 8 / bits_per_second
     rounds = max(1, int(min(max_seconds / slowest, _MAX_INPUT_BYTES / (workers * inputs))))
-    if is_movable and results * per_byte > slowest + inputs * per_byte:
+    kept = int(_MAX_RESULT_BYTES / (workers * results))
+    sending = results * per_byte + _ROUND_TRIPS * round_trip / max(1, kept) / (workers - 1)
+    if is_movable and _MARGIN * sending > slowest + inputs * per_byte:
         return Plan(Delivery.RECOMPUTED, max(1, rounds // workers))
-    if (kept := int(_MAX_RESULT_BYTES / (workers * results))) < 2:
+    if kept < 2:
         return Plan(Delivery.EACH_ROUND, rounds)
-    is_uneven = slowest > _SLOW_FACTOR * min(seconds) + (inputs + results) * per_byte
+    is_uneven = slowest > _MARGIN * min(seconds) + (inputs + results) * per_byte
     return Plan(Delivery.TOGETHER, min(rounds, kept), seconds if is_movable and is_uneven else ())

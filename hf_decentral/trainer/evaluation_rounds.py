@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from copy import copy
 from dataclasses import dataclass, replace
 from itertools import chain, islice
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -16,6 +16,7 @@ from accelerate.utils import recursively_apply, send_to_device
 from torch import Tensor
 
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.launched import read_launch_info
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.evaluation_plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.trainer.interface import PluginTrainer
@@ -127,19 +128,26 @@ class SharedRounds:
 
     def _get_random_state(self) -> Tensor:
         module = torch if self._device.type == "cpu" else torch.get_device_module(self._device)
-        return module.get_rng_state()
+        return cast(Tensor, module.get_rng_state())
 
     def _agree_on_plan(self) -> Plan:
         handler = self._trainer.plugin.handler
-        own = self.costs, self._is_movable, self._is_sendable, handler.tally.link
-        costs, movable, sendable, links = zip(*self._gather(own), strict=True)
+        own = (
+            self.costs,
+            self._is_movable,
+            self._is_sendable,
+            handler.tally.link,
+            read_launch_info().round_trip,
+        )
+        costs, movable, sendable, links, round_trips = zip(*self._gather(own), strict=True)
         link, size = links[0], max(each.result_bytes // each.batches for each in costs)
         if link is None and all(movable) and size > _SMALL_BYTES:  # before train()
             link = handler.tally.link = measure_link_bandwidth(
                 lambda x: dist.all_reduce(x.div_(len(costs))), len(costs), size, get_comm_device(self._device)
             )
         rate = link.bits_per_second if link else _ASSUMED_RATE
-        plan = make_plan(costs, rate, all(movable), min(_MAX_SECONDS, handler.config.comm_timeout / 4))
+        max_seconds = min(_MAX_SECONDS, handler.config.comm_timeout / 4)
+        plan = make_plan(costs, rate, all(movable), max_seconds, max(round_trips))
         if self._preprocess is not None:  # it may call a collective, so all workers call it equally often
             plan = replace(plan, seconds=())
         return plan if all(sendable) else Plan(Delivery.EACH_ROUND, plan.rounds)

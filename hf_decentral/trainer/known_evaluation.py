@@ -36,12 +36,17 @@ def find_freedom(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> 
         return Freedom.NONE
     known = ("trl.",) if is_local_trl else ()
     is_stock = all(is_method_defined_in(trainer, name, known) for name in (*_LABEL_METHODS, "compute_loss"))
-    if is_stock and trainer.compute_loss_func is None and _has_known_layers(trainer.model):
+    if is_stock and trainer.compute_loss_func is None and _has_known_layers(_join_models(trainer)):
         return Freedom.AHEAD if _has_special_generation(trainer) else Freedom.ANYWHERE
     # Unknown code may leave something behind in each step, for the script to read right after it.
     callbacks = trainer.callback_handler.callbacks
     is_watched = not all(is_method_defined_in(callback, "on_prediction_step", ()) for callback in callbacks)
     return Freedom.NONE if is_watched or trainer.args.batch_eval_metrics else Freedom.AHEAD
+
+
+def _join_models(trainer: PluginTrainer) -> nn.Module:
+    models = trainer.model, getattr(trainer, "ref_model", None)
+    return nn.ModuleList(model for model in models if isinstance(model, nn.Module))
 
 
 def _has_known_layers(model: nn.Module) -> bool:
@@ -63,9 +68,9 @@ def _has_special_generation(trainer: PluginTrainer) -> bool:
     return bool(samples or given.get("synced_gpus") or not is_plain)
 
 
-def sample_weights(model: nn.Module) -> Tensor:
+def sample_weights(trainer: PluginTrainer) -> Tensor:
     """Return a few sums that tell replicas apart, such as those with an unseeded head before training."""
-    total = torch.zeros(_SAMPLED, dtype=torch.float64, device="cpu")
+    model, total = _join_models(trainer), torch.zeros(_SAMPLED, dtype=torch.float64, device="cpu")
     for tensor in (*model.parameters(), *model.buffers()):
         for plain in list_plain_tensors(tensor):
             if plain.is_floating_point() and not plain.is_meta:

@@ -1,5 +1,6 @@
 """An evaluation between hosts gives the stock Trainer's results, without an exchange in each batch."""
 
+import os
 import weakref
 from dataclasses import replace
 from unittest.mock import patch
@@ -8,12 +9,16 @@ import pytest
 import torch
 import transformers
 from accelerate.utils import operations
+from datasets import Dataset
+from tokenizers.pre_tokenizers import WhitespaceSplit
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import IterableDataset
 
 from hf_decentral import trainer as ours
 from hf_decentral.trainer import evaluation_rounds
 from hf_decentral.trainer.evaluation_plan import Costs, Delivery, make_plan
+from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from tests.balance.test_heads import build, make_tokenizer, trl
 from tests.processes import run_cases
 from tests.trainer.runs import VOCABULARY, Rows, model, settings
 
@@ -26,6 +31,7 @@ CONDITIONS = {
     "slow link": ([LARGE] * 3, 1e8, 99),
     "fast link": ([LARGE] * 3, 1e11, 99),
 }
+TRL = ("SFT", "DPO")
 MOVING = ("slow host", "slow link")
 
 
@@ -103,7 +109,7 @@ def _predict(rank, trainer, case):
     return [*output[:2], output.metrics["test_loss"], output.metrics.get("test_calls"), seen, torch.rand(1)]
 
 
-def _observe(rank, trainer, case, condition):
+def _observe(rank, trainer, case, condition, run=_predict):
     (costs, rate, seconds), handler, made, alive = CONDITIONS[condition], trainer.plugin.handler, [], []
     compute, exchanges = evaluation_rounds.SharedRounds._compute, []
 
@@ -125,11 +131,38 @@ def _observe(rank, trainer, case, condition):
         patch.object(handler, "gather", count_exchanges(handler.gather)),
         patch.object(operations, "_gpu_gather", count_exchanges(operations._gpu_gather)),
     ):
-        result = _predict(rank, trainer, case)
+        result = run(rank, trainer, case)
     return {"result": result, "batches": len(made), "alive": max(alive), "exchanges": len(exchanges)}
 
 
+def _compare_trl(rank, folder, name):
+    texts = [" ".join(f"w{1 + token % 30}" for token in row["input_ids"]) for row in list_rows(25)]
+    data = Dataset.from_dict(
+        {"text": texts}
+        if name == "SFT"
+        else {"prompt": ["w1 "] * 25, "chosen": texts, "rejected": texts[::-1]}
+    )
+    tokenizer = make_tokenizer()
+    tokenizer.backend_tokenizer.pre_tokenizer = WhitespaceSplit()
+    os.environ.update(DECENTRAL_HOSTS="1,1,1", DECENTRAL_AVERAGING="int4")
+
+    def make(*mixins):
+        args = getattr(trl, f"{name}Config")(**settings(folder, per_device_eval_batch_size=2, bf16=False))
+        kind = type("Trainer", (*mixins, getattr(trl, f"{name}Trainer")), {})
+        net = build("LlamaForCausalLM", lora=True)
+        return kind(net, args=args, train_dataset=data, eval_dataset=data, processing_class=tokenizer)
+
+    def evaluate(rank, trainer, case):
+        trainer.evaluate()
+        return {k: v for k, v in trainer.state.log_history[-1].items() if not k.endswith(("time", "second"))}
+
+    stock, trainer = evaluate(rank, make(), {}), make(DecentralizedTrainerMixin)
+    return {"stock": stock} | {each: _observe(rank, trainer, {}, each, evaluate) for each in MOVING}
+
+
 def _compare(rank, folder, name):
+    if name in TRL:
+        return _compare_trl(rank, folder, name)
     case = CASES[name]
     stock = _make_trainer(rank, folder, case, transformers)
     with patch.object(stock, "evaluation_loop", _without_padding_rows(stock)):
@@ -155,7 +188,7 @@ def _without_padding_rows(stock):
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory):
     folder = str(tmp_path_factory.mktemp("run"))
-    return run_cases(WORKERS, _compare, {name: (folder, name) for name in CASES})
+    return run_cases(WORKERS, _compare, {name: (folder, name) for name in (*CASES, *TRL)})
 
 
 @pytest.mark.processes
@@ -190,6 +223,16 @@ def test_large_logits_are_kept_for_one_round(runs):
         assert (worker["slow link"]["alive"], worker["fast link"]["alive"]) == (WORKERS, 1)
 
 
+@pytest.mark.processes
+@pytest.mark.parametrize("name", TRL)
+def test_the_metrics_of_trl_do_not_depend_on_who_computes(runs, name):
+    assert [runs[name][0][condition]["batches"] for condition in MOVING] == [7, WORKERS * ROUNDS]
+    for worker in runs[name]:
+        for condition in MOVING:
+            assert worker[condition]["result"] == pytest.approx(worker["stock"], rel=1e-5, abs=1e-6)
+            assert worker[condition]["exchanges"] <= 8
+
+
 def test_a_worker_with_long_rows_does_not_count_as_slow():
     plan = make_plan([SMALL, Costs(1, 4.0, 400, 100)], 1e8, True, 20)
     assert (plan.delivery, plan.rounds, plan.reassign_batches(range(5))) == (Delivery.TOGETHER, 5, {})
@@ -197,3 +240,9 @@ def test_a_worker_with_long_rows_does_not_count_as_slow():
 
 def test_results_that_wait_for_an_exchange_are_bounded():
     assert make_plan([Costs(1, 0.01, 100, 2**20)] * 2, 1e10, True, 20).rounds == 8
+
+
+def test_round_trips_count_against_sending_large_results():
+    costs = [Costs(1, 0.1, 100, 2**23)] * 2
+    near, far = (make_plan(costs, 1e10, True, 20, round_trip).delivery for round_trip in (0.001, 0.05))
+    assert (near, far) == (Delivery.EACH_ROUND, Delivery.RECOMPUTED)
