@@ -1,0 +1,105 @@
+"""Time a Trainer's evaluation on two emulated hosts, beside the stock Trainer on one machine.
+
+    sudo python scripts/maintenance/evaluation_time.py
+
+compute_metrics gets the logits or their argmax, or there is only the loss. Each host computes on one core.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import (
+    EvalPrediction,
+    GPT2Config,
+    GPT2LMHeadModel,
+    PrinterCallback,
+    Trainer,
+    TrainingArguments,
+)
+
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.bench.launch import run_workers
+from hf_decentral.bench.namespaces import NamespaceHosts
+
+VOCABULARY, LENGTH = 16384, 64
+
+
+def compute_metrics(prediction: EvalPrediction) -> dict[str, float]:
+    """Return the mean of the predicted tokens, which shows whether two runs agree."""
+    predicted = torch.cat([torch.as_tensor(batch) for batch in prediction.predictions])
+    return {"token": (predicted.argmax(-1) if predicted.ndim == 3 else predicted).double().mean().item()}
+
+
+KINDS: dict[str, tuple[Any, Any]] = {
+    "logits": (compute_metrics, None),
+    "argmax": (compute_metrics, lambda logits, _: logits.argmax(-1)),
+    "loss": (None, None),
+}
+
+
+def time_evaluations(rows: int, result: Path) -> None:
+    """Write the metrics and the seconds of each kind of evaluation."""
+    torch.manual_seed(0)
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=VOCABULARY, bos_token_id=0, eos_token_id=0))
+    model.loss_type = "ForCausalLM"
+    data: Any = [{"input_ids": ids, "labels": ids} for ids in torch.randint(VOCABULARY, (rows, LENGTH))]
+    args: dict[str, Any] = {"per_device_eval_batch_size": 2, "use_cpu": True, "disable_tqdm": True}
+    args["eval_do_concat_batches"] = False  # one machine would copy its growing logits twice as often
+    if "RANK" in os.environ:
+        trainer: Trainer = DecentralizedTrainer(
+            model, DecentralizedTrainingArguments(str(result.parent), **args)
+        )
+    else:
+        trainer = Trainer(model, TrainingArguments(str(result.parent), **args))
+    trainer.remove_callback(PrinterCallback)
+    trainer.predict(data[:4])  # warms up and tests the link, as training would have
+    found = {}
+    for kind, functions in KINDS.items():
+        trainer.compute_metrics, trainer.preprocess_logits_for_metrics = functions
+        began = time.perf_counter()
+        found[kind] = trainer.evaluate(data) | {"seconds": time.perf_counter() - began}
+    if trainer.is_world_process_zero():
+        result.write_text(json.dumps(found))
+
+
+def main() -> None:
+    """Evaluate alone and then on two hosts, and print both."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--link", default="100mbit", help="rate of each host's link")
+    parser.add_argument("--round-trip", type=float, default=0.05, help="in seconds")
+    parser.add_argument("--rows", type=int, default=64, help=f"of {LENGTH} tokens")
+    parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.result:
+        time_evaluations(options.rows, options.result)
+        return
+    os.environ["OMP_NUM_THREADS"] = "1"
+    with tempfile.TemporaryDirectory() as folder:
+        result = Path(folder, "result.json")
+        command = [sys.executable, __file__, f"--rows={options.rows}", f"--result={result}"]
+        subprocess.run(command, check=True)
+        alone = json.loads(result.read_text())
+        with NamespaceHosts([options.link] * 2, options.round_trip / 2) as hosts:
+            run_workers(hosts, 1, command, {"OMP_NUM_THREADS": "1"})
+            sent = hosts.read_sent_bytes(0)
+        shared = json.loads(result.read_text())
+    print("        one machine  two hosts  ratio  metrics differ by")
+    for kind in KINDS:
+        one, two = alone[kind]["seconds"], shared[kind]["seconds"]
+        gap = max(abs(alone[kind].get(k, 0) - shared[kind].get(k, 0)) for k in ("eval_loss", "eval_token"))
+        print(f"{kind:8}{one:9.2f} s{two:9.2f} s{two / one:7.2f}  {gap:.1e}")
+    print(f"A host sent {sent / 1e6:.1f} MB, with the link test.")
+
+
+if __name__ == "__main__":
+    main()
