@@ -18,7 +18,7 @@ _RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
 ALL_RETESTS_SECONDS = 10.0
 _SETTLE_SECONDS = 6.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
-_CLEAN_WINDOW, _LOSSY_WINDOW = 30, 15
+_CLEAN_WINDOW, _LOSSY_WINDOW = 30, 8
 
 
 def count_needed_connections(link: ConnectionTestResult) -> int:
@@ -49,17 +49,18 @@ class BandwidthTest:
         with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
             link = self._measure([target], link)
             while is_start and (count := self._choose_connections(link)) > link.connections:
+                # The last doubling shortens bursts, but adds little to a stream's rate.
+                is_known = not link.loss or 2 < count <= 2 * link.connections
                 link = replace(link, connections=count)
                 if self.tunnel:
                     self.tunnel.add_connections(machine.ssh_index, count)
-                # One connection shows a clean link's rate, so the logins overlap with the workers' imports.
-                if not link.loss or time.monotonic() > deadline:
-                    return link
+                if is_known or time.monotonic() > deadline:
+                    return link  # the logins overlap with the workers' imports
                 paths = self._open_paths(machine, target, count, deadline)
                 if len(paths) < count and time.monotonic() < deadline:  # a login was refused
                     return self._measure(paths, replace(link, connections=len(paths)), settle=True)
                 link = self._measure(paths, link)
-            if is_start and link.loss and count_needed_connections(link) > link.connections:
+            if is_start and link.loss and count_needed_connections(link) > 2 * link.connections:
                 paths = self._open_paths(machine, target, link.connections, deadline)
                 link = self._measure(paths, link, settle=True)
         return link

@@ -11,6 +11,7 @@ import select
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -28,7 +29,7 @@ _ECHO = b"e"
 _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
-_AHEAD_ROUND_TRIPS, _AHEAD_SECONDS = 4, 0.02
+_JITTER_SECONDS = 0.01
 
 
 class ProbeTarget(NamedTuple):
@@ -149,7 +150,9 @@ def probe_bandwidth(paths: Sequence[ProbeTarget], seconds: float, round_trip: fl
     with ExitStack() as stack, ThreadPoolExecutor(len(paths)) as pool:
         connections = [stack.enter_context(opened) for opened, _ in pool.map(_connect_to_probe_server, paths)]
         lost_before = _count_lost_packets()
-        echo = partial(_stream_echoes, began=time.perf_counter(), seconds=seconds, round_trip=round_trip)
+        # Many connections would fill the link's queue, which delays their echoes. One must speed up quickly.
+        growth = 4 if len(paths) == 1 else 2
+        echo = partial(_stream_echoes, seconds=seconds, round_trip=round_trip, growth=growth)
         rates, sizes = zip(*pool.map(echo, connections), strict=True)
         lost = max(0, _count_lost_packets() - lost_before)
         with suppress(ConnectionError):  # an older version does not tell
@@ -158,19 +161,27 @@ def probe_bandwidth(paths: Sequence[ProbeTarget], seconds: float, round_trip: fl
 
 
 def _stream_echoes(
-    connection: socket.socket, began: float, seconds: float, round_trip: float
+    connection: socket.socket, seconds: float, round_trip: float, growth: int
 ) -> tuple[float, int]:
-    """Return the bits per second in the second half of ``seconds``, and the bytes of the whole time."""
+    """Return the bits per second in the second half of ``seconds``, and the bytes of the whole time.
+
+    At most ``growth`` times the bytes of the last round trip are in flight, or megabytes would wait in ssh.
+    """
+    began = time.perf_counter()
     sent = received = early_bytes = 0
     elapsed = early_seconds = 0.0
-    ahead = _AHEAD_ROUND_TRIPS * round_trip + _AHEAD_SECONDS
+    recent = deque([(elapsed, received)])  # reaches back one round trip
     while elapsed < seconds:
-        # Without a limit, megabytes would wait in ssh's buffers, ahead of the first gradients.
-        room = 2 * _LARGE + int(received * ahead / max(elapsed, round_trip)) - (sent - received)
-        written, read = _send_and_receive(connection, room)
+        window = growth * (_LARGE // 2 + received - recent[0][1])
+        written, read = _send_and_receive(connection, window - (sent - received))
         sent, received = sent + written, received + read
-        if read and (elapsed := time.perf_counter() - began) < seconds / 2:
-            early_bytes, early_seconds = received, elapsed
+        if not read:
+            continue
+        recent.append((elapsed := time.perf_counter() - began, received))
+        while recent[1][0] < elapsed - round_trip - _JITTER_SECONDS:
+            recent.popleft()
+        if elapsed < seconds / 2:
+            early_seconds, early_bytes = recent[-1]
     rate = 8 * (received - early_bytes) / (elapsed - early_seconds)
     connection.shutdown(socket.SHUT_WR)
     while received < sent:

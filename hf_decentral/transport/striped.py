@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
@@ -23,6 +23,7 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore, 
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.transport import tunnel
+from hf_decentral.transport.background import BackgroundThread
 
 _MIN_STRIPE_BYTES = 1 << 13
 _OPEN_FILES = 8192
@@ -94,8 +95,9 @@ def connect_stripes(gloo: Any, get_store: Callable[[int], Any], name: str, timeo
     # The usual limit of 1024 would leave too few for the script's data loaders.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, _OPEN_FILES)), hard))
-    with ThreadPoolExecutor(len(devices)) as pool:
-        return list(pool.map(connect, range(len(devices))))
+    # Not a pool, which refuses jobs once the script has ended: the other ranks may be waiting already.
+    jobs = [BackgroundThread().submit(partial(connect, stripe)) for stripe in range(len(devices))]
+    return [job() for job in jobs]
 
 
 @cache

@@ -34,6 +34,7 @@ for sizes in ([large, 3, large, 0], [5001, large, large, large]):  # then with e
 used = sum(n - before.get(ends, 0) > 80_000 for ends, n in count_received().items())
 open("seen.json", "w").write(json.dumps(vars(info) | {"used": used}))
 dist.barrier()
+open_striped_backend(dist.new_group())  # still connects when the script ends
 """
 
 
@@ -50,7 +51,7 @@ def exchange(machines, flags, **variables):
 
 @pytest.mark.parametrize(
     ("rate", "round_trip", "loss", "expected"),
-    [(1e10, 0.001, 0.01, 1), (1e7, 0.05, 0, 1), (9.5e7, 0.05, 0, 16), (9.5e7, 0.05, 0.001, 32), (0, 1, 0, 1)],
+    [(1e10, 0.001, 0.01, 1), (1e7, 0.05, 0, 1), (9.5e7, 0.05, 0, 16), (9.5e7, 0.05, 0.001, 64), (0, 1, 0, 1)],
 )
 def test_only_long_links_get_more_connections(rate, round_trip, loss, expected):
     assert count_needed_connections(ConnectionTestResult("", "", round_trip, rate, loss=loss)) == expected

@@ -38,7 +38,7 @@ def test_a_full_link_drops_no_machine_and_only_the_first_shows_progress(tmp_path
             bloat_queue(machines, host)
         machines.write("fills.py", FILLS)
         machines.rent()
-        first = machines.launch_by_ssh("--tunnel --elastic --averaging plain fills.py")
+        first = machines.launch_by_ssh("--tunnel --elastic --connections 4 --averaging plain fills.py")
         first.expect(r"sending the training state to machine beta: .*3\.\d+ MB")
         assert_private(machines)
         assert first.end() == 0, first.output

@@ -53,7 +53,7 @@ def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_lo
     with Machines(tmp_path, 3, "50mbit") as machines:
         machines.write("modes.py", EVERY_MODE)
         servers = machines.rent()
-        first = machines.launch_by_ssh("--processes 2 modes.py")
+        first = machines.launch_by_ssh("--processes 2 --connections 4 modes.py")
         first.expect("the sum is 7", times=2)
         assert_private(machines)
         machines.write("finish", "")
@@ -67,7 +67,7 @@ def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports
     with Machines(tmp_path, 2, "20mbit") as machines:
         machines.write("slot.py", SLOT.replace("os._exit(143)", "None"))  # a worker that does not end
         (server,) = machines.rent()
-        first = machines.launch_by_ssh("--elastic --set comm_timeout=4 slot.py")
+        first = machines.launch_by_ssh("--elastic --connections 3 --set comm_timeout=4 slot.py")
         first.expect("slot 1 of 2 runs")
         assert_private(machines)
         earlier = set(machines.processes(1)) - {server.process.pid}
