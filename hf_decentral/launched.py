@@ -28,7 +28,7 @@ class LaunchInfo:
         ssh_index: this machine's position in ``--ssh``, from 1; otherwise 0.
         link: the bits per second between two distant machines, as their launchers measured it; otherwise 0.
         round_trip: the seconds of the longest round trip from the first machine; 0 if it was not measured.
-        loss: the fraction of packets that the link test lost; 0 if none, or if it was not measured.
+        loss: the fraction of packets that the test of a distant link lost; otherwise 0.
         connections: the number of TCP connections over which a worker spreads a large message.
     """
 

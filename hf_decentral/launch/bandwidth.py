@@ -83,5 +83,7 @@ class BandwidthTest:
         seconds = min(_RATE_SECONDS + 16 * link.round_trip_seconds, _ALL_RATES_SECONDS / self.others)
         seconds = _SETTLE_SECONDS / self.others if settle else seconds
         rate, loss = probe_bandwidth(paths, seconds, link.round_trip_seconds)
+        if link.round_trip_seconds <= DISTANT_SECONDS:
+            loss = 0.0  # TCP recovers at once there, and the test itself overfills a switch's queue
         # A test that overfills a queue loses more than the link does, and a short one may lose nothing.
         return replace(link, bits_per_second=rate, loss=min(filter(None, (loss, link.loss)), default=0.0))
