@@ -202,7 +202,7 @@ class CollectivePipeline:
         if blocks:
             self._in_flight.append((nbytes, self._pending[-1]))
         else:  # the host must wait, not only a stream, since memory is taken when a kernel is queued
-            ended = get_side_stream(like.device, lane).record_event()  # type: ignore[no-untyped-call]
+            ended = get_side_stream(like.device, lane).record_event()
             self._in_flight.append((nbytes, partial(self._waiter.time_stream_wait, ended.synchronize)))
 
     def _make_room(self, nbytes: int) -> None:
