@@ -6,8 +6,8 @@ A job trains a LoRA adapter with a log line in every step, two evaluations (a te
 checkpoints. Both sides have the same global batch. The two machines are emulated, and train through ssh with
 the launcher's defaults. Needs root, iproute2, nftables, sshd, peft and trl.
 
-    sleep   short rows, and layers that sleep for most of a pass, as a processor does while its GPU computes
-    cpu     long rows and no sleep; with few cores, ssh and the emulated link then slow down the passes
+    sleep   a small model whose layers sleep for most of a pass, as a processor does while its GPU computes
+    cpu     a larger one without sleep; with few cores, ssh and the emulated link slow down its passes
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ from hf_decentral.pictures import create_figure, save_figure
 RUNNER = Path(__file__).resolve().parent / "maintenance" / "timed_trl.py"
 ROWS_A_STEP = 8  # one in a micro-batch
 ALONE = "one machine"
+# By --compute, with the rank at which the adapter has 10M parameters.
+MODELS = {"sleep": ("EleutherAI/pythia-14m", 832), "cpu": ("EleutherAI/pythia-70m", 208)}
 
 
 class Job(NamedTuple):
@@ -44,8 +46,8 @@ class Job(NamedTuple):
 
 
 JOBS = {
-    "sft": Job(1 / 3, 0.11, {"sleep": 12, "cpu": 96}),
-    "dpo": Job(1 / 2, 0.035, {"sleep": 8, "cpu": 32}),  # two sequences a row, and a reference pass
+    "sft": Job(1 / 3, 0.12, {"sleep": 12, "cpu": 32}),
+    "dpo": Job(1 / 2, 0.038, {"sleep": 8, "cpu": 12}),  # two sequences a row, and a reference pass
 }
 
 
@@ -133,9 +135,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
-    parser.add_argument("--compute", choices=("sleep", "cpu"), default="sleep")
-    parser.add_argument("--model", default="EleutherAI/pythia-70m")
-    parser.add_argument("--lora_rank", type=int, default=208, help="the default trains 10M parameters")
+    parser.add_argument("--compute", choices=MODELS, default="sleep")
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--link", default="100mbit")
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
@@ -145,6 +145,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     parser.add_argument("--plot", type=Path)
     options = parser.parse_args()
+    options.model, options.lora_rank = MODELS[options.compute]
     if missing := [tool for tool in ("nft", "ssh", sshd.SSHD) if not shutil.which(tool)]:
         parser.error(f"{missing[0]} was not found: install nftables and OpenSSH")
     if options.steps < 2:
