@@ -19,6 +19,7 @@ ALL_RETESTS_SECONDS = 10.0
 _SETTLE_SECONDS = 6.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
 _CLEAN_WINDOW, _LOSSY_WINDOW = 30, 8
+_MOST_LOGINS = 32  # more cost as much processor time as they save on the link
 
 
 def count_needed_connections(link: ConnectionTestResult) -> int:
@@ -50,7 +51,7 @@ class BandwidthTest:
             link = self._measure([target], link)
             while is_start and (count := self._choose_connections(link)) > link.connections:
                 # The last doubling shortens bursts, but adds little to a stream's rate.
-                is_known = not link.loss or 2 < count <= 2 * link.connections
+                is_known = not link.loss or 2 < count_needed_connections(link) <= 2 * link.connections
                 link = replace(link, connections=count)
                 if self.tunnel:
                     self.tunnel.add_connections(machine.ssh_index, count)
@@ -66,7 +67,8 @@ class BandwidthTest:
         return link
 
     def _choose_connections(self, link: ConnectionTestResult) -> int:
-        return self.connections or min(count_needed_connections(link), MAX_CONNECTIONS // self.others)
+        most = _MOST_LOGINS if self.tunnel else MAX_CONNECTIONS
+        return self.connections or min(count_needed_connections(link), most, MAX_CONNECTIONS // self.others)
 
     def _open_paths(
         self, machine: MachineInfo, target: ProbeTarget, count: int, deadline: float
