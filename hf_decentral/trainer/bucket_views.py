@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 
@@ -20,8 +21,9 @@ def use_bucket_views_if_safe(trainer: Any) -> None:
     plugin, ddp = trainer.plugin, trainer.accelerator.ddp_handler
     if ddp is None or type(plugin.handler) is not AllReduceHandler or not is_quantized(plugin.averaging):
         return
-    code = [vars(base)[name] for base in type(trainer).__mro__ for name in _METHODS if name in vars(base)]
-    code += [getattr(own, event, None) for own in trainer.callback_handler.callbacks for event in _EVENTS]
+    if not all(is_method_defined_in(trainer, name, _KNOWN_PACKAGES) for name in _METHODS):
+        return
+    code = [getattr(own, event, None) for own in trainer.callback_handler.callbacks for event in _EVENTS]
     code += [getattr(trainer.optimizer, "optimizer", trainer.optimizer)]
     code += (trainer.optimizer_cls_and_kwargs or ())[:1]
     if all(str(getattr(x, "__module__", "")).startswith(_KNOWN_PACKAGES) for x in filter(None, code)):
