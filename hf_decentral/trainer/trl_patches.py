@@ -88,6 +88,9 @@ def _precompute_on_each_disk(trainer: Any, dataset: Any, *args: object, **kwargs
     from datasets.fingerprint import generate_random_fingerprint, get_temporary_cache_files_directory
 
     gather, rank = trainer.plugin.handler.gather, trainer.accelerator.process_index
+    precompute = getattr(type(trainer), _PRECOMPUTE)
+    if not all(gather(trl_table.is_version_tested())):  # it may ask for the file on only one rank
+        return precompute(trainer, dataset, *args, **kwargs)
     accelerator = Overlay(trainer.accelerator, is_main_process=rank == 0)
 
     def choose_file(fingerprint: str) -> str:
@@ -101,7 +104,6 @@ def _precompute_on_each_disk(trainer: Any, dataset: Any, *args: object, **kwargs
         return str(path)
 
     with temporarily_set_attributes(dataset, _get_cache_file_path=choose_file):
-        precompute = getattr(type(trainer), _PRECOMPUTE)
         return precompute(Overlay(trainer, accelerator=accelerator), dataset, *args, **kwargs)
 
 

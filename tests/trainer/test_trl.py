@@ -169,6 +169,15 @@ def check_precomputing(rank, folder):
                 assert list(ours._precompute_ref_logps(load_from_disk(own), "train", 2)[column]) == expected
             assert compute.called == (attempt != 1)
 
+    def ask_on_one_rank(trainer, dataset):
+        return rank or Path(dataset._get_cache_file_path("name")).parent
+
+    with (
+        patch.object(sys.modules["trl"], "__version__", UNTESTED["versions"][rank]),
+        patch.object(type(ours), "_precompute_ref_logps", ask_on_one_rank),
+    ):
+        assert ours._precompute_ref_logps(load_from_disk(own)) == (rank or own)
+
 
 UNTESTED = {"versions": [trl.__version__, "9.0.0"]}
 ROW_LOSSES = {
