@@ -31,7 +31,7 @@ _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
 _LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
 _SEGMENT_BITS = 8 * 1448
-_CONNECTIONS, _CONNECTION_USE = 32, 0.6  # on a lossy link; a message waits for the slowest of them
+_CONNECTIONS, _CONNECTION_USE = 32, 0.3  # a message waits for the slowest; fitted to bare_exchange.py
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 
@@ -134,7 +134,8 @@ def apply_packet_loss(profile: ClusterProfile, loss: float) -> tuple[ClusterProf
     """Limit the link to what TCP carries if this fraction of packets is lost; also return a note on that."""
     cluster = profile.cluster
     one = _SEGMENT_BITS / (2 * (cluster.latency or _LATENCY)) * math.sqrt(1.5 / loss)  # Mathis's formula
-    rate = min(parse_bit_rate(cluster.link) or math.inf, _CONNECTIONS * _CONNECTION_USE * one)
+    rate = 1 / (1 / (parse_bit_rate(cluster.link) or math.inf) + 1 / (_CONNECTIONS * _CONNECTION_USE * one))
+    one, rate = (float(f"{estimate:.2g}") for estimate in (one, rate))
     note = (
         f"at {100 * loss:g} % packet loss one TCP connection carries about {format_rate(min(one, rate))}; "
         f"all rows assume {format_rate(rate)}, over the several that `hf-decentral launch` opens"

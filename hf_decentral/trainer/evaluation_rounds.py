@@ -148,8 +148,6 @@ class SharedRounds:
         rate = link.bits_per_second if link else _ASSUMED_RATE
         max_seconds = min(_MAX_SECONDS, handler.config.comm_timeout / 4)
         plan = make_plan(costs, rate, all(movable), max_seconds, max(round_trips))
-        if self._preprocess is not None:  # it may call a collective, so all workers call it equally often
-            plan = replace(plan, seconds=())
         return plan if all(sendable) else Plan(Delivery.EACH_ROUND, plan.rounds)
 
     def _gather_by_round(self, values: list[Any]) -> Iterator[tuple[Any, ...]]:

@@ -37,7 +37,9 @@ def find_freedom(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> 
     known = ("trl.",) if is_local_trl else ()
     is_stock = all(is_method_defined_in(trainer, name, known) for name in (*_LABEL_METHODS, "compute_loss"))
     if is_stock and trainer.compute_loss_func is None and _has_known_layers(_join_models(trainer)):
-        return Freedom.AHEAD if _has_special_generation(trainer) else Freedom.ANYWHERE
+        # The script's function may keep state or call a collective, so it gets only its worker's batches.
+        is_pinned = trainer.preprocess_logits_for_metrics is not None or _has_special_generation(trainer)
+        return Freedom.AHEAD if is_pinned else Freedom.ANYWHERE
     # Unknown code may leave something behind in each step, for the script to read right after it.
     callbacks = trainer.callback_handler.callbacks
     is_watched = not all(is_method_defined_in(callback, "on_prediction_step", ()) for callback in callbacks)

@@ -63,13 +63,13 @@ class GathersInLoss:
 MOVABLE = {
     "logits": {"args": {"include_for_metrics": ["inputs", "loss"]}},
     "loss": {"args": {"prediction_loss_only": True}},
-    "argmax": {"preprocess": lambda logits, _: (logits.argmax(-1), {"mean": logits.mean(1)})},
     "by batch": {"args": {"batch_eval_metrics": True, "include_for_metrics": ["loss"]}},
     "offloaded": {"args": {"eval_accumulation_steps": 2, "eval_do_concat_batches": False}},
     "random collator": {"collate": collate_at_random},
     "generation": {"generate": {"max_length": 4}},
 }
 PINNED = {
+    "argmax": {"preprocess": lambda logits, _: (logits.argmax(-1), {"mean": logits.mean(1)})},
     "sampling": {"generate": {"max_length": 4, "do_sample": True}},
     "collective": {"bases": (GathersInLoss,)},
     "other weights": {"noise": 0.1},
@@ -203,8 +203,6 @@ def test_predictions_metrics_and_random_state_are_stock(runs, name):
 @pytest.mark.parametrize("name", MOVABLE)
 def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs, name):
     expected = {"slow host": [7, 1, 7], "slow link": [WORKERS * ROUNDS] * 3}
-    if "preprocess" in CASES[name]:
-        expected["slow host"] = [ROUNDS] * 3
     for condition, batches in expected.items():
         assert [worker[condition]["batches"] for worker in runs[name]] == batches
         # Two checks, the first round's labels, the plan, the inputs, and the results or metrics.
@@ -215,6 +213,7 @@ def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs,
 @pytest.mark.parametrize("name", PINNED)
 def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
     assert {worker[condition]["batches"] for worker in runs[name] for condition in MOVING} == {ROUNDS}
+    assert name != "argmax" or runs[name][0]["slow link"]["exchanges"] <= 6
 
 
 @pytest.mark.processes
