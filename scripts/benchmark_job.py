@@ -46,7 +46,7 @@ class Job(NamedTuple):
 
 
 JOBS = {
-    "sft": Job(1 / 3, 0.12, {"sleep": 12, "cpu": 32}),
+    "sft": Job(1 / 3, 0.115, {"sleep": 12, "cpu": 32}),
     "dpo": Job(1 / 2, 0.038, {"sleep": 8, "cpu": 12}),  # two sequences a row, and a reference pass
 }
 
@@ -136,7 +136,7 @@ def main() -> None:
     )
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
     parser.add_argument("--compute", choices=MODELS, default="sleep")
-    parser.add_argument("--steps", type=int, default=40)
+    parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--link", default="100mbit")
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
     parser.add_argument("--losses", nargs="+", type=float, default=[0.0, 0.001], help="shares of packets")

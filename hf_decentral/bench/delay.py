@@ -1,4 +1,4 @@
-"""Emulate latency and packet loss without netem: two tap devices, and threads that relay their frames."""
+"""Emulate latency and packet loss without netem: two tap devices, and a thread that relays their frames."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _TAP_FLAGS = 0x0002 | 0x1000 | 0x4000  # IFF_TAP, IFF_NO_PI, IFF_VNET_HDR
 _CHECKSUMS = 0x01  # TUN_F_CSUM
 _OFFLOADS = _CHECKSUMS | 0x02  # TUN_F_TSO4
 _FRAME_BYTES, _BATCH_FRAMES, _IDLE_SECONDS = 70_000, 256, 0.1
-_TICK_SECONDS = 0.0005  # between batches of single packets; to wake up for each would take a whole core
+_TICK_SHARE = 0.04  # of the delay, between batches of frames; to wake up for each would take a whole core
 
 
 @contextmanager
@@ -35,18 +35,13 @@ def emulate_link_latency(
         _open_tap_device(source_device, _CHECKSUMS if loss else _OFFLOADS) as near,  # a loss is one packet
         _open_tap_device(target_device, _OFFLOADS) as far,
     ):
-        threads = [
-            threading.Thread(target=_forward_packets_with_delay, args=(*direction, stop), daemon=True)
-            for direction in ((near, far, delay_seconds, loss), (far, near, 0.0, 0.0))
-        ]
-        for thread in threads:
-            thread.start()
+        thread = threading.Thread(target=_relay, args=(near, far, delay_seconds, loss, stop), daemon=True)
+        thread.start()
         try:
             yield
         finally:
             stop.set()
-            for thread in threads:
-                thread.join()
+            thread.join()
 
 
 @contextmanager
@@ -68,21 +63,23 @@ def _open_tap_device(name: str, offloads: int) -> Iterator[int]:
         yield file.fileno()
 
 
-def _forward_packets_with_delay(
-    source: int, target: int, delay_seconds: float, loss: float, stop: threading.Event
-) -> None:
-    frames: deque[tuple[float, bytes]] = deque()  # with the time at which each is due
+def _relay(near: int, far: int, delay_seconds: float, loss: float, stop: threading.Event) -> None:
+    delayed: deque[tuple[float, bytes]] = deque()  # with the time at which each is due
     draw = random.Random()
     while not stop.is_set():
-        timeout = max(0.0, frames[0][0] - time.monotonic()) if frames else _IDLE_SECONDS
-        if select.select([source], [], [], timeout)[0]:
-            with suppress(BlockingIOError):
-                for _ in range(_BATCH_FRAMES):
-                    frame = os.read(source, _FRAME_BYTES)
-                    if draw.random() >= loss:
-                        frames.append((time.monotonic() + delay_seconds, frame))
-        while frames and frames[0][0] <= time.monotonic():
-            with suppress(OSError):  # the other end is not up yet
-                os.write(target, frames.popleft()[1])
-        if loss:
-            time.sleep(_TICK_SECONDS)
+        timeout = max(0.0, delayed[0][0] - time.monotonic()) if delayed else _IDLE_SECONDS
+        ready, now = select.select([near, far], [], [], timeout)[0], time.monotonic()
+        if near in ready:
+            delayed.extend((now + delay_seconds, x) for x in _read_frames(near) if draw.random() >= loss)
+        with suppress(OSError):  # one end is not up yet
+            for frame in _read_frames(far) if far in ready else ():
+                os.write(near, frame)
+            while delayed and delayed[0][0] <= now:
+                os.write(far, delayed.popleft()[1])
+        time.sleep(delay_seconds * _TICK_SHARE)
+
+
+def _read_frames(device: int) -> Iterator[bytes]:
+    with suppress(BlockingIOError):
+        for _ in range(_BATCH_FRAMES):
+            yield os.read(device, _FRAME_BYTES)

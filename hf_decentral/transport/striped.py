@@ -11,6 +11,7 @@ import resource
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -28,8 +29,17 @@ from hf_decentral.transport.background import BackgroundThread
 _MIN_STRIPE_BYTES = 1 << 13
 _OPEN_FILES = 8192
 _CONNECT_TIMEOUT = timedelta(seconds=COMM_TIMEOUT)
-_connector = ThreadPoolExecutor(1, "hf_decentral connect")  # one, so that all ranks connect in one order
 _groups: Counter[tuple[int, ...]] = Counter()  # how many had these members
+
+
+def _stop_preempting() -> None:
+    """Give this thread a policy that gloo's inherit. They spin if they preempt a sender that holds a lock."""
+    with suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
+# One thread, so that all ranks connect in one order.
+_connector = ThreadPoolExecutor(1, "hf_decentral connect", _stop_preempting)
 
 
 class _StripedWork(NamedTuple):

@@ -2,7 +2,8 @@
 
     python timed_trl.py sft|dpo SLEEP ARGS
 
-The model's layers together sleep for SLEEP seconds a sequence, in each forward and each backward pass.
+The model's layers together sleep for SLEEP seconds a sequence in a forward pass. They sleep twice as long in
+a backward pass, which computes the activations again.
 """
 
 from __future__ import annotations
@@ -22,15 +23,15 @@ def add_sleep(model: nn.Module, seconds: float) -> None:
     """Make a model's layers take time without the processor, as they do on a GPU."""
     layers = [module for module in model.modules() if isinstance(module, GradientCheckpointingLayer)]
 
-    def sleep(hidden: Tensor) -> None:
-        time.sleep(seconds * len(hidden) / len(layers))
+    def sleep(hidden: Tensor, passes: int = 2) -> None:
+        time.sleep(passes * seconds * len(hidden) / len(layers))
 
     def sleep_in_backward(layer: nn.Module, inputs: object, hidden: Tensor) -> None:
         if hidden.requires_grad:
             hidden.register_hook(sleep)
 
     for layer in layers:
-        layer.register_forward_pre_hook(lambda _, inputs: sleep(inputs[0]))
+        layer.register_forward_pre_hook(lambda _, inputs: sleep(inputs[0], 1))
         layer.register_forward_hook(sleep_in_backward)
 
 
