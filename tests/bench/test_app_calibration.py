@@ -71,6 +71,7 @@ def test_one_worker_that_is_disturbed(tmp_path: Path):
     file = tmp_path / "cluster.json"
     words = ["--hosts", "1", "--seconds", "2", "--emulate-ms", "10", "--emulate-mb", "0.1"]
     words += ["--jitter", "0.5", "--slowdown", "30"]  # far more than a busy machine adds to every step
+    words += ["--seed", "4"]  # fast and slow steps mix, however few fit into the time
     output = called([PYTHON], "--out", str(file), *words, code=2)
     assert "LaunchError" in output and "worker 0" in output and "--force" in output
     assert "Traceback" not in output and not list(tmp_path.iterdir())
