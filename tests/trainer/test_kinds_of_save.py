@@ -1,0 +1,73 @@
+"""What each kind of save leaves on the disk, and how often its workers wait for each other."""
+
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import torch
+from transformers import TrainerCallback
+
+from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.checkpoint.preemption import Preempted
+from tests.processes import run_cases
+from tests.trainer.runs import shallow_trainer, weights
+
+PLAIN, GOSSIP = {"topology": "allreduce"}, {"topology": "ring"}
+INT4 = {**PLAIN, "averaging": "int4", "hosts": "1,1"}
+ALWAYS = {"config.json", "trainer_state.json", "rng_state_0.pth", "rng_state_1.pth"}
+STOCK = {"generation_config.json", "model.safetensors", "optimizer.pt", "scheduler.pt", "training_args.bin"}
+RESIDUALS = {"decentral.json", "decentral_owed_0.pt", "decentral_owed_1.pt"}
+WORKERS = {"decentral.json", "decentral_worker_0.pt", "decentral_worker_1.pt"}
+NO_MEAN = {"NO_MODEL_HERE.txt", "frozen_weights.pt"}
+ENTRIES = {"version", "workers", "processes", "topology", "averaging", "finite", "token", "files", "crc32"}
+# The settings and whether a signal causes the save; its further files, its manifest's entries, its gathers.
+KINDS = {
+    "plain": (PLAIN, False, STOCK, set(), 0),
+    "plain, signal": (PLAIN, True, STOCK, set(), 0),
+    "int4": (INT4, False, STOCK | RESIDUALS, ENTRIES, 11),
+    "int4, signal": (INT4, True, STOCK | RESIDUALS, ENTRIES, 10),
+    "gossip": (GOSSIP, False, STOCK | WORKERS, ENTRIES, 13),
+    "gossip, signal": (GOSSIP, True, NO_MEAN | WORKERS, ENTRIES | {"replicas", "postponed"}, 12),
+}
+
+
+def save_and_resume(rank, folder, settings, by_signal):
+    gathers = []
+
+    class Save(TrainerCallback):
+        decides_alike = True
+
+        def on_step_end(self, args, state, control, **kwargs):
+            if state.global_step == 1:
+                control.should_save = not by_signal
+                if by_signal:
+                    signal.raise_signal(signal.SIGTERM)
+                gather.reset_mock()
+
+        def on_save(self, *args, **kwargs):
+            gathers.append(gather.call_count)
+
+    whole, first, resumed = (shallow_trainer(folder, max_steps=2, **settings) for _ in range(3))
+    whole.train()
+    first.add_callback(Save())
+    handler = first.plugin.handler
+    with patch.object(handler, "gather", wraps=handler.gather) as gather, suppress(Preempted):
+        first.train()
+    resumed.train(True)
+    assert torch.equal(weights(resumed.model), weights(whole.model))
+    saved = Path(folder, "checkpoint-1")
+    return set(os.listdir(saved)) ^ ALWAYS, set(read_manifest(saved)), *gathers
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    cases = {name: (str(tmp_path_factory.mktemp("save")), *kind[:2]) for name, kind in KINDS.items()}
+    return run_cases(2, save_and_resume, cases)
+
+
+@pytest.mark.parametrize("name", KINDS)
+def test_files_manifest_and_gathers(results, name):
+    assert results[name] == [KINDS[name][2:]] * 2
