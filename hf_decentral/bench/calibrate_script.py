@@ -18,7 +18,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.run.loop import UnmodifiedScriptPlugin
-from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from hf_decentral.trainer.checkpoints import TrainerCheckpoints
 
 
 class _MeasurementFinished(BaseException):
@@ -52,7 +52,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.object(DecentralizedTrainerMixin, "_save_atomically", _skip_checkpoint_saving),
+        patch.object(TrainerCheckpoints, "save", _skip_checkpoint_saving),
         patch.object(UnmodifiedScriptPlugin, "_save_state", _skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),

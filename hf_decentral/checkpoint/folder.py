@@ -204,7 +204,7 @@ class CheckpointWriter:
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
         """Write the manifest, flush all files to the disk, and give the folder its final name."""
         (self.path / self._token).unlink(missing_ok=True)
-        write_manifest(self.path, metadata | {"token": self._token})
+        write_manifest(self.path, {"token": self._token} | metadata)
         if not self._in_place:
             if self.target.exists():
                 self._back_up_previous_checkpoint()

@@ -27,6 +27,7 @@ from hf_decentral.launched import read_launch_info
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
+from hf_decentral.trainer.checkpoints import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.saving import RESUME_LATEST
 
@@ -35,7 +36,7 @@ Method = Callable[..., Any]
 _WRAPPED = (
     *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
-    *("get_train_dataloader", "training_step", "_locate_checkpoint"),
+    *("get_train_dataloader", "training_step"),
     *("_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler"),
 )
 _UNSUPPORTED = {
@@ -91,6 +92,7 @@ class ElasticTrainerPatches:
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
+        vars(trainer._checkpoints)["localize"] = self._localize_request
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -120,7 +122,7 @@ class ElasticTrainerPatches:
             trainer.args.output_dir = self._output
         return result
 
-    def _locate_checkpoint(self, locate: Method, resume_from: Any, *args: Any) -> Any:
+    def _localize_request(self, resume_from: Any) -> Any:
         """Return this host's copy of the checkpoint; without one it gets the state from another host."""
         self._resume = resume_from
         if resume_from in RESUME_LATEST:  # the run may have begun without a lighthouse
@@ -128,7 +130,7 @@ class ElasticTrainerPatches:
             resume_from = str(latest) if latest else None
         elif resume_from and self._lacks_checkpoint(Path(resume_from).expanduser()):
             resume_from = None
-        return locate(resume_from, *args)
+        return resume_from
 
     def _lacks_checkpoint(self, folder: Path) -> bool:
         """Return whether this host is one of several, and has no such folder. Collective."""
@@ -213,7 +215,7 @@ class ElasticTrainerPatches:
                 )
             announce("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
-        self._handler.save_on_signal = partial(trainer._save_before_exit, trainer.model, None)
+        self._handler.save_on_signal = partial(trainer._stops.save_unscheduled, SaveReason.SIGNAL)
         _trained_in.add(self._slot_folder)
         # Logged losses are means over the steps that this host took.
         trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + step - counted

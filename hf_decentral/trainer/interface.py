@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 from torch import nn
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.checkpoints import TrainerCheckpoints
 from hf_decentral.trainer.consensus import WorkerMetrics
+from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
@@ -18,15 +20,14 @@ if TYPE_CHECKING:
 
 
 class PluginTrainer(TrainerMixin):
-    """Declares what the mixins of ``DecentralizedTrainer`` add to a Trainer. Only for type checkers."""
+    """Declares what ``DecentralizedTrainer`` adds to a Trainer. Only for type checkers."""
 
     model: nn.Module
     plugin: DecentralizedPlugin
-    _save_before_exit: Callable[[nn.Module, object], Path | None]
+    _checkpoints: TrainerCheckpoints
+    _stops: TrainerStops
     _is_plain_ddp: bool
-    _is_checkpoint_writer: bool
-    _deferred_errors: list[Exception] | None
-    _get_checkpoint_folder: Callable[[object], Path]
+    _use_averaged_weights: Callable[[str], AbstractContextManager[None]]
     _deferred_metrics: DeferredMetrics | None
     _worker_metrics: WorkerMetrics
     _make_desync_detecting_gather: Callable[[str], Gather]

@@ -16,20 +16,20 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
-from transformers.trainer import TRAINER_STATE_NAME, Trainer
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 
-from hf_decentral.checkpoint.folder import RESCUED, write_manifest
+from hf_decentral.checkpoint.folder import RESCUED, CheckpointWriter
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
 from hf_decentral.errors import PeerLost
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.checkpoints import SaveGroup, SaveReason, TrainerCheckpoints
 from hf_decentral.transport.lost import is_connection_error
 
 Method = Callable[..., Any]
@@ -43,11 +43,12 @@ class LastStepRescuer:
 
     Args:
         checkpoint: the one that this training resumes from.
-        call: which of the script's ``train()`` calls this is, from 1.
     """
 
-    def __init__(self, owner: Trainer, folder: RescueFolder, checkpoint: str | None, call: int) -> None:
-        trainer = cast(PluginTrainer, owner)
+    def __init__(
+        self, trainer: Any, checkpoints: TrainerCheckpoints, folder: RescueFolder, checkpoint: str | None
+    ) -> None:
+        self._checkpoints, call = checkpoints, checkpoints.call
         self._trainer, self._folder, self._device = trainer, folder, trainer.args.device
         gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed()))
         self._run_id = gathered[0][0]
@@ -69,7 +70,7 @@ class LastStepRescuer:
         trainer = self._trainer
         with ExitStack() as stack:
             self._report()
-            stack.enter_context(_wrap(trainer, "_save_checkpoint", self._save_and_report))
+            stack.enter_context(temporarily_set_attributes(self._checkpoints, on_saved=self._report_save))
             if self._status.is_ready:
                 for owner, name, wrapper in (
                     (trainer.callback_handler, "on_pre_optimizer_step", self._begin_update),
@@ -126,14 +127,13 @@ class LastStepRescuer:
         self._stop_watching()
         load()
 
-    def _save_and_report(self, save: Method, *args: Any, **kwargs: Any) -> None:
-        save(*args, **kwargs)
-        trainer = self._trainer
+    def _report_save(self) -> None:
+        trainer, checkpoints = self._trainer, self._checkpoints
         with self._lock:
             # Under plain DDP no rank waits for the one that writes.
-            if not self._status.is_rescued and (trainer._is_checkpoint_writer or not trainer._is_plain_ddp):
+            if not self._status.is_rescued and (checkpoints.is_writer or not checkpoints.is_stock):
                 self._has_unsaved_step = trainer.args.save_only_model
-                self._report(path=str(trainer._get_checkpoint_folder(None)), step=trainer.state.global_step)
+                self._report(path=str(checkpoints.folder), step=trainer.state.global_step)
 
     def _save_on_request(self) -> None:
         while not self._ended.wait(_POLL_SECONDS):
@@ -173,21 +173,29 @@ class LastStepRescuer:
         if not has_finite_weights(trainer.plugin):
             self._report(problem="its weights are not finite")
             return
-        due = [flag for flag in ("should_evaluate", "should_save") if getattr(trainer.control, flag)]
-        target = trainer._get_checkpoint_folder(None)
+        target = self._checkpoints.folder
         staged = target.absolute().with_name(f".{target.name}.rescue-{uuid.uuid4().hex[:8]}")
         self._report(staged=str(staged))
-        _write_stock_files(trainer, staged, self._tokens_seen)
-        for rank in self._ranks_seeded_alike:
-            torch.save(self._random_state, staged / f"rng_state_{rank}.pth")
-        # Survivors that stopped at the same point get the same token, so a resume sends nothing between them.
-        token = "-".join([self._run_id, str(step), *due])
-        metadata = {"finite": True, RESCUED: True, "postponed": due, "token": token}
-        write_manifest(staged, describe_run(trainer.plugin) | metadata)
+        self._checkpoints.save(SaveReason.LOST_MACHINE, SaveGroup(0, lambda own: [own], staged, self._write))
         self._report(path=str(target), step=step, is_rescued=True)
 
+    def _write(self, writer: CheckpointWriter) -> dict[str, Any]:
+        trainer = self._trainer
+        due = [flag for flag in ("should_evaluate", "should_save") if getattr(trainer.control, flag)]
+        _write_stock_files(trainer, writer.path, self._tokens_seen)
+        for rank in self._ranks_seeded_alike:
+            torch.save(self._random_state, writer.path / f"rng_state_{rank}.pth")
+        # Survivors that stopped at the same point get the same token, so a resume sends nothing between them.
+        token = "-".join([self._run_id, str(trainer.state.global_step), *due])
+        return describe_run(trainer.plugin) | {
+            "finite": True,
+            RESCUED: True,
+            "postponed": due,
+            "token": token,
+        }
 
-def _find_obstacle(trainer: PluginTrainer) -> str:
+
+def _find_obstacle(trainer: Any) -> str:
     """Return why no worker of this run can save alone, or an empty string."""
     if trainer.plugin.processes == 1:
         return "the run had only one worker"
@@ -220,12 +228,11 @@ def _get_random_state(device: torch.device) -> dict[str, Any]:
     return state
 
 
-def _write_stock_files(trainer: PluginTrainer, folder: Path, tokens_seen: int) -> None:
+def _write_stock_files(trainer: Any, folder: Path, tokens_seen: int) -> None:
     """Write the model, optimizer, scheduler, scaler and Trainer state, as the only process of a run would."""
     alone = copy.copy(trainer)  # the main thread may be using the original
-    alone.args, alone._deferred_errors = copy.copy(trainer.args), None
+    alone.args, alone._checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
     alone.args.distributed_state = None
-    folder.mkdir(parents=True)
     for name in ("_save", "_save_optimizer_and_scheduler", "_save_scaler"):
         getattr(type(trainer), name)(alone, str(folder))
     state = copy.deepcopy(trainer.state)
@@ -234,5 +241,5 @@ def _write_stock_files(trainer: PluginTrainer, folder: Path, tokens_seen: int) -
     for callback in (*trainer.callback_handler.callbacks, trainer.control):
         if isinstance(callback, ExportableState):
             exported.setdefault(type(callback).__name__, []).append(callback.state())
-    state.stateful_callbacks = {name: own if len(own) > 1 else own[0] for name, own in exported.items()}  # type: ignore[assignment]
+    state.stateful_callbacks = {name: own if len(own) > 1 else own[0] for name, own in exported.items()}
     state.save_to_json(str(folder / TRAINER_STATE_NAME))

@@ -5,7 +5,6 @@ With plain All-Reduce, or one worker, training is that of the stock Trainer.
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -17,24 +16,21 @@ import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint import snapshot
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.checkpoint.workers import warn_if_replicas_differ
 from hf_decentral.config.values import EQUAL
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
+from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
-from hf_decentral.trainer.atomic_save import AtomicSaveMixin
+from hf_decentral.trainer.checkpoints import TrainerCheckpoints
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
-from hf_decentral.trainer.disks import PerDiskSaveMixin
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.residuals import QuantizationResidualCache
+from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
-logger = logging.getLogger(__name__)
 # The methods that run on the consensus, and their names in errors.
 _ON_CONSENSUS = {
     "evaluate": "evaluate() or predict()",
@@ -46,7 +42,6 @@ _TIMED_PARTS = {
     "_maybe_log_save_evaluate": "logging",
     "evaluate": "evaluation",
     "predict": "evaluation",
-    "_save_checkpoint": "checkpoints",
     "save_model": "checkpoints",
 }
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -64,13 +59,14 @@ def _skip_override_under_plain_ddp(method: Method) -> Method:
     return cast(Method, call)
 
 
-class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalMixin):
+class DecentralizedTrainerMixin(upstream.TrainerMixin):
     """The mixin that makes a Trainer decentralized; list it before the Trainer among the bases.
 
     Attributes:
         plugin: the :class:`~hf_decentral.DecentralizedPlugin` that is attached to the Trainer's Accelerator.
     """
 
+    plugin: DecentralizedPlugin
     callback_handler: Any
     model: Any
     args: Any
@@ -78,6 +74,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
+        self._checkpoints = TrainerCheckpoints(self)
         self._residuals = QuantizationResidualCache()
         if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
             from hf_decentral.trainer import trl_patches
@@ -89,18 +86,15 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         silence_if_relayed(self.callback_handler.callbacks)
         upstream.warn_if_loss_is_divided_twice(self)
         arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
-        # On the instance: Unsloth and axolotl read the first three's source, and replace them in the class.
-        # A subclass may replace the others with code that needs a model file.
+        # On the instance: Unsloth and axolotl read their source, and replace them in the class.
         for name, wrapper in (
             ("get_batch_samples", self._get_batches_in_lockstep),
             ("evaluation_loop", self._run_evaluation_loop),
             ("_maybe_log_save_evaluate", self._gather_losses_and_log_save_eval),
-            ("_load_from_checkpoint", self._load_checkpoint_weights),
-            ("_load_best_model", self._load_best_weights),
         ):
             setattr(self, name, partial(wrapper, getattr(self, name)))
-        self._install_stop_signal_hooks()
-        save = partial(self._save_on_each_disk, self._save_checkpoint)
+        self._checkpoints.install()
+        self._stops = TrainerStops(self, self._checkpoints)
         if not self._is_plain_ddp:
             gather = self._make_desync_detecting_gather("a decision of a callback")
             self.callback_handler = lockstep.SyncedCallbackHandler(
@@ -111,8 +105,6 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
                 setattr(self, name, self._use_averaged_weights(operation)(getattr(self, name)))
             for name in ("evaluate", "predict"):
                 setattr(self, name, self._use_optimizer_eval_mode()(getattr(self, name)))
-            save = partial(self._save_atomically, save)
-        self._save_checkpoint = save  # type: ignore[method-assign]
         self._deferred_metrics = trl_patches.patch_after_init(self) if is_trl else None
         self._patch_for_balance_and_lost_hosts()
         for name, part in _TIMED_PARTS.items():
@@ -288,7 +280,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         with (
             self._consensus.use_averaged_weights(self.model, operation),
             self.plugin.translate_errors(),
-            self._defer_errors(),
+            self._checkpoints.defer_errors(),
         ):
             yield
 
@@ -305,12 +297,13 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
 
         return run_evaluation_loop(cast(PluginTrainer, self), loop, *args, **kwargs)
 
-    @_skip_override_under_plain_ddp
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
-        warn_if_replicas_differ(self.plugin, "At the end of training")
-        self._consensus.average_parameters(self.model)
-        result = super()._finalize_training(*args, **kwargs)
+        if not self._is_plain_ddp:
+            warn_if_replicas_differ(self.plugin, "At the end of training")
+            self._consensus.average_parameters(self.model)
+        with self._checkpoints.enable_writer_ranks():  # each disk applies save_total_limit=1
+            result = super()._finalize_training(*args, **kwargs)
         self._consensus.mark_synchronized(self.model)
         return result
 
@@ -353,7 +346,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         with hide_from_console(self.callback_handler.callbacks, hidden):
             super().log(logs, start_time)
 
-    # ---- resuming ----
+    # ---- checkpoints ----
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train the model, saving a checkpoint and exiting if a stop signal arrives.
@@ -374,10 +367,9 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
             else self._make_desync_detecting_gather("train()")
         )
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
-        self._find_checkpoint_writer_ranks()
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
-        checkpoint = self._resolve_checkpoint(resume_from_checkpoint, self._is_plain_ddp)
+        checkpoint = self._checkpoints.resume(resume_from_checkpoint)
         revertible = (
             checkpoint and self.optimizer is None and arguments.was_default_optimizer_replaced(self.args)
         )
@@ -393,7 +385,7 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         if not self._is_plain_ddp or getattr(self.model_wrapped, "_orig_mod", None) is self.model:
             self.model_wrapped = self.model
         try:
-            with self.plugin.translate_errors(), self._save_on_interruption(checkpoint, *args, **kwargs):
+            with self.plugin.translate_errors(), self._stops.watch(checkpoint, *args, **kwargs):
                 result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:
@@ -401,59 +393,25 @@ class DecentralizedTrainerMixin(AtomicSaveMixin, PerDiskSaveMixin, SaveOnSignalM
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
 
-    def _load_checkpoint_weights(
-        self, load: Callable[..., None], resume_from_checkpoint: str, *args: Any, **kwargs: Any
-    ) -> None:
-        """Load the model's weights as the base Trainer does, unless the checkpoint has no model file."""
-        if lacks_averaged_weights(folder := Path(resume_from_checkpoint)):
-            saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=True)
-        else:
-            load(resume_from_checkpoint, *args, **kwargs)
+    def _run_epoch(self, *args: Any, **loop: Any) -> None:
+        self._stops.run_epoch(super()._run_epoch, *args, **loop)
 
-    def _load_best_weights(self, load: Callable[[], None]) -> None:
-        """Load the best checkpoint's weights, averaging them first if it has only each worker's own."""
-        folder = Path(str(self.state.best_model_checkpoint))
-        if lacks_averaged_weights(folder):
-            saving.load_unaveraged_checkpoint(self.plugin, folder, self.model, resuming=False)
-        else:
-            load()
+    def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
+        self._checkpoints.write_model(super()._save, output_dir, state_dict)
+
+    def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
+        self._checkpoints.write_optimizer(super()._save_optimizer_and_scheduler, output_dir)
+
+    def _save_rng_state(self, output_dir: str) -> None:
+        self._checkpoints.write_random_state(super()._save_rng_state, output_dir)
 
     @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
-        folder, whole = Path(resume_from_checkpoint), None
-        scattered = self.is_fsdp_enabled and self._has_several_disks  # no disk has all of FSDP's own files
-        if scattered or saving.is_fsdp_sharded_checkpoint(folder) != self.is_fsdp_enabled:
-            whole = saving.read_full_weights(folder)
-        if scattered and not whole and saving.has_state_files_for_world_size(self.plugin, folder):
-            return  # the weights come with the optimizer's state
-        if whole:
-            plain = self.accelerator.unwrap_model(model or self.model, keep_torch_compile=False)
-            snapshot.load_weights_strict(plain, whole)
-        else:
-            super()._load_from_checkpoint(resume_from_checkpoint, model)
+        self._checkpoints.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            with saving.check_loaded_optimizer_type(
-                self.optimizer, self.plugin.settings.algorithm, checkpoint
-            ):
-                self._load_optimizer_state(checkpoint)
-
-    def _load_optimizer_state(self, checkpoint: str) -> None:
-        """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
-        if self._is_plain_ddp and not lacks_averaged_weights(Path(checkpoint)):
-            super()._load_optimizer_and_scheduler(checkpoint)
-            return
-        if saving.has_per_worker_states(self.plugin, Path(checkpoint)):
-            saving.load_worker_states(self.plugin, Path(checkpoint), self.lr_scheduler)
-            return
-        if self.plugin.handler.replicas_differ:
-            logger.warning(
-                "%s holds no workers' states: all resume from its weights and optimizer", checkpoint
-            )
-        super()._load_optimizer_and_scheduler(checkpoint)
-        saving.load_residuals(self.plugin, Path(checkpoint))
+            self._checkpoints.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:

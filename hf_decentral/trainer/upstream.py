@@ -13,7 +13,7 @@ from transformers import Trainer
 from hf_decentral.errors import LaunchError
 from hf_decentral.log import warn_once
 
-# The base of our mixins. Type checkers see a Trainer; at run time the concrete class chooses which one.
+# The base of our mixin. Type checkers see a Trainer; at run time the concrete class chooses which one.
 if TYPE_CHECKING:
     TrainerMixin = Trainer
 else:

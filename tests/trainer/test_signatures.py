@@ -19,9 +19,7 @@ from transformers.trainer_callback import CallbackHandler, TrainerCallback, Trai
 from transformers.trainer_utils import has_length, sort_checkpoints
 
 from hf_decentral.trainer.arguments import DecentralizedArguments
-from hf_decentral.trainer.atomic_save import AtomicSaveMixin
 from hf_decentral.trainer.lockstep import _AGREED_AT, _FLAGS, SyncedCallbackHandler
-from hf_decentral.trainer.preemption import SaveOnSignalMixin
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.versions import IS_OLD
 
@@ -163,8 +161,6 @@ def overridden(ours: type, theirs: Iterable[type]) -> list[Callable[..., Any]]:
 def test_everything_that_is_overridden_is_listed_above() -> None:
     pairs = (
         (DecentralizedTrainerMixin, (Trainer,)),
-        (AtomicSaveMixin, (Trainer,)),
-        (SaveOnSignalMixin, (Trainer,)),
         (DecentralizedArguments, (TrainingArguments,)),
         (SyncedCallbackHandler, (CallbackHandler,)),
     )
@@ -175,10 +171,7 @@ def test_everything_that_is_overridden_is_listed_above() -> None:
 
 def test_the_trainer_calls_what_is_overridden() -> None:
     source = inspect.getsource(inspect.getmodule(Trainer))  # type: ignore[arg-type]
-    for function in (
-        *overridden(DecentralizedTrainerMixin, (Trainer,)),
-        *overridden(AtomicSaveMixin, (Trainer,)),
-    ):
+    for function in overridden(DecentralizedTrainerMixin, (Trainer,)):
         if function.__name__ not in ("__init__", "train"):  # these a user calls
             assert f"self.{function.__name__}(" in source, f"{named(function)} is no longer called"
 

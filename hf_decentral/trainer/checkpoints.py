@@ -1,0 +1,350 @@
+"""The one owner of a Trainer's checkpoints: it writes them, and resumes from them.
+
+reasons    a schedule | a signal | a lost machine | a lost majority     stopping.py decides when
+owner      TrainerCheckpoints.save(reason, group), .resume(request)     resuming.py chooses which
+group      all ranks of this launch | the survivors of a loss           rescue.py
+protocol   CheckpointWriter                                             saving.py has our own files
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import Enum, auto
+from functools import partial
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hf_decentral.checkpoint import disks, replicas, snapshot, workers
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.checkpoint.folder import (
+    JIT_MARKER,
+    CheckpointWriter,
+    lacks_averaged_weights,
+    remove_stale_manifest,
+)
+from hf_decentral.patching import temporarily_set_attributes
+from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.trainer import saving
+
+logger = logging.getLogger(__name__)
+Method = Callable[..., Any]
+_train_calls = count(1)
+
+
+class SaveReason(Enum):
+    """Why a checkpoint is saved."""
+
+    SCHEDULE = auto()  # also a callback's request, or the script's own call
+    SIGNAL = auto()
+    LOST_MACHINE = auto()
+
+
+class SaveGroup(NamedTuple):
+    """The ranks that save a checkpoint together.
+
+    Attributes:
+        rank: this process's number among them.
+        write: writes this rank's files, and returns the manifest's entries. Collective.
+    """
+
+    rank: int
+    gather: disks.Gather
+    folder: Path
+    write: Callable[[CheckpointWriter], dict[str, Any]]
+
+
+class TrainerCheckpoints:
+    """Writes and resumes the checkpoints of one Trainer.
+
+    A method with an argument ``original`` stands in for that method of the Trainer.
+
+    Attributes:
+        call: which of the script's ``train()`` calls is running, from 1.
+        postponed: the flags of TrainerControl whose work the next checkpoint leaves to its resume.
+        on_saved: is told of each save by all ranks.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
+        self._errors: list[Exception] | None = None  # a list only during a save with a manifest
+        self._is_saving = self.was_resume_requested = False
+        self.call, self.saved_step = 0, -1
+        self.trial: Any = None
+        self.postponed: frozenset[str] = frozenset()
+        self.on_saved: Callable[[], None] = lambda: None
+
+    def install(self) -> None:
+        """Take over the instance's methods, and so also a subclass's, which may need a model file."""
+        trainer = self._trainer
+        self._save_checkpoint, trainer._save_checkpoint = trainer._save_checkpoint, self._save_on_schedule
+        trainer._load_from_checkpoint = partial(self._load_any_weights, trainer._load_from_checkpoint)
+        trainer._load_best_model = partial(self._load_best_weights, trainer._load_best_model)
+
+    @property
+    def is_stock(self) -> bool:
+        """Whether this run writes the stock Trainer's checkpoints, for which no rank waits for another."""
+        return bool(self._trainer._is_plain_ddp)
+
+    @property
+    def is_writer(self) -> bool:
+        """Whether this rank writes the shared files on its disk."""
+        return self._trainer.args.process_index in (self._writers or [0])
+
+    @property
+    def folder(self) -> Path:
+        """The checkpoint of the current step."""
+        directory = CheckpointDir(self._trainer._get_output_dir(self.trial), TRAINER_PREFIX)
+        return directory.get_checkpoint_path(self._trainer.state.global_step)
+
+    @property
+    def _has_several_disks(self) -> bool:
+        return len(self._writers or ()) > 1
+
+    def _name_foreign_writer(self) -> str | None:
+        """Return the sharding library that writes this run's checkpoints by itself, if any."""
+        is_stock = self._trainer.plugin.handler.uses_stock_all_reduce
+        return get_sharding_backend_name(self._trainer.accelerator) if is_stock else None
+
+    # ---- saving ----
+
+    def save(self, reason: SaveReason, group: SaveGroup | None = None) -> Path:
+        """Save the current step, and return its folder. Collective in ``group``, by default all ranks.
+
+        Raises:
+            CheckpointError: on every rank, if one could not write; earlier checkpoints are kept.
+        """
+        if group is not None:  # it runs beside the training, and must leave the Trainer as it is
+            return _commit(group).target
+        trainer, args = self._trainer, self._trainer.args
+        # Without the optimizer's state a resume would silently restart the schedule.
+        is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
+        with (
+            trainer.plugin.report.time_part("checkpoints"),
+            temporarily_set_attributes(args, save_only_model=is_model_only),
+        ):
+            if self.is_stock:
+                self._write_trainer_files()
+            else:
+                self._commit_and_rotate()
+        self.saved_step = trainer.state.global_step
+        self.on_saved()
+        return self.folder
+
+    def _save_on_schedule(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
+        original = self._save_checkpoint
+        as_called = {"trial": trial, "_save_checkpoint": lambda *_: original(model, trial, *args, **kwargs)}
+        with temporarily_set_attributes(self, **as_called):
+            self.save(SaveReason.SCHEDULE)
+
+    def _commit_and_rotate(self) -> None:
+        """Save with all ranks, and delete no checkpoint before this one is complete."""
+        trainer, args = self._trainer, self._trainer.args
+        gather = trainer._make_desync_detecting_gather("a checkpoint")
+        write = partial(self._write_with_all_ranks, gather, trainer.plugin.find_diverged(trainer.model))
+        with temporarily_set_attributes(args, save_total_limit=None):
+            writer = _commit(SaveGroup(args.process_index, gather, self.folder, write))
+        if writer.is_writer:
+            best = trainer.state.best_model_checkpoint
+            saving.rotate_checkpoints(str(self.folder.parent), args.save_total_limit, best)
+
+    def _write_with_all_ranks(
+        self, gather: disks.Gather, diverged: list[Any], writer: CheckpointWriter
+    ) -> dict[str, Any]:
+        """Write the stock files and each worker's state, which includes its frozen tensors ``diverged``."""
+        plugin, errors, entries = self._trainer.plugin, list[Exception](), {}
+        has_mean = not replicas.must_save_without_averaging(plugin.handler)
+
+        def write() -> None:
+            with temporarily_set_attributes(self, _errors=errors):
+                (self._write_with_mean if has_mean else self._write_without_mean)(writer, diverged)
+            if errors:
+                raise errors[0]
+
+        writer.run_on_all_ranks(write)
+        if not has_mean:
+            rank = self._trainer.args.process_index
+            entries = replicas.gather_worker_file_checksums(writer, plugin.handler, rank)
+            entries["postponed"] = sorted(self.postponed)
+        return workers.build_manifest(plugin, writer.path, gather) | entries
+
+    def _write_with_mean(self, writer: CheckpointWriter, diverged: list[Any]) -> None:
+        trainer = self._trainer
+        with trainer._use_averaged_weights("a checkpoint"):
+            self._write_trainer_files()
+        if getattr(trainer.args, "save_workers", True):
+            saving.write_worker_state(
+                trainer.plugin, writer.path, trainer.lr_scheduler, diverged, self._has_several_disks
+            )
+            if trainer.args.save_only_model:
+                trainer._save_rng_state(str(writer.path))
+
+    def _write_without_mean(self, writer: CheckpointWriter, diverged: list[Any]) -> None:
+        trainer = self._trainer
+        skipped = dict.fromkeys(("save_model", "_save", "_push_from_checkpoint"), lambda *_, **__: None)
+        with temporarily_set_attributes(trainer, **skipped), self.defer_errors():
+            self._write_trainer_files()
+        saving.write_unaveraged_replica(trainer.plugin, writer, trainer.model, trainer.lr_scheduler, diverged)
+        config: Any = getattr(trainer.model, "config", None)
+        if writer.is_writer and hasattr(config, "save_pretrained"):
+            config.save_pretrained(writer.path)
+
+    def _write_trainer_files(self) -> None:
+        """Run the Trainer's own ``_save_checkpoint``, with one writing rank on each disk."""
+        trainer = self._trainer
+        with temporarily_set_attributes(self, _is_saving=True), self.enable_writer_ranks():
+            self._save_checkpoint(trainer.model_wrapped, self.trial)
+            if trainer.args.should_save:  # an earlier save at this step may have left these
+                remove_stale_manifest(self.folder)
+                (self.folder / JIT_MARKER).unlink(missing_ok=True)
+
+    def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
+        """Write the model on every rank with ``args.should_save``, not only on the first host."""
+        trainer, args = self._trainer, self._trainer.args
+        with ExitStack() as stack:
+            if args.should_save and not self._name_foreign_writer():
+                plain = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+                stack.enter_context(saving.allow_save_pretrained_on_any_rank(plain))
+                if args.process_index > 0 and not self._is_saving:
+                    # Other hosts may write to this folder too, and save_model() need not be collective.
+                    target = Path(folder or str(args.output_dir))
+                    folder = str(stack.enter_context(disks.write_files_atomically(target)))
+                if state_dict is None and not trainer.plugin.handler.uses_stock_all_reduce:
+                    state_dict = plain.state_dict()
+            original(folder, state_dict)
+
+    def write_optimizer(self, original: Method, folder: str) -> None:
+        """Write the optimizer and the scheduler, unless only the workers' own files hold them."""
+        if not replicas.must_save_without_averaging(self._trainer.plugin.handler):
+            with self.defer_errors():
+                original(folder)
+
+    def write_random_state(self, original: Method, folder: str) -> None:
+        """Write the random state, and the number of processes if this disk's files do not show it."""
+        args, path = self._trainer.args, Path(folder, saving.WORLD_SIZE_FILE)
+        with self.defer_errors():
+            original(folder)
+            if args.should_save and self._has_several_disks and self.is_stock:
+                path.write_text(f"{args.world_size}\n", encoding="utf-8")
+            elif args.should_save:
+                path.unlink(missing_ok=True)
+
+    @contextmanager
+    def defer_errors(self) -> Iterator[None]:
+        """Record errors during a save and raise them later, so that no rank skips a collective."""
+        try:
+            yield
+        except Exception as error:
+            if self._errors is None:
+                raise
+            self._errors.append(error)
+
+    @contextmanager
+    def enable_writer_ranks(self) -> Iterator[None]:
+        """Make ``args.should_save`` true on the first process of each disk, and on no other."""
+        args = self._trainer.args
+        args_class: Any = type(args)
+        if self._writers is None or args.should_save == (writes := self.is_writer):
+            yield
+            return
+        # A property of the class, so that the pickled training_args.bin stays as the user wrote it.
+        stock, defines_it = args_class.should_save, "should_save" in vars(args_class)
+        args_class.should_save = property(lambda held: writes if held is args else stock.__get__(held))
+        try:
+            yield
+        finally:
+            del args_class.should_save
+            if defines_it:
+                args_class.should_save = stock
+
+    def _find_writer_ranks(self) -> None:
+        """Find the ranks that write to ``output_dir``, one for each disk. Collective."""
+        args, handler = self._trainer.args, self._trainer.plugin.handler
+        folder, library = str(args.output_dir), self._name_foreign_writer()
+        writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
+        self._writers = None if library else writers
+        if args.process_index == 0 and not library:
+            one_suffices = workers.has_identical_replicas(handler)
+            disks.warn_if_disks_not_shared(folder, len(writers), args.save_on_each_node, one_suffices)
+        elif args.process_index == 0 and len(writers) > 1:
+            logger.warning(
+                "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "
+                "shared folder.",
+                *(folder, library),
+            )
+
+    # ---- resuming ----
+
+    def resume(self, request: Any) -> str | None:
+        """Begin a ``train()``, and return the checkpoint that the Trainer is to load, if any. Collective.
+
+        Args:
+            request: the script's ``resume_from_checkpoint``, which the environment may override.
+        """
+        from hf_decentral.trainer import resuming
+
+        plugin, output = self._trainer.plugin, str(self._trainer.args.output_dir)
+        self.call, self.saved_step, self.postponed = next(_train_calls), -1, frozenset()
+        if plugin.processes > 1:
+            self._find_writer_ranks()
+        requested = resuming.read_resume_request(plugin, output, self.call)
+        self.was_resume_requested = requested is not None
+        return resuming.resolve_checkpoint(plugin, output, self.localize(requested or request), self.is_stock)
+
+    def localize(self, request: Any) -> Any:
+        """Return a request as it applies to this launch. The hosts of an elastic run replace this."""
+        return request
+
+    def _load_any_weights(
+        self, original: Method, resume_from_checkpoint: str, *args: Any, **kwargs: Any
+    ) -> None:
+        if lacks_averaged_weights(folder := Path(resume_from_checkpoint)):
+            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, True)
+        else:
+            original(resume_from_checkpoint, *args, **kwargs)
+
+    def _load_best_weights(self, original: Method) -> None:
+        if lacks_averaged_weights(folder := Path(str(self._trainer.state.best_model_checkpoint))):
+            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, False)
+        else:
+            original()
+
+    def load_model(self, original: Method, checkpoint: str, model: Any) -> None:
+        """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
+        trainer, folder, whole = self._trainer, Path(checkpoint), None
+        scattered = trainer.is_fsdp_enabled and self._has_several_disks  # no disk has all of FSDP's files
+        if scattered or saving.is_fsdp_sharded_checkpoint(folder) != trainer.is_fsdp_enabled:
+            whole = saving.read_full_weights(folder)
+        if scattered and not whole and saving.has_state_files_for_world_size(trainer.plugin, folder):
+            return  # the weights come with the optimizer's state
+        if whole:
+            plain = trainer.accelerator.unwrap_model(model or trainer.model, keep_torch_compile=False)
+            snapshot.load_weights_strict(plain, whole)
+        else:
+            original(checkpoint, model)
+
+    def load_optimizer(self, original: Method, checkpoint: str) -> None:
+        """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
+        trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
+        with saving.check_loaded_optimizer_type(trainer.optimizer, plugin.settings.algorithm, checkpoint):
+            if self.is_stock and not lacks_averaged_weights(folder):
+                original(checkpoint)
+            elif saving.has_per_worker_states(plugin, folder):
+                saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+            else:
+                if plugin.handler.replicas_differ:
+                    logger.warning(
+                        "%s holds no workers' states: all resume from its weights and optimizer", checkpoint
+                    )
+                original(checkpoint)
+                saving.load_residuals(plugin, folder)
+
+
+def _commit(group: SaveGroup) -> CheckpointWriter:
+    writer = CheckpointWriter(group.folder, group.rank, group.gather, in_place=True)
+    writer.begin_save()
+    writer.commit(group.write(writer))
+    return writer
