@@ -21,6 +21,7 @@ from hf_decentral.checkpoint.folder import (
     parse_file_rank,
     read_manifest,
 )
+from hf_decentral.checkpoint.position import read_position
 from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.errors import CheckpointError
@@ -37,6 +38,7 @@ class _LocalCopy:
     name: str
     manifest: dict[str, Any]
     sizes: dict[str, int]
+    call: int
 
     @classmethod
     def read(cls, folder: Path) -> _LocalCopy:
@@ -45,7 +47,7 @@ class _LocalCopy:
             sizes = {p.relative_to(folder).as_posix(): p.stat().st_size for p in paths if p.is_file()}
         except OSError:  # loading reports it, on every rank
             sizes = {}
-        return cls(folder.name, read_manifest(folder), sizes)
+        return cls(folder.name, read_manifest(folder), sizes, read_position(folder).call)
 
     def includes(self, name: str) -> bool:
         """Return whether a file was saved on this disk. If it is gone, the copy is damaged, not partial."""
@@ -57,7 +59,10 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
 
     After a cut link, each half may hold its own save of a step. That of the lowest rank then wins.
     """
-    held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes}
+    call = max(
+        (copy.call for copy in copies if copy.sizes), default=0
+    )  # an earlier train() had this name too
+    held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes and copy.call == call}
     was_cut = any(RESCUED in copy.manifest for copy in held.values())
     tokens = {copy.manifest.get("token") for copy in ([held[min(held)]] if was_cut else held.values())}
     if len(tokens) != 1 or len({copy.name for copy in copies}) != 1:

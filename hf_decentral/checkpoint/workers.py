@@ -33,7 +33,7 @@ from hf_decentral.workers.parameters import all_finite, to_local
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
-CHOSEN_FORMAT = "decentral_format.txt"  # in the stock checkpoint of a lighthouse's host with one worker
+CHOSEN_FORMAT = "decentral_format.txt"  # only read: the fifth format's elastic hosts had no manifest
 logger = logging.getLogger(__name__)
 _partial_saves: set[str | None] = set()  # tokens of the saves that have lost a worker's file with its machine
 

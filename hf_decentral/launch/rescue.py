@@ -51,7 +51,9 @@ class LocalRescue:
             was_pending, statuses = self.is_pending(), list(self._folder.read_statuses().values())
         finally:
             self._workers.kill()
-        best = max(statuses, key=lambda s: (s.step, s.is_rescued, not s.is_ready), default=WorkerSaveStatus())
+        best = max(
+            statuses, key=lambda s: (s.call, s.step, s.is_rescued, not s.is_ready), default=WorkerSaveStatus()
+        )
         for status in statuses:
             if status.staged and not (status is best and best.is_rescued):
                 shutil.rmtree(status.staged, ignore_errors=True)

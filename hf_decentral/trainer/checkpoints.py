@@ -9,8 +9,9 @@ protocol   CheckpointWriter                                             saving.p
 from __future__ import annotations
 
 import logging
+import shutil
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from enum import Enum, auto
 from functools import partial
 from itertools import count
@@ -25,9 +26,12 @@ from hf_decentral.checkpoint.folder import (
     lacks_averaged_weights,
     remove_stale_manifest,
 )
+from hf_decentral.checkpoint.position import ScriptPosition
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE
+from hf_decentral.log import warn_once
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.trainer import saving
+from hf_decentral.trainer import calls, saving
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
@@ -40,6 +44,8 @@ class SaveReason(Enum):
     SCHEDULE = auto()  # also a callback's request, or the script's own call
     SIGNAL = auto()
     LOST_MACHINE = auto()
+    LOST_MAJORITY = auto()
+    POSTPONED = auto()  # a scheduled save that a resume makes up for
 
 
 class SaveGroup(NamedTuple):
@@ -64,18 +70,22 @@ class TrainerCheckpoints:
     Attributes:
         call: which of the script's ``train()`` calls is running, from 1.
         postponed: the flags of TrainerControl whose work the next checkpoint leaves to its resume.
-        on_saved: is told of each save by all ranks.
+        is_whole_run: False where each host is a launch of its own, and takes its step from the others.
+        awaited: the request to resume a later call, while this one only runs again.
+        around_save: returns the context of each save by all ranks.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
         self._errors: list[Exception] | None = None  # a list only during a save with a manifest
-        self._is_saving = self.was_resume_requested = False
+        self._is_saving = self.is_before_epoch_end = False
+        self.is_whole_run = True
+        self.awaited: calls.ResumeRequest | None = None
         self.call, self.saved_step = 0, -1
         self.trial: Any = None
         self.postponed: frozenset[str] = frozenset()
-        self.on_saved: Callable[[], None] = lambda: None
+        self.around_save: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def install(self) -> None:
         """Take over the instance's methods, and so also a subclass's, which may need a model file."""
@@ -87,7 +97,7 @@ class TrainerCheckpoints:
     @property
     def is_stock(self) -> bool:
         """Whether this run writes the stock Trainer's checkpoints, for which no rank waits for another."""
-        return bool(self._trainer._is_plain_ddp)
+        return self.is_whole_run and self._trainer._is_plain_ddp
 
     @property
     def is_writer(self) -> bool:
@@ -99,6 +109,11 @@ class TrainerCheckpoints:
         """The checkpoint of the current step."""
         directory = CheckpointDir(self._trainer._get_output_dir(self.trial), TRAINER_PREFIX)
         return directory.get_checkpoint_path(self._trainer.state.global_step)
+
+    @property
+    def position(self) -> ScriptPosition:
+        """The script's present place."""
+        return ScriptPosition(self.call, self.is_before_epoch_end)
 
     @property
     def _has_several_disks(self) -> bool:
@@ -122,17 +137,28 @@ class TrainerCheckpoints:
         trainer, args = self._trainer, self._trainer.args
         # Without the optimizer's state a resume would silently restart the schedule.
         is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
+        control_state = self.position.add_to(trainer.control.state())
         with (
+            self.around_save(),
+            temporarily_set_attributes(trainer.control, state=lambda: control_state),
             trainer.plugin.report.time_part("checkpoints"),
             temporarily_set_attributes(args, save_only_model=is_model_only),
         ):
-            if self.is_stock:
+            # A stock save would overwrite the checkpoint that this run has just resumed from.
+            if self.is_stock and (reason is not SaveReason.POSTPONED or self._name_foreign_writer()):
                 self._write_trainer_files()
             else:
                 self._commit_and_rotate()
         self.saved_step = trainer.state.global_step
-        self.on_saved()
         return self.folder
+
+    def exclude_step_from_best(self) -> None:
+        """Keep an unscheduled checkpoint from becoming the best one; the undisturbed run has none here."""
+        state, directory = self._trainer.state, CheckpointDir("", TRAINER_PREFIX)
+        if state.best_global_step == state.global_step and "should_save" not in self.postponed:
+            state.best_global_step = directory.parse_checkpoint_number(
+                Path(state.best_model_checkpoint or "")
+            )
 
     def _save_on_schedule(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
         original = self._save_checkpoint
@@ -149,7 +175,7 @@ class TrainerCheckpoints:
             writer = _commit(SaveGroup(args.process_index, gather, self.folder, write))
         if writer.is_writer:
             best = trainer.state.best_model_checkpoint
-            saving.rotate_checkpoints(str(self.folder.parent), args.save_total_limit, best)
+            saving.rotate_checkpoints(self.folder, args.save_total_limit, best)
 
     def _write_with_all_ranks(
         self, gather: disks.Gather, diverged: list[Any], writer: CheckpointWriter
@@ -278,21 +304,36 @@ class TrainerCheckpoints:
 
     # ---- resuming ----
 
-    def resume(self, request: Any) -> str | None:
-        """Begin a ``train()``, and return the checkpoint that the Trainer is to load, if any. Collective.
+    @contextmanager
+    def resume(self, request: Any) -> Iterator[str | None]:
+        """Yield the checkpoint that the ``train()`` inside the context is to load, if any. Collective.
 
         Args:
             request: the script's ``resume_from_checkpoint``, which the environment may override.
         """
         from hf_decentral.trainer import resuming
 
-        plugin, output = self._trainer.plugin, str(self._trainer.args.output_dir)
+        plugin, output = self._trainer.plugin, Path(self._trainer.args.output_dir)
         self.call, self.saved_step, self.postponed = next(_train_calls), -1, frozenset()
         if plugin.processes > 1:
             self._find_writer_ranks()
-        requested = resuming.read_resume_request(plugin, output, self.call)
-        self.was_resume_requested = requested is not None
-        return resuming.resolve_checkpoint(plugin, output, self.localize(requested or request), self.is_stock)
+        asked = calls.read_resume_request(plugin.handler.gather, output, self.call, self.is_whole_run)
+        self.awaited = asked if asked and asked.call > self.call else None
+        if asked and asked.detour:
+            warn_once(
+                f"{asked.checkpoint} is of the script's train() number {asked.call}. The earlier ones run "
+                f"again, and save to {asked.detour}. To resume the first from it, set {CALL_VARIABLE}=1."
+            )
+            if request in saving.RESUME_LATEST or Path(request or "").resolve().parent == output.resolve():
+                request = "auto"
+            with temporarily_set_attributes(self._trainer, _get_output_dir=lambda trial: asked.detour):
+                yield resuming.resolve_checkpoint(plugin, asked.detour, request, self.is_stock)
+            return
+        request = self.localize(asked.checkpoint if asked and not self.awaited else request)
+        yield resuming.resolve_checkpoint(plugin, str(output), request, self.is_stock)
+        if asked and not self.awaited and self.call > 1 and self.is_writer:
+            for folder in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
+                shutil.rmtree(folder, ignore_errors=True)
 
     def localize(self, request: Any) -> Any:
         """Return a request as it applies to this launch. The hosts of an elastic run replace this."""

@@ -16,7 +16,6 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.workers import CHOSEN_FORMAT, agree_on_saved_formats, load_handler_state
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
@@ -37,7 +36,6 @@ _WRAPPED = (
     *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
     *("get_train_dataloader", "training_step"),
-    *("_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler"),
 )
 _UNSUPPORTED = {
     "load_best_model_at_end": "the best checkpoint may be on a host that was lost",
@@ -92,6 +90,7 @@ class ElasticTrainerPatches:
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
+        trainer._checkpoints.is_whole_run = False
         vars(trainer._checkpoints)["localize"] = self._localize_request
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
@@ -256,18 +255,6 @@ class ElasticTrainerPatches:
             return original(*args, **kwargs)
         handler.loss_offset = 0.0
         return original(*args, **kwargs) + handler.loss_offset
-
-    def _save_optimizer_and_scheduler(self, save: Method, output_dir: str) -> None:
-        """Save a chosen gradient format too, since a host with one worker writes no manifest."""
-        save(output_dir)
-        if self._handler.config.workers == 1 and (chosen := "".join(self._handler.tally.chosen_formats)):
-            Path(output_dir, CHOSEN_FORMAT).write_text(chosen, encoding="utf-8")
-
-    def _load_optimizer_and_scheduler(self, load: Method, checkpoint: str | None) -> None:
-        load(checkpoint)
-        if checkpoint and self._handler.config.workers == 1:
-            plugin = self._trainer.plugin
-            load_handler_state(plugin, (), agree_on_saved_formats(plugin, Path(checkpoint)))
 
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
         """Skip loading the saved random state: a joining host is seeded from its index and the step."""

@@ -1,27 +1,21 @@
-"""Save a Trainer's last complete step without the other workers, when one of them is lost.
+"""Follow a Trainer, so that its last complete step can be saved when another worker is lost.
 
-Under All-Reduce, weights and optimizer state (with its look-ahead offsets) change only in the update at the
-end of a step, which does not communicate. So wherever a worker fails or waits, it holds a complete step, and
-a second thread can save it. Quantization residuals change during backward, and are left out.
+The worker's own error starts the save. If it hangs instead, a second thread saves at the launcher's request.
 """
 
 from __future__ import annotations
 
-import copy
-import random
+import os
 import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
-from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_callback import ExportableState
+from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.checkpoint.folder import RESCUED, CheckpointWriter
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
@@ -30,6 +24,7 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer.checkpoints import SaveGroup, SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.last_step import StepProgress, sample_trained_weights, write_model_and_optimizer
 from hf_decentral.transport.lost import is_connection_error
 
 Method = Callable[..., Any]
@@ -48,20 +43,27 @@ class LastStepRescuer:
     def __init__(
         self, trainer: Any, checkpoints: TrainerCheckpoints, folder: RescueFolder, checkpoint: str | None
     ) -> None:
-        self._checkpoints, call = checkpoints, checkpoints.call
+        self._checkpoints = checkpoints
         self._trainer, self._folder, self._device = trainer, folder, trainer.args.device
         gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed()))
         self._run_id = gathered[0][0]
         # The Trainer seeds all workers alike, so this one's random state can stand in for theirs.
         self._ranks_seeded_alike = [k for k, (_, seed) in enumerate(gathered) if seed == torch.initial_seed()]
         obstacle = _find_obstacle(trainer)
+        # Until this call has a checkpoint, the run resumes from an earlier call's.
+        last = folder.read_statuses().get(os.getpid(), WorkerSaveStatus())
+        if awaited := checkpoints.awaited:
+            obstacle = "an earlier train() was running again"
+            last = WorkerSaveStatus(awaited.checkpoint, call=awaited.call)
+        elif checkpoint:
+            last = WorkerSaveStatus(checkpoint, call=checkpoints.call)
         problem = obstacle or "no worker that held it was left"
-        self._status = WorkerSaveStatus(checkpoint or "", call=call, is_ready=not obstacle, problem=problem)
+        self._status = replace(last, is_ready=not obstacle, is_rescued=False, problem=problem, staged="")
         self._lock = threading.Condition()  # held throughout a rescue, so that no update can start
         self._is_updating = self._has_unsaved_step = False
         self._ended = threading.Event()
-        self._random_state: dict[str, Any] = {}
-        self._tokens_seen = 0
+        modules = [type(callback).__module__ for callback in trainer.callback_handler.callbacks]
+        self._has_own_callbacks = not all(module.startswith("transformers.") for module in modules)
         self._updated: torch.cuda.Event | None = None
 
     @contextmanager
@@ -70,11 +72,16 @@ class LastStepRescuer:
         trainer = self._trainer
         with ExitStack() as stack:
             self._report()
-            stack.enter_context(temporarily_set_attributes(self._checkpoints, on_saved=self._report_save))
+            if not self._checkpoints.awaited:
+                stack.enter_context(
+                    temporarily_set_attributes(self._checkpoints, around_save=self._follow_save)
+                )
             if self._status.is_ready:
                 for owner, name, wrapper in (
                     (trainer.callback_handler, "on_pre_optimizer_step", self._begin_update),
                     (trainer.callback_handler, "on_step_end", self._end_update),
+                    (trainer.callback_handler, "on_step_begin", self._begin_step),
+                    (trainer._stops, "_log_save_evaluate", self._end_step),
                     (trainer, "_evaluate", self._evaluate),
                     (trainer, "_load_best_model", self._load_best_model),
                 ):
@@ -88,6 +95,9 @@ class LastStepRescuer:
                     self._rescue(0.0)
                 self._stop_watching("the training has failed on every worker that held it")
                 raise
+        best = trainer.state.best_model_checkpoint
+        if best and self._status.call == self._checkpoints.call and trainer.args.save_total_limit == 1:
+            self._report(path=best)  # the Trainer has deleted all others
 
     def _report(self, **changes: Any) -> None:
         self._status = replace(self._status, **changes)
@@ -107,33 +117,64 @@ class LastStepRescuer:
             self._is_updating = True
         return control
 
-    def _end_update(self, on_step_end: Method, *args: Any, **kwargs: Any) -> Any:
+    def _end_update(self, on_step_end: Method, args: Any, state: Any, control: Any) -> Any:
         with self._lock:
-            self._random_state = _get_random_state(self._device)
-            self._tokens_seen = self._trainer.state.num_input_tokens_seen
-            if self._device.type == "cuda":
-                self._updated = torch.cuda.current_stream(self._device).record_event()
+            self._checkpoints.is_before_epoch_end = True
+            # A callback may wait for the lost worker before the schedule has reached the control.
+            self._mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
+            self._sample_weights()
             self._is_updating, self._has_unsaved_step = False, True
             self._lock.notify()
-        return on_step_end(*args, **kwargs)
+        return on_step_end(args, state, control)
+
+    def _begin_step(self, on_step_begin: Method, *args: Any, **kwargs: Any) -> Any:
+        if self._has_own_callbacks:  # training continues with what they have changed, as by pruning
+            self._sample_weights()
+        return on_step_begin(*args, **kwargs)
+
+    def _sample_weights(self) -> None:
+        with self._lock:
+            self._sample = self._trainer.model, sample_trained_weights(self._trainer)
+            if self._device.type == "cuda":
+                self._updated = torch.cuda.current_stream(self._device).record_event()
+
+    def _has_other_weights(self) -> bool:
+        model, sample = self._sample
+        return model is not self._trainer.model or not sample.equal(sample_trained_weights(self._trainer))
+
+    def _mark(self, control: TrainerControl | None = None) -> None:
+        """Make this the point from which a resume continues. What is begun after it is done again."""
+        trainer = self._trainer
+        with self._lock:
+            self._progress = StepProgress(trainer, control or trainer.control, self._checkpoints.position)
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
-        metrics = evaluate(*args, **kwargs)
-        with self._lock:
-            self._random_state = _get_random_state(self._device)
-        return metrics
+        self._mark()
+        return evaluate(*args, **kwargs)
+
+    def _end_step(self, log_save_evaluate: Method, *args: Any, **kwargs: Any) -> None:
+        self._mark()
+        log_save_evaluate(*args, **kwargs)
+        self._mark()
 
     def _load_best_model(self, load: Method) -> None:
         self._stop_watching()
         load()
 
-    def _report_save(self) -> None:
-        trainer, checkpoints = self._trainer, self._checkpoints
+    @contextmanager
+    def _follow_save(self) -> Iterator[None]:
+        self._mark()
+        yield
+        checkpoints = self._checkpoints
         with self._lock:
             # Under plain DDP no rank waits for the one that writes.
             if not self._status.is_rescued and (checkpoints.is_writer or not checkpoints.is_stock):
-                self._has_unsaved_step = trainer.args.save_only_model
-                self._report(path=str(checkpoints.folder), step=trainer.state.global_step)
+                self._has_unsaved_step = self._trainer.args.save_only_model
+                self._report_checkpoint()
+
+    def _report_checkpoint(self, **changes: Any) -> None:
+        checkpoints, step = self._checkpoints, self._trainer.state.global_step
+        self._report(path=str(checkpoints.folder), step=step, call=checkpoints.call, **changes)
 
     def _save_on_request(self) -> None:
         while not self._ended.wait(_POLL_SECONDS):
@@ -151,7 +192,8 @@ class LastStepRescuer:
                 if not is_whole:
                     self._report(problem="the optimizer's step was interrupted")
                 elif not self._has_unsaved_step:
-                    self._report(problem="no step was complete", is_rescued=self._status.step > 0)
+                    is_saved = self._status.step > 0 and self._status.call == self._checkpoints.call
+                    self._report(problem="no step was complete", is_rescued=is_saved)
                 else:
                     with self._folder.exclude_other_workers(), self._use_idle_stream():
                         self._save_step()
@@ -173,26 +215,26 @@ class LastStepRescuer:
         if not has_finite_weights(trainer.plugin):
             self._report(problem="its weights are not finite")
             return
-        target = self._checkpoints.folder
-        staged = target.absolute().with_name(f".{target.name}.rescue-{uuid.uuid4().hex[:8]}")
-        self._report(staged=str(staged))
-        self._checkpoints.save(SaveReason.LOST_MACHINE, SaveGroup(0, lambda own: [own], staged, self._write))
-        self._report(path=str(target), step=step, is_rescued=True)
+        if not self._has_other_weights():
+            target = self._checkpoints.folder
+            staged = target.absolute().with_name(f".{target.name}.rescue-{uuid.uuid4().hex[:8]}")
+            self._report(staged=str(staged))
+            self._checkpoints.save(SaveReason.LOST_MACHINE, SaveGroup(0, lambda x: [x], staged, self._write))
+            if not self._has_other_weights():  # the main thread may have run on meanwhile
+                self._report_checkpoint(is_rescued=True)
+                return
+        self._report(problem="the script had put other weights into the model, such as a moving average")
 
     def _write(self, writer: CheckpointWriter) -> dict[str, Any]:
-        trainer = self._trainer
-        due = [flag for flag in ("should_evaluate", "should_save") if getattr(trainer.control, flag)]
-        _write_stock_files(trainer, writer.path, self._tokens_seen)
-        for rank in self._ranks_seeded_alike:
-            torch.save(self._random_state, writer.path / f"rng_state_{rank}.pth")
+        trainer, progress = self._trainer, self._progress
+        write_model_and_optimizer(trainer, writer.path)
+        progress.write(writer.path, self._ranks_seeded_alike)
         # Survivors that stopped at the same point get the same token, so a resume sends nothing between them.
-        token = "-".join([self._run_id, str(trainer.state.global_step), *due])
-        return describe_run(trainer.plugin) | {
-            "finite": True,
-            RESCUED: True,
-            "postponed": due,
-            "token": token,
-        }
+        token = "-".join(
+            map(str, [self._run_id, trainer.state.global_step, *progress.position, *progress.due])
+        )
+        entries = {"finite": True, RESCUED: True, "postponed": progress.due, "token": token}
+        return describe_run(trainer.plugin) | entries
 
 
 def _find_obstacle(trainer: Any) -> str:
@@ -218,28 +260,3 @@ def _is_caused_by_lost_worker(error: BaseException | None) -> bool:
 def _wrap(owner: object, name: str, wrapper: Method) -> AbstractContextManager[None]:
     """Replace an object's method inside this context by ``wrapper``, whose first argument is the method."""
     return temporarily_set_attributes(owner, **{name: partial(wrapper, getattr(owner, name))})
-
-
-def _get_random_state(device: torch.device) -> dict[str, Any]:
-    """Return the random state in the Trainer's format, for a worker on any GPU."""
-    state = {"python": random.getstate(), "numpy": np.random.get_state(), "cpu": torch.get_rng_state()}
-    if device.type == "cuda":
-        state["cuda"] = [torch.cuda.get_rng_state(device)] * torch.cuda.device_count()
-    return state
-
-
-def _write_stock_files(trainer: Any, folder: Path, tokens_seen: int) -> None:
-    """Write the model, optimizer, scheduler, scaler and Trainer state, as the only process of a run would."""
-    alone = copy.copy(trainer)  # the main thread may be using the original
-    alone.args, alone._checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
-    alone.args.distributed_state = None
-    for name in ("_save", "_save_optimizer_and_scheduler", "_save_scaler"):
-        getattr(type(trainer), name)(alone, str(folder))
-    state = copy.deepcopy(trainer.state)
-    state.num_input_tokens_seen = tokens_seen
-    exported: dict[str, list[object]] = {}
-    for callback in (*trainer.callback_handler.callbacks, trainer.control):
-        if isinstance(callback, ExportableState):
-            exported.setdefault(type(callback).__name__, []).append(callback.state())
-    state.stateful_callbacks = {name: own if len(own) > 1 else own[0] for name, own in exported.items()}
-    state.save_to_json(str(folder / TRAINER_STATE_NAME))

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import logging
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
+from hf_decentral.checkpoint import copies
 from hf_decentral.checkpoint import workers as checkpoint
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import (
@@ -19,13 +18,15 @@ from hf_decentral.checkpoint.folder import (
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
     has_manifest,
+    is_checkpoint_complete,
     lacks_averaged_weights,
     parse_file_rank,
     read_manifest,
     run_on_all_ranks,
     was_written_by_hf_decentral,
 )
-from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.checkpoint.position import read_state_entry
+from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
 from hf_decentral.handlers.base import describe_workers
 from hf_decentral.log import print_status
@@ -33,19 +34,6 @@ from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
 
 logger = logging.getLogger(__name__)
-
-
-def read_resume_request(plugin: DecentralizedPlugin, output_dir: str, call: int) -> str | None:
-    """Return what any worker's environment asks the ``call``-th ``train()`` to resume from. Collective."""
-    own = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE) or "1", output_dir
-    gathered: list[tuple[str, str, str]] = plugin.handler.gather(own)
-    path, number, _ = next((request for request in gathered if request[0]), ("", "1", ""))
-    if not number.isdecimal() or not int(number):
-        raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
-    if not path or int(number) != call:
-        return None
-    is_in_output = path not in RESUME_LATEST and any(Path(path).parent == Path(out) for *_, out in gathered)
-    return str(Path(output_dir, Path(path).name)) if is_in_output else path
 
 
 def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> None:
@@ -76,11 +64,7 @@ def resolve_checkpoint(
     plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool
 ) -> str | None:
     """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
-    # A script that looks for checkpoints itself finds none on a new machine.
-    first, first_output = plugin.handler.gather((str(resume_from or ""), str(output_dir)))[0]
-    if not resume_from and Path(first).name.startswith(TRAINER_PREFIX):
-        is_in_output = Path(first).parent.absolute() == Path(first_output).absolute()
-        resume_from = str(Path(output_dir, Path(first).name)) if is_in_output else None
+    resume_from = _reconcile_found_checkpoints(plugin, Path(output_dir), resume_from)
     auto, rank = resume_from == "auto", plugin.accelerator.process_index
     latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
     named = Path(resume_from).expanduser() if resume_from and not latest else None
@@ -107,24 +91,35 @@ def resolve_checkpoint(
     return str(folder)
 
 
+def _reconcile_found_checkpoints(plugin: DecentralizedPlugin, output: Path, resume_from: Any) -> Any:
+    """Return one request for all workers of a script that looks for checkpoints itself. Collective.
+
+    ``get_last_checkpoint`` finds none on a new machine, and an older or unfinished one on a lost machine.
+    """
+    folders = [
+        path.absolute() for path in CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints().values()
+    ]
+    named = [Path(str(resume_from)).absolute()] if resume_from else []
+    is_in_output = named and named[0].parent == output.absolute() and named[0].name.startswith(TRAINER_PREFIX)
+    own = (
+        named[0].name if is_in_output else "",
+        named == folders[-1:],
+        all(map(is_checkpoint_complete, named)),
+    )
+    names, are_last, are_complete = zip(*plugin.handler.gather(own), strict=True)
+    if names[0] and all(are_last) and (len(set(names) - {""}) > 1 or not all(are_complete)):
+        return True
+    return resume_from or (str(output / names[0]) if names[0] else None)
+
+
 def _needs_full_check(folder: Path) -> bool:
     return (folder / JIT_MARKER).exists() or RESCUED in read_manifest(folder)
 
 
-def _read_state_entry(folder: Path, key: str) -> object:
-    """Return an entry of a checkpoint's Trainer state, or None if it cannot be read."""
-    try:
-        return json.loads((folder / TRAINER_STATE_NAME).read_bytes())[key]
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
-
-
 def _share_checkpoint_and_best(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Send a checkpoint to the machines that lack it, and the best one, which the end loads. Collective."""
-    from hf_decentral.checkpoint import copies  # only a resume loads it
-
     copies.share_checkpoint(plugin, folder)
-    best = plugin.handler.gather(_read_state_entry(folder, "best_model_checkpoint"))[0]
+    best = plugin.handler.gather(read_state_entry(folder, "best_model_checkpoint"))[0]
     if isinstance(best, str) and Path(best).name.startswith(TRAINER_PREFIX):
         copies.share_checkpoint(plugin, folder.parent / Path(best).name)
 
@@ -168,7 +163,7 @@ def _check_workers_agree_on_resuming(resumes_by_worker: Sequence[bool]) -> None:
 
 def _check_same_checkpoint_step(plugin: DecentralizedPlugin, folder: Path) -> None:
     """Raise if the workers found stock Trainer checkpoints of different steps. Collective."""
-    step = _read_state_entry(folder, "global_step")
+    step = read_state_entry(folder, "global_step")
     own = f"no {TRAINER_STATE_NAME}" if step is None else f"step {step}"
     if len(set(steps := plugin.handler.gather(own))) > 1:
         raise CheckpointError(
@@ -199,8 +194,6 @@ def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool
 
 def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Path:
     """Return the latest checkpoint that is complete on any disk; raise if there is none. Collective."""
-    from hf_decentral.checkpoint import copies
-
     directory = CheckpointDir(output, TRAINER_PREFIX)
     newest = max(plugin.handler.gather(max(directory.list_all_checkpoints(), default=0)))
     chosen = copies.find_latest_checkpoint(plugin, directory)

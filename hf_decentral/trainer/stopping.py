@@ -16,11 +16,9 @@ from typing import Any
 
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-from hf_decentral.checkpoint.folder import RESCUED, read_manifest
 from hf_decentral.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.checkpoint.rescue import RescueFolder
-from hf_decentral.checkpoint.workers import can_resume_exactly
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.checkpoints import SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
@@ -37,13 +35,14 @@ class TrainerStops:
         self._trainer, self._checkpoints = trainer, checkpoints
         self._signals: StopSignalCoordinator | None = None
         self._is_stopping, self._seen_step = False, -1
+        self._unfinished: str | None = None
+        self.has_ended_at_checkpoint = False
         # The callback of enable_jit_checkpoint saves without asking the other workers.
         stock = trainer.pop_callback(JITCheckpointCallback)
         if stock is not None and stock.jit_manager is not None:
             signal.signal(signal.SIGTERM, stock.jit_manager._original_sigterm_handler or signal.SIG_DFL)
         self._log_save_evaluate: Method = trainer._maybe_log_save_evaluate
         trainer._maybe_log_save_evaluate = self._end_step
-        trainer._load_rng_state = partial(self._run_postponed, trainer._load_rng_state)
 
     @contextmanager
     def watch(
@@ -53,9 +52,13 @@ class TrainerStops:
         trainer, self._checkpoints.trial, self._ignore_keys = self._trainer, trial, ignore_keys_for_eval
         self._is_stopping, self._seen_step = False, -1
         signals = StopSignalCoordinator([signal.SIGTERM] if trainer.args.enable_jit_checkpoint else [])
+        self._unfinished, self.has_ended_at_checkpoint = checkpoint, False
+        begin = partial(self._begin_epoch, trainer.callback_handler.on_epoch_begin)
         with ExitStack() as stack:
+            self._training = stack
             stack.callback(signals.close)
             stack.enter_context(temporarily_set_attributes(self, _signals=signals))
+            stack.enter_context(temporarily_set_attributes(trainer.callback_handler, on_epoch_begin=begin))
             if trial is None and (folder := RescueFolder.find()):
                 from hf_decentral.trainer.rescue import LastStepRescuer  # only `hf-decentral launch` has one
 
@@ -71,6 +74,8 @@ class TrainerStops:
     def save_unscheduled(self, reason: SaveReason) -> Path:
         """Save a resumable checkpoint of this step, unless there is one, and return its folder."""
         trainer, checkpoints, args = self._trainer, self._checkpoints, self._trainer.args
+        if checkpoints.awaited:  # that one is further on
+            return Path(checkpoints.awaited.checkpoint)
         # Gossip has the optimizer's state in the workers' files.
         is_gossip = has_multiple_gossip_workers(trainer.plugin.handler)
         is_resumable = not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
@@ -79,6 +84,7 @@ class TrainerStops:
             for callback in trainer.callback_handler.callbacks:
                 if isinstance(callback, StepTimer):
                     callback.on_step_end(args, trainer.state, trainer.control)
+            checkpoints.exclude_step_from_best()
             checkpoints.save(reason)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
         trainer._finish_current_push()
@@ -89,6 +95,7 @@ class TrainerStops:
         trainer, state = self._trainer, self._trainer.state
         # After an epoch's last step a second call follows, for the epoch's own evaluation and checkpoint.
         is_epoch_end, self._seen_step = state.global_step == self._seen_step, state.global_step
+        self._checkpoints.is_before_epoch_end = not is_epoch_end
         self._postpone_on_signal()
         self._log_save_evaluate(*args, **kwargs)
         epoch_end_follows = not is_epoch_end and float(state.epoch or 0).is_integer()
@@ -111,26 +118,18 @@ class TrainerStops:
         for flag in due:
             setattr(control, flag, not self._is_stopping)
 
-    def run_epoch(self, original: Method, *args: Any, **loop: Any) -> None:
-        """Train an epoch, unless the run had failed after its last step: the Trainer would take one more."""
-        trainer, state = self._trainer, self._trainer.state
-        last = state.global_step >= state.max_steps and loop.get("resume_from_checkpoint")
-        if last and (self._checkpoints.was_resume_requested or RESCUED in read_manifest(Path(last))):
-            trainer._load_rng_state(last)
-            trainer.control.should_training_stop = True
-        else:
-            original(*args, **loop)
+    def _begin_epoch(self, on_epoch_begin: Method, args: Any, state: Any, control: Any) -> Any:
+        self.finish_resumed_step()
+        return self._trainer.control if self.has_ended_at_checkpoint else on_epoch_begin(args, state, control)
 
-    def _run_postponed(self, load_rng_state: Method, checkpoint: Any) -> None:
-        """Load the saved random state, then run the evaluation or save that was postponed."""
-        load_rng_state(checkpoint)
-        trainer, manifest = self._trainer, read_manifest(Path(checkpoint)) if checkpoint else {}
-        if not (postponed := manifest.get("postponed")):
-            return
-        # Saving replaces this checkpoint, which is the only exact state of a run with other workers.
-        may_save = can_resume_exactly(trainer.plugin, manifest)
-        trainer.control.should_evaluate = "should_evaluate" in postponed
-        trainer.control.should_save = "should_save" in postponed and may_save
-        place = self._checkpoints.trial, trainer.state.epoch, self._ignore_keys, time.time()
-        with temporarily_set_attributes(trainer, **{} if may_save else {"_save_checkpoint": lambda *_: None}):
-            self._log_save_evaluate(trainer._tr_loss, None, trainer.model_wrapped, *place)
+    def finish_resumed_step(self) -> None:
+        """Do what was due at the checkpoint of this ``train()``, unless that is done. Collective."""
+        checkpoint, self._unfinished = self._unfinished, None
+        if checkpoint and self._checkpoints.is_whole_run:
+            from hf_decentral.trainer.resumed_step import finish_resumed_step
+
+            trainer = self._trainer
+            place = self._checkpoints.trial, trainer.state.epoch, self._ignore_keys, time.time()
+            run = partial(self._log_save_evaluate, trainer._tr_loss, None, trainer.model_wrapped, *place)
+            finish_resumed_step(trainer, Path(checkpoint), run, self._training)
+            self.has_ended_at_checkpoint = trainer.control.should_training_stop

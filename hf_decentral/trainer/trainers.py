@@ -299,6 +299,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
+        self._stops.finish_resumed_step()  # if no epoch was left
         if not self._is_plain_ddp:
             warn_if_replicas_differ(self.plugin, "At the end of training")
             self._consensus.average_parameters(self.model)
@@ -369,7 +370,18 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
-        checkpoint = self._checkpoints.resume(resume_from_checkpoint)
+        try:
+            with self._checkpoints.resume(resume_from_checkpoint) as checkpoint:
+                self._reset_for_training(checkpoint, gather)
+                with self.plugin.translate_errors(), self._stops.watch(checkpoint, *args, **kwargs):
+                    result = super().train(checkpoint, *args, **kwargs)
+            figures = self.plugin.report.finish(log=False)
+        finally:
+            self.plugin.report.discard_statistics()
+        getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
+        return result
+
+    def _reset_for_training(self, checkpoint: str | None, gather: Gather) -> None:
         revertible = (
             checkpoint and self.optimizer is None and arguments.was_default_optimizer_replaced(self.args)
         )
@@ -384,17 +396,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         # The base class would train a model that an evaluation has compiled as it is, without DDP.
         if not self._is_plain_ddp or getattr(self.model_wrapped, "_orig_mod", None) is self.model:
             self.model_wrapped = self.model
-        try:
-            with self.plugin.translate_errors(), self._stops.watch(checkpoint, *args, **kwargs):
-                result = super().train(checkpoint, *args, **kwargs)
-            figures = self.plugin.report.finish(log=False)
-        finally:
-            self.plugin.report.discard_statistics()
-        getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
-        return result
 
     def _run_epoch(self, *args: Any, **loop: Any) -> None:
-        self._stops.run_epoch(super()._run_epoch, *args, **loop)
+        if not self._stops.has_ended_at_checkpoint:  # the Trainer would take one more step
+            super()._run_epoch(*args, **loop)
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
         self._checkpoints.write_model(super()._save, output_dir, state_dict)

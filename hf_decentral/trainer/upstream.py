@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     TrainerMixin = Trainer
 else:
     TrainerMixin = object
+StockTrainer = Trainer  # for modules that load after hf_decentral.run has replaced that name
 
 OVERRIDDEN = (
     *("create_accelerator_and_postprocess", "get_optimizer_cls_and_kwargs", "create_optimizer"),

@@ -1,0 +1,46 @@
+"""Record where in a script a Trainer's checkpoint was saved, which its step alone does not tell.
+
+The record is an attribute of TrainerControl in ``trainer_state.json``. So stock checkpoints have it too, and
+a stock Trainer ignores it.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, NamedTuple
+
+_KEY = "hf_decentral"
+
+
+class ScriptPosition(NamedTuple):
+    """A checkpoint's place in the script. The defaults stand for a checkpoint without a record.
+
+    Attributes:
+        call: which of the script's ``train()`` calls saved it, from 1.
+        is_before_epoch_end: whether ``on_epoch_end`` has not been called since its step.
+    """
+
+    call: int = 1
+    is_before_epoch_end: bool = False
+
+    def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:
+        """Return the result of ``TrainerControl.state()`` with this record."""
+        return control_state | {"attributes": {_KEY: self._asdict()}}
+
+
+def read_position(folder: Path) -> ScriptPosition:
+    """Return a checkpoint's place in the script."""
+    record = read_state_entry(folder, "stateful_callbacks", "TrainerControl", "attributes", _KEY) or {}
+    return ScriptPosition(**{name: record[name] for name in ScriptPosition._fields if name in record})
+
+
+def read_state_entry(folder: Path, *keys: str) -> Any:
+    """Return a nested entry of a checkpoint's Trainer state, or None if it cannot be read."""
+    try:
+        entry = json.loads((folder / "trainer_state.json").read_bytes())
+        for key in keys:
+            entry = entry[key]
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+    return entry

@@ -1,0 +1,70 @@
+"""Apply ``HF_DECENTRAL_RESUME`` to a script that calls ``train()`` several times.
+
+The calls before the interrupted one run again, since the script needs their results. They must not replace
+or rotate out the interrupted call's checkpoints, which may be in the same folder.
+"""
+
+from __future__ import annotations
+
+import os
+import uuid
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.checkpoint.position import read_position
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.errors import SettingsError
+from hf_decentral.trainer.saving import RESUME_LATEST
+
+REPEATED_PREFIX = "repeated-calls-"
+
+
+class ResumeRequest(NamedTuple):
+    """What the environment asks for.
+
+    Attributes:
+        checkpoint: the value of ``resume_from_checkpoint`` for the ``call``-th ``train()``.
+        detour: the folder in which an earlier call saves instead of its ``output_dir``, if it must.
+    """
+
+    call: int
+    checkpoint: str
+    detour: str = ""
+
+
+def read_resume_request(gather: Gather, output: Path, call: int, is_whole_run: bool) -> ResumeRequest | None:
+    """Return what any worker's environment asks of this ``train()`` or a later one. Collective.
+
+    Args:
+        is_whole_run: False if other hosts decide for themselves, so that this disk's folders must not count.
+    """
+    own = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, ""), str(output), _make_run_id()
+    gathered: list[tuple[str, ...]] = gather(own)
+    path, number, _, run_id = next((request for request in gathered if request[0]), ("", "", "", ""))
+    if number and not (number.isdecimal() and int(number)):
+        raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
+    if not path:
+        return None
+    wanted = int(number or 1)
+    if path not in RESUME_LATEST:
+        if any(Path(path).parent == Path(folder) for _, _, folder, _ in gathered):
+            path = str(output / Path(path).name)
+    elif is_whole_run:
+        local = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints()
+        found = set().union(*gather([(read_position(p).call, step, p.name) for step, p in local.items()]))
+        last, _, name = max(found, default=(1, 0, ""))
+        wanted = int(number or last)
+        # The highest step in the folder may be an earlier call's.
+        if last == wanted and (last > call or min(found, default=(last,))[0] < last):
+            path = str(output / name)
+    is_at_risk = wanted > call and any(gather(Path(path).resolve().parent == output.resolve()))
+    detour = str(output / f"{REPEATED_PREFIX}{run_id}") if is_at_risk else ""
+    return ResumeRequest(wanted, path, detour) if wanted >= call else None
+
+
+@cache
+def _make_run_id() -> str:
+    return uuid.uuid4().hex[:8]

@@ -1,0 +1,119 @@
+"""Remember a Trainer's last complete step, and write it without the other workers.
+
+Under All-Reduce the update at the end of a step does not communicate. So wherever a worker fails or waits,
+its weights and optimizer are a step's, unless the script has changed them. The rest of the state moves on,
+and is copied here. Quantization residuals change during backward, and are left out.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import random
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_callback import ExportableState, TrainerControl
+
+from hf_decentral.checkpoint.position import ScriptPosition
+from hf_decentral.patching import Overlay
+from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.transport import interception
+from hf_decentral.workers.parameters import to_local
+
+logger = logging.getLogger(__name__)
+_DUE_FLAGS = ("should_evaluate", "should_save", "should_training_stop")
+_SAMPLES = 256  # of each parameter
+
+
+class StepProgress:
+    """A copy of a Trainer's state at a point from which a resume can continue.
+
+    Attributes:
+        due: the flags of TrainerControl whose work is not done yet.
+    """
+
+    def __init__(self, trainer: Any, control: TrainerControl, position: ScriptPosition) -> None:
+        self.due, self.position = [flag for flag in _DUE_FLAGS if getattr(control, flag)], position
+        self._state, self._logged = copy.copy(trainer.state), len(trainer.state.log_history)
+        self._random_state = _get_random_state(trainer.args.device)
+        exported = {"TrainerControl": [position.add_to(control.state())]}
+        for callback in trainer.callback_handler.callbacks:
+            if isinstance(callback, ExportableState):
+                exported.setdefault(type(callback).__name__, []).append(copy.deepcopy(callback.state()))
+        self._state.stateful_callbacks = {name: own if own[1:] else own[0] for name, own in exported.items()}
+
+    def write(self, folder: Path, ranks: Sequence[int]) -> None:
+        """Write the Trainer's state, and this worker's random state as that of ``ranks``."""
+        self._state.log_history = self._state.log_history[: self._logged]
+        self._state.save_to_json(str(folder / TRAINER_STATE_NAME))
+        for rank in ranks:
+            torch.save(self._random_state, folder / f"rng_state_{rank}.pth")
+
+
+def _get_random_state(device: torch.device) -> dict[str, Any]:
+    """Return the random state in the Trainer's format, for a worker on any GPU."""
+    state = {"python": random.getstate(), "numpy": np.random.get_state(), "cpu": torch.get_rng_state()}
+    if device.type == "cuda":
+        state["cuda"] = [torch.cuda.get_rng_state(device)] * torch.cuda.device_count()
+    return state
+
+
+@torch.no_grad()
+def sample_trained_weights(trainer: Any) -> torch.Tensor:
+    """Return a few elements of each trained parameter, without waiting for the device.
+
+    They show whether the script has swapped in other weights, such as a moving average. Version counters
+    would miss a write to ``.data``.
+    """
+    params = (p for group in trainer.optimizer.param_groups for p in group["params"] if p.requires_grad)
+    flats, device = (to_local(p).flatten() for p in params), trainer.args.device
+    samples = [flat[:: len(flat) // _SAMPLES | 1].to(device) for flat in flats]
+    return torch.cat(samples) if samples else torch.empty(0)
+
+
+def write_model_and_optimizer(trainer: Any, folder: Path) -> None:
+    """Write the model, optimizer, scheduler and scaler, as the only process of a run would.
+
+    A subclass may have its own file format, so its methods are used, unless they need another worker.
+    """
+    alone = copy.copy(trainer)  # the main thread may be using the original
+    alone.args, alone._checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
+    alone.args.distributed_state = None
+    alone.accelerator = Overlay(
+        trainer.accelerator, wait_for_everyone=lambda: None, is_main_process=True, is_local_main_process=True
+    )
+    ours = next(kind for kind in type(trainer).__mro__ if kind.__module__ == "hf_decentral.trainer.trainers")
+    for name in ("_save", "_save_optimizer_and_scheduler", "_save_scaler"):
+        try:
+            with _refuse_collectives():
+                getattr(type(trainer), name)(alone, str(folder))
+        except _CollectiveRefused:
+            logger.warning("The Trainer's own %s() communicates, so the stock one saves this step.", name)
+            getattr(ours, name)(alone, str(folder))
+
+
+class _CollectiveRefused(BaseException):
+    """Ends a method before it waits for a lost worker. As no Exception, it passes its handlers."""
+
+
+@contextmanager
+def _refuse_collectives() -> Iterator[None]:
+    thread = threading.get_ident()
+
+    def refuse(name: str, group: Any) -> None:
+        if threading.get_ident() == thread and group.size() > 1:
+            raise _CollectiveRefused
+
+    interception.wrap_process_group_methods()
+    interception.observers.insert(0, refuse)
+    try:
+        yield
+    finally:
+        interception.observers.remove(refuse)

@@ -1,0 +1,98 @@
+"""Finish the step that a Trainer resumes from, as the interrupted run would have.
+
+After a step come its evaluation, its checkpoint, and perhaps the end of the epoch with both again. The stock
+Trainer resumes behind all of that, wherever the checkpoint was saved, and forgets early stopping's count.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
+
+from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.checkpoint.position import read_position, read_state_entry
+from hf_decentral.checkpoint.workers import can_resume_exactly
+from hf_decentral.log import warn_once
+from hf_decentral.patching import temporarily_set_attributes
+from hf_decentral.trainer.checkpoints import SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.upstream import StockTrainer
+
+
+def finish_resumed_step(
+    trainer: Any, folder: Path, log_save_evaluate: Callable[[], None], training: ExitStack
+) -> None:
+    """Do what was still due at a checkpoint, and stop the training if it ends there. Collective.
+
+    Args:
+        training: is closed at the end of ``train()``.
+    """
+    checkpoints: TrainerCheckpoints = trainer._checkpoints
+    state, control, manifest = trainer.state, trainer.control, read_manifest(folder)
+    if state.global_step > state.max_steps:  # the checkpoint is of a longer training
+        control.should_training_stop = True
+        return
+    due = manifest.get("postponed", ())
+    control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
+    control.should_training_stop = state.global_step == state.max_steps
+    if read_state_entry(folder, "max_steps") == state.max_steps:
+        control.should_training_stop |= _restore_callbacks(trainer) or "should_training_stop" in due
+
+    def save(*_: object) -> None:
+        # Saving replaces the checkpoint, which is the only exact state of a run with other workers.
+        if not manifest or can_resume_exactly(trainer.plugin, manifest):
+            checkpoints.save(SaveReason.POSTPONED)
+        elif state.best_global_step == state.global_step:
+            state.best_model_checkpoint = str(folder)
+
+    def ends_epoch() -> bool:
+        return control.should_training_stop or float(state.epoch or 0).is_integer()
+
+    checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
+    if due or ends_epoch():
+        StockTrainer._load_rng_state(trainer, str(folder))
+        with temporarily_set_attributes(trainer, _save_checkpoint=save):
+            if control.should_evaluate or control.should_save:
+                log_save_evaluate()
+            if checkpoints.is_before_epoch_end and ends_epoch():
+                checkpoints.is_before_epoch_end = False
+                trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, state, control)
+                log_save_evaluate()
+        _keep_random_state(trainer, training)
+    checkpoints.exclude_step_from_best()
+
+
+def _restore_callbacks(trainer: Any) -> bool:
+    """Restore the callbacks that have their saved arguments; return whether early stopping had stopped."""
+    has_stopped = False
+    for callback in trainer.callback_handler.callbacks:
+        saved = trainer.state.stateful_callbacks.get(type(callback).__name__)
+        if not saved or not isinstance(callback, ExportableState):
+            continue
+        for entry in saved if isinstance(saved, list) else [saved]:
+            if entry.get("args") == callback.state().get("args"):
+                for name, value in entry.get("attributes", {}).items():
+                    setattr(callback, name, value)
+        if isinstance(callback, EarlyStoppingCallback):
+            has_stopped |= callback.early_stopping_patience_counter >= (callback.early_stopping_patience or 1)
+    if has_stopped:
+        warn_once(
+            "Early stopping had ended the training at this checkpoint. To train on, raise its patience."
+        )
+    return has_stopped
+
+
+def _keep_random_state(trainer: Any, training: ExitStack) -> None:
+    """Have the loop continue with the present random state, at the point where it loads the checkpoint's."""
+    folder, original = training.enter_context(tempfile.TemporaryDirectory()), trainer._load_rng_state
+    StockTrainer._save_rng_state(trainer, folder)
+
+    def load(checkpoint: str) -> None:
+        original(checkpoint)
+        StockTrainer._load_rng_state(trainer, folder)
+
+    training.enter_context(temporarily_set_attributes(trainer, _load_rng_state=load))

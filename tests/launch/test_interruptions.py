@@ -1,0 +1,135 @@
+"""A run that is interrupted anywhere, and resumed, ends as the undisturbed run does.
+
+``INTERRUPTIONS=300`` draws that many cases, as ``make soak`` does.
+"""
+
+import json
+import os
+import random
+import signal
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.launch.interrupted import train_undisturbed
+from tests.launch.rig import Machines, needs_namespaces
+from tests.launch.test_rescue import paste_resume_line
+from tests.processes import run
+
+pytestmark = [needs_namespaces, pytest.mark.processes]
+BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
+BY_STEP = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
+
+
+class Case(NamedTuple):
+    """A script, and its interruption at the fraction ``when`` of the moments of one kind."""
+
+    settings: dict
+    moment: str
+    when: float
+    cause: str = "lost machine"
+    victim: int = 1
+    resume: str = "printed line"
+    outputs: tuple = ("out",)
+    stops_early: bool = False
+    trainer: str = "Pausing"
+
+
+def draw_case(seed):
+    draw = random.Random(seed)
+    cause = draw.choice(["signal", "lost machine", "killed launcher"])
+    outputs = draw.choice([("out",), ("out",), ("out", "out"), ("out", "out2")])
+    schedules = [BY_EPOCH | BEST, BY_STEP | BEST, BY_STEP | {"eval_strategy": "epoch", "save_steps": 3}]
+    schedules += [BY_STEP | {"save_strategy": "no"}, BY_STEP | BEST | {"save_strategy": "best"}]
+    settings = draw.choice([*schedules, BY_STEP | BEST | {"save_steps": 4}]) | {
+        "max_steps": draw.choice([6, 7, 9]),
+        "gradient_accumulation_steps": draw.choice([1, 2]),
+        "save_total_limit": draw.choice([None, 1, 2]),
+        "greater_is_better": draw.random() < 0.5,  # then the first evaluation is the best
+    }
+    modes = [{"averaging": "bf16"}, {"topology": "ring", "averaging": "plain"}]
+    modes += [{"averaging": "int4"}] * (cause == "signal")  # a lost machine takes its residuals along
+    # Within one second the stock rotation goes by step, and would delete the second call's checkpoints.
+    modes += [{"averaging": "plain"}] * (outputs != ("out", "out") or not settings["save_total_limit"])
+    return Case(
+        settings | draw.choice(modes),
+        draw.choice(["step", "evaluation", "save", "last", "between"]),
+        draw.random(),
+        cause,
+        draw.randrange(2),
+        draw.choice(["printed line", "auto"]),
+        outputs,
+        "metric_for_best_model" in settings and draw.random() < 0.5,
+    )
+
+
+def interrupt(two, case, launchers):
+    victim = launchers[case.victim]
+    victim.expect("paused")
+    if case.cause == "signal":
+        victim.process.send_signal(signal.SIGTERM)
+        victim.expect("waiting for the workers to save")
+    else:
+        two.kill(case.victim) if case.cause == "lost machine" else victim.process.kill()
+        launchers[1 - case.victim].end()
+    next(two.folders[case.victim].glob("pause-*")).unlink()
+    for launcher in launchers:
+        launcher.end()
+    two.wait_until_empty()
+
+
+def check_law(case, folder, monkeypatch):
+    """Assert the law, and return what the interrupted and the resumed launcher have printed."""
+    settings = {"topology": "allreduce", "averaging": "bf16"} | case.settings
+    script = case._asdict() | {"settings": settings, "searches": case.resume == "get_last_checkpoint"}
+    expected, moments = run(2, train_undisturbed, str(folder), script)[case.victim]
+    moment = case.moment if moments[case.moment] else "step"
+    if case.resume == "auto":
+        monkeypatch.setenv("HF_DECENTRAL_RESUME", "auto")
+    with Machines(folder) as two:
+        path = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r})"
+        two.write("train.py", f"{path}\nfrom tests.launch.interrupted import main\nmain({script!r})")
+        (two.folders[case.victim] / f"pause-{moment}-{1 + int(case.when * moments[moment])}").touch()
+        interrupt(two, case, launchers := two.launch_all("train.py"))
+        host = 0 if case.cause == "signal" else 1 - case.victim
+        if case.resume == "printed line" and "HF_DECENTRAL_RESUME=" in launchers[host].output:
+            resumed = paste_resume_line(two, host, launchers[host])
+        else:
+            resumed = two.launch_all("train.py")
+        assert [launcher.end() for launcher in resumed] == [0, 0], f"{case}\n{resumed[0].output}"
+        for own in two.folders:
+            assert json.loads((own / "results.json").read_text()) == expected, f"{case}\n{resumed[0].output}"
+    return launchers[host].output + resumed[0].output
+
+
+@pytest.mark.parametrize("seed", range(int(os.environ.get("INTERRUPTIONS", 2))))
+def test_a_drawn_interruption(seed, tmp_path, monkeypatch):
+    check_law(draw_case(seed), tmp_path, monkeypatch)
+
+
+KNOWN = {
+    "the last evaluation finds the best model": (
+        Case(BY_EPOCH | BEST | {"save_total_limit": 1}, "evaluation", 0.99, trainer="Communicating"),
+        "Step 6, the last complete one",
+    ),
+    "two folds share a folder": (
+        Case(BY_STEP | {"save_total_limit": 1}, "step", 0.95, outputs=("out", "out")),
+        "Loading the checkpoint out/checkpoint-4",
+    ),
+    "other weights are swapped in": (
+        Case(BY_STEP, "evaluation", 0.5, trainer="Swapping"),
+        "such as a moving average. The last checkpoint is out/checkpoint-2",
+    ),
+    "the machines find different last checkpoints": (
+        Case(BY_STEP, "last", 0.0, resume="get_last_checkpoint"),
+        "checkpoint-5 from alpha to beta",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", KNOWN)
+def test_an_interruption_when(name, tmp_path, monkeypatch):
+    case, line = KNOWN[name]
+    assert line in check_law(case, tmp_path, monkeypatch)
