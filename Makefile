@@ -1,6 +1,6 @@
 # make demo   a small GPT-2 on a slow network, the same time for All-Reduce, bf16, 4 bits and gossip: table and plot
 # make test   everything that is checked before a change lands
-# make soak   5 hosts train for 20 minutes through 50 random faults
+# make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make versions   the Trainer's and the plugin's tests on the oldest and newest transformers and accelerate
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
@@ -57,6 +57,7 @@ oldest newest: install
 soak: install
 	$(BIN)/python scripts/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
 		--json runs/soak.json $(ARGS)
+	INTERRUPTIONS=300 $(BIN)/python -m pytest -n $(LANES) tests/launch/test_interruptions.py
 
 install: $(READY)
 

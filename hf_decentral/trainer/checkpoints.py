@@ -160,7 +160,7 @@ class TrainerCheckpoints:
                 Path(state.best_model_checkpoint or "")
             )
 
-    def _save_on_schedule(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
+    def _save_on_schedule(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
         original = self._save_checkpoint
         as_called = {"trial": trial, "_save_checkpoint": lambda *_: original(model, trial, *args, **kwargs)}
         with temporarily_set_attributes(self, **as_called):

@@ -43,8 +43,8 @@ def finish_resumed_step(
         control.should_training_stop |= _restore_callbacks(trainer) or "should_training_stop" in due
 
     def save(*_: object) -> None:
-        # Saving replaces the checkpoint, which is the only exact state of a run with other workers.
-        if not manifest or can_resume_exactly(trainer.plugin, manifest):
+        # Saving replaces the checkpoint. A stock one gets no backup, and other workers would lose its state.
+        if can_resume_exactly(trainer.plugin, manifest):
             checkpoints.save(SaveReason.POSTPONED)
         elif state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
