@@ -194,6 +194,7 @@ class TrainerCheckpoints:
         if not has_mean:
             rank = self._trainer.args.process_index
             entries = replicas.gather_worker_file_checksums(writer, plugin.handler, rank)
+        if self.postponed or not has_mean:
             entries["postponed"] = sorted(self.postponed)
         return workers.build_manifest(plugin, writer.path, gather) | entries
 

@@ -32,15 +32,10 @@ def finish_resumed_step(
         training: is closed at the end of ``train()``.
     """
     checkpoints: TrainerCheckpoints = trainer._checkpoints
-    state, control, manifest = trainer.state, trainer.control, read_manifest(folder)
-    if state.global_step > state.max_steps:  # the checkpoint is of a longer training
-        control.should_training_stop = True
+    state, manifest = trainer.state, read_manifest(folder)
+    restore_due_work(trainer, folder)
+    if state.global_step > state.max_steps:
         return
-    due = manifest.get("postponed", ())
-    control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
-    control.should_training_stop = state.global_step == state.max_steps
-    if read_state_entry(folder, "max_steps") == state.max_steps:
-        control.should_training_stop |= _restore_callbacks(trainer) or "should_training_stop" in due
 
     def save(*_: object) -> None:
         # Saving replaces the checkpoint. A stock one gets no backup, and other workers would lose its state.
@@ -49,21 +44,39 @@ def finish_resumed_step(
         elif state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
 
-    def ends_epoch() -> bool:
-        return control.should_training_stop or float(state.epoch or 0).is_integer()
-
-    checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
-    if due or ends_epoch():
+    if manifest.get("postponed") or _ends_epoch(trainer):
         StockTrainer._load_rng_state(trainer, str(folder))
         with temporarily_set_attributes(trainer, _save_checkpoint=save):
-            if control.should_evaluate or control.should_save:
-                log_save_evaluate()
-            if checkpoints.is_before_epoch_end and ends_epoch():
-                checkpoints.is_before_epoch_end = False
-                trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, state, control)
-                log_save_evaluate()
+            do_due_work(trainer, log_save_evaluate)
         _keep_random_state(trainer, training)
     checkpoints.exclude_step_from_best()
+
+
+def restore_due_work(trainer: Any, folder: Path) -> None:
+    """Set the Trainer's control and callbacks as they were at a checkpoint."""
+    state, control = trainer.state, trainer.control
+    control.should_training_stop = state.global_step >= state.max_steps
+    if state.global_step > state.max_steps:  # the checkpoint is of a longer training
+        return
+    due = read_manifest(folder).get("postponed", ())
+    control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
+    if read_state_entry(folder, "max_steps") == state.max_steps:
+        control.should_training_stop |= _restore_callbacks(trainer) or "should_training_stop" in due
+    trainer._checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
+
+
+def do_due_work(trainer: Any, log_save_evaluate: Callable[[], None]) -> None:
+    """Evaluate, save and end the epoch, as far as that is due. Collective."""
+    if trainer.control.should_evaluate or trainer.control.should_save:
+        log_save_evaluate()
+    if trainer._checkpoints.is_before_epoch_end and _ends_epoch(trainer):
+        trainer._checkpoints.is_before_epoch_end = False
+        trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
+        log_save_evaluate()
+
+
+def _ends_epoch(trainer: Any) -> bool:
+    return trainer.control.should_training_stop or float(trainer.state.epoch or 0).is_integer()
 
 
 def _restore_callbacks(trainer: Any) -> bool:
