@@ -6,8 +6,9 @@ stream advances, and no file is opened that a loader's processes would then shar
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Iterator, Mapping, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from itertools import islice
@@ -24,6 +25,9 @@ from torch.utils.data import ConcatDataset, Dataset, IterableDataset
 
 from hf_decentral.workers.checksums import compute_tensor_checksum
 
+logger = logging.getLogger(__name__)
+Fingerprints = dict[str, tuple[int | None, dict[str, int]]]
+_TOKENIZER = "the tokenizer"
 # A data set is read whole within this budget, and beyond it in blocks that are spread evenly.
 _BUDGET_BYTES = 1 << 28
 _OBJECT_BYTES, _TABLE_ROW_BYTES = 256, 1024  # the time for a Python object and a shuffled row, as bytes
@@ -36,6 +40,36 @@ class DataFingerprint(NamedTuple):
 
     rows: int | None
     checksums: dict[str, int]
+
+
+def compute_fingerprints(datasets: Mapping[str, object], tokenizers: Iterable[object]) -> Fingerprints:
+    """Return the fingerprints of data sets by name, and that of the first tokenizer."""
+    found: Fingerprints = {}
+    for name, dataset in {**datasets, _TOKENIZER: None}.items():
+        try:
+            if name != _TOKENIZER:
+                found[name] = compute_data_fingerprint(dataset)[:]
+            elif checksum := compute_tokenizer_checksum(*tokenizers, *datasets.values()):
+                found[name] = None, {"": checksum}
+        except Exception as error:  # a data set may be any object, and a check must not end its training
+            logger.warning("The machines cannot compare %s (%s: %s).", name, type(error).__name__, error)
+    return found
+
+
+def describe_differences(first: Fingerprints, other: Fingerprints, here: str, there: str) -> Iterator[str]:
+    """Yield a phrase for each difference between the data of the machines ``here`` and ``there``."""
+    for name in filter(other.__contains__, first):
+        if len(first) != len(other) and (other[name] in first.values() or first[name] in other.values()):
+            continue  # a loader that only one of them has prepared shifts the numbers
+        (rows, checksums), (other_rows, others) = first[name], other[name]
+        parts = [part for part, checksum in checksums.items() if others.get(part, checksum) != checksum]
+        if rows != other_rows and None not in (rows, other_rows):
+            yield f"{name} has {other_rows} rows on {there}, but {rows} on {here}"
+        elif parts and name == _TOKENIZER:
+            yield f"{name} has another vocabulary or chat template on {there} than on {here}"
+        elif parts:
+            detail = f"{rows} rows each" + f"; see {', '.join(parts[:3])}" * any(parts)
+            yield f"{name} has other rows or another order on {there} than on {here} ({detail})"
 
 
 def compute_data_fingerprint(dataset: object) -> DataFingerprint:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
@@ -13,9 +14,10 @@ from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.processes import Place
 from hf_decentral.workers.machines import name_machines
 
+if TYPE_CHECKING:  # only a run on several machines loads it
+    from hf_decentral.balance.fingerprint import Fingerprints
+
 logger = logging.getLogger(__name__)
-Fingerprints = dict[str, tuple[int | None, dict[str, int]]]
-_TOKENIZER = "the tokenizer"
 
 
 class DataCheck:
@@ -23,7 +25,7 @@ class DataCheck:
 
     Attributes:
         machines: each rank's machine, once the run has started.
-        differences: a phrase for each difference that the last comparison found; the same on all ranks.
+        differences: a phrase for each difference that the last comparison found; polling tells only rank 0.
         follows_loaders: whether prepared loaders are compared; a Trainer names its data sets instead.
     """
 
@@ -32,17 +34,42 @@ class DataCheck:
         self.differences: list[str] = []
         self.follows_loaders = True
         self._compared: list[int] = []
+        self._fingerprints: Fingerprints = {}
+        self._published_key, self._is_polling = "", False
+
+    def _list_first_ranks(self) -> list[int]:
+        return sorted(map(self.machines.index, set(self.machines)))
 
     def compare_loaders(self, loaders: Sequence[Any], gather: Gather) -> None:
         """Compare the data of prepared loaders, unless they are those of the last call. Collective."""
         if not self.follows_loaders or len(set(self.machines)) < 2:
             return
-        datasets = {
-            f"the data of loader {k}": getattr(own, "dataset", None) for k, own in enumerate(loaders, 1)
-        }
+        datasets, collators = _unpack_loaders(loaders)
         before, self._compared = self._compared, list(map(id, datasets.values()))
         if any(gather(before != self._compared)):
-            self.compare(datasets, [getattr(loader, "collate_fn", None) for loader in loaders], gather)
+            self.compare(datasets, collators, gather)
+
+    def poll_loaders(self, loaders: Sequence[Any], key: str) -> None:
+        """Compare loaders that were prepared after the model, once all machines have called with this key.
+
+        It uses the store, since a worker may run a pass alone, or none at all under torch's ``Join``.
+        """
+        if not self.follows_loaders or (key == self._published_key and not self._is_polling):
+            return
+        is_new, self._published_key, firsts = key != self._published_key, key, self._list_first_ranks()
+        if len(firsts) < 2 or not dist.is_initialized() or (rank := dist.get_rank()) not in firsts:
+            return
+        store, (datasets, collators) = dist.distributed_c10d._get_default_store(), _unpack_loaders(loaders)
+        if is_new:
+            from hf_decentral.balance.fingerprint import compute_fingerprints
+
+            is_known = self._compared == list(map(id, datasets.values()))
+            own = self._fingerprints if is_known else compute_fingerprints(datasets, collators)
+            store.set(f"{key}/{rank}", json.dumps(own))
+            self._is_polling = rank == 0
+        if self._is_polling and store.check([f"{key}/{k}" for k in firsts]):
+            self._is_polling = False
+            self._record_differences({k: json.loads(store.get(f"{key}/{k}")) for k in firsts}, firsts)
 
     def compare(self, datasets: Mapping[str, object], tokenizers: Iterable[object], gather: Gather) -> None:
         """Compare data sets by name, and warn of new differences. Collective.
@@ -50,10 +77,16 @@ class DataCheck:
         Args:
             tokenizers: objects that may be or have the tokenizer, such as collators.
         """
-        firsts = sorted(map(self.machines.index, set(self.machines)))
-        if len(firsts) < 2:
+        if len(firsts := self._list_first_ranks()) < 2:
             return
-        every = gather(compute_fingerprints(datasets, tokenizers) if dist.get_rank() in firsts else {})
+        from hf_decentral.balance.fingerprint import compute_fingerprints
+
+        self._fingerprints = compute_fingerprints(datasets, tokenizers) if dist.get_rank() in firsts else {}
+        self._record_differences(dict(enumerate(gather(self._fingerprints))), firsts)
+
+    def _record_differences(self, every: Mapping[int, Fingerprints], firsts: Sequence[int]) -> None:
+        from hf_decentral.balance.fingerprint import describe_differences
+
         names, known = name_machines(self.machines), self.differences
         self.differences = [
             text for k in firsts[1:] for text in describe_differences(every[0], every[k], names[0], names[k])
@@ -68,33 +101,6 @@ class DataCheck:
             )
 
 
-def compute_fingerprints(datasets: Mapping[str, object], tokenizers: Iterable[object]) -> Fingerprints:
-    """Return the fingerprints of data sets by name, and that of the first tokenizer."""
-    from hf_decentral.balance import fingerprint  # only a run on several machines loads it
-
-    found: Fingerprints = {}
-    for name, dataset in {**datasets, _TOKENIZER: None}.items():
-        try:
-            if name != _TOKENIZER:
-                found[name] = fingerprint.compute_data_fingerprint(dataset)[:]
-            elif checksum := fingerprint.compute_tokenizer_checksum(*tokenizers, *datasets.values()):
-                found[name] = None, {"": checksum}
-        except Exception as error:  # a data set may be any object, and a check must not end its training
-            logger.warning("The machines cannot compare %s (%s: %s).", name, type(error).__name__, error)
-    return found
-
-
-def describe_differences(first: Fingerprints, other: Fingerprints, here: str, there: str) -> Iterator[str]:
-    """Yield a phrase for each difference between the data of the machines ``here`` and ``there``."""
-    for name in filter(other.__contains__, first):
-        if len(first) != len(other) and (other[name] in first.values() or first[name] in other.values()):
-            continue  # a loader that only one of them has prepared shifts the numbers
-        (rows, checksums), (other_rows, others) = first[name], other[name]
-        parts = [part for part, checksum in checksums.items() if others.get(part, checksum) != checksum]
-        if rows != other_rows and None not in (rows, other_rows):
-            yield f"{name} has {other_rows} rows on {there}, but {rows} on {here}"
-        elif parts and name == _TOKENIZER:
-            yield f"{name} has another vocabulary or chat template on {there} than on {here}"
-        elif parts:
-            detail = f"{rows} rows each" + f"; see {', '.join(parts[:3])}" * any(parts)
-            yield f"{name} has other rows or another order on {there} than on {here} ({detail})"
+def _unpack_loaders(loaders: Sequence[Any]) -> tuple[dict[str, object], list[object]]:
+    datasets = {f"the data of loader {k}": getattr(own, "dataset", None) for k, own in enumerate(loaders, 1)}
+    return datasets, [getattr(loader, "collate_fn", None) for loader in loaders]

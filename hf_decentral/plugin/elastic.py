@@ -11,6 +11,7 @@ import torch.distributed as dist
 from accelerate import Accelerator
 
 from hf_decentral import topology
+from hf_decentral.balance.fingerprint import compute_fingerprints, describe_differences
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.settings import Settings
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
@@ -26,7 +27,7 @@ from hf_decentral.handlers.base import SyncConfig, describe_workers
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import JOIN_TIMEOUT
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.data_check import DataCheck, Fingerprints, compute_fingerprints, describe_differences
+from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.figures import RunSummary
 from hf_decentral.plugin.report import RunReport
@@ -100,7 +101,6 @@ class ElasticDataCheck(DataCheck):
         super().__init__()
         self.found: list[str] = []
         self._is_alone = slots == 1
-        self._fingerprints: Fingerprints = {}
         self._loaders: Sequence[Any] = ()
 
     def compare_loaders(self, loaders: Sequence[Any], gather: Gather) -> None:

@@ -15,7 +15,7 @@ import time
 import uuid
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
@@ -85,7 +85,7 @@ class RunReport:
         self._names: dict[int, str] = {}
         self._store: Any = None
         self._equal_reason = ""
-        self.data, self._awaits_backward = DataCheck(), False
+        self.data, self._token, self._starts = DataCheck(), "", 0
         self._result: tuple[Figures, str] | None = None
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
@@ -97,7 +97,7 @@ class RunReport:
             sharding: the name of the library, such as FSDP, that shards one model over all processes.
                 Its traffic cannot be counted, so such a run gets no final report.
         """
-        self._awaits_backward, began = True, time.perf_counter()
+        self._starts, began = self._starts + 1, time.perf_counter()
         if not self._units and (handler := self._handler()) is not None:
             self._print_start_line(handler, model, device, sharding)
         if self._tally.remote is not None:
@@ -168,6 +168,7 @@ class RunReport:
         size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
         everybody = handler.gather((get_machine(), size, uuid.uuid4().hex))
         places = self.data.machines = [own[0] for own in everybody]
+        self._token = everybody[0][2]
         workers, devices = handler.config.workers, len(places) // handler.config.workers
         hosts = list(handler.config.hosts or assign_host_numbers(places[::devices]))
         self._rank = dist.get_rank() if len(places) > 1 else 0
@@ -191,7 +192,7 @@ class RunReport:
         rank_infos: list[Any],
         count_traffic: bool,
     ) -> None:
-        places, sizes, tokens = zip(*rank_infos, strict=True)
+        places, sizes, _ = zip(*rank_infos, strict=True)
         workers, devices = len(hosts), len(places) // len(hosts)
         self._unit, units = ("host", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
         self._units = [unit for unit in units for _ in range(devices)]
@@ -203,7 +204,7 @@ class RunReport:
             host = name if are_distinct else f"host {unit} ({name})"
             self._names[unit] = host if self._unit == "host" else f"worker {unit}"
         self._store = PrefixStore(
-            f"hf_decentral/report/{tokens[0]}", dist.distributed_c10d._get_default_store()
+            f"hf_decentral/report/{self._token}", dist.distributed_c10d._get_default_store()
         )
         self._tally.remote = frozenset(k for k, unit in enumerate(units) if unit != self._units[self._rank])
         self._tally.ring_leaves = (self._rank // devices + 1) % workers in self._tally.remote
@@ -226,13 +227,10 @@ class RunReport:
             self._tally.has_low_latency = float(shortest) < _LOW_LATENCY_SECONDS
 
     def check_loop(self, accelerator: Accelerator) -> None:
-        """Warn of unused settings and different data before a backward pass. The first call is collective."""
+        """Warn of unused settings and different data before a backward pass. It waits for no worker."""
         self.warn_if_balance_setting_unused()
-        if self._awaits_backward and (handler := self._handler()) is not None:
-            self._awaits_backward = False
-            # Under join_uneven_inputs a worker may have no batch at all.
-            if not any(hasattr(m, "_join_config") and m._join_config.enable for m in accelerator._models):
-                self.data.compare_loaders(accelerator._dataloaders, handler.gather)  # some follow the model
+        with suppress(dist.DistError):  # the store ended with its machine, which backward will name
+            self.data.poll_loaders(accelerator._dataloaders, f"hf_decentral/{self._token}/{self._starts}")
 
     def warn_of_large_buffers(self, model: nn.Module) -> None:
         """Warn if DDP sends large buffers between hosts in every step, such as GPTQ's frozen weights."""
