@@ -90,9 +90,7 @@ def read_yaml_or_json(path: Path, on_duplicate_key: Callable[[str], None] = logg
     return content
 
 
-def read_config_as_yaml_nodes(
-    path: Path, on_duplicate_key: Callable[[str], None] = logger.warning
-) -> yaml.Node:
+def read_config_as_yaml_nodes(path: Path) -> yaml.Node:
     """Parse a YAML or JSON config file into YAML nodes, which keep each value's original text and line
     number. It checks the file as `read_config_dict` does.
     """
@@ -100,7 +98,7 @@ def read_config_as_yaml_nodes(
     with suppress(ValueError, RecursionError):
         json.loads(text)
         text = text.replace("\t", " ")  # YAML rejects tabs, which in valid JSON are only ever spacing
-    return _parse_yaml_to_nodes(text, ConfigYamlLoader, path, on_duplicate_key)
+    return _parse_yaml_to_nodes(text, ConfigYamlLoader, path, logger.warning)
 
 
 def read_text(path: Path) -> str:

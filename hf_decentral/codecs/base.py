@@ -73,13 +73,6 @@ class Codec(ABC):
             weight: the factor by which the decoded values are multiplied.
         """
 
-    def encode_and_keep_error_(self, x: Tensor, message: Tensor, seed: int) -> None:
-        """Compress ``x`` into ``message`` as :meth:`encode` does, and overwrite ``x`` with the compression
-        error.
-        """
-        self.encode(x, message, seed)
-        self.add_(x, message, -1.0)
-
     def against(self, own: Tensor, row: int) -> Codec:
         """Return the codec with which one worker decodes its neighbours' messages. Override it if decoding is
         relative to the worker's own message; the default returns ``self``.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 
 import torch
@@ -45,20 +44,8 @@ class Blockwise(Codec):
 
     def encode(self, x: Tensor, code: Tensor, tick: int) -> None:
         """Quantize ``x``, and write the scales and integers to the message buffer ``code``."""
-        for _ in self._encode_chunks(x, code, tick):
-            pass
-
-    def encode_and_keep_error_(self, x: Tensor, message: Tensor, seed: int) -> None:
-        """Quantize ``x`` into ``message``, and overwrite ``x`` with the rounding error."""
-        for span, blocks, scales in self._encode_chunks(x, message, seed):
-            x[span].sub_(blocks.mul_(scales).view(-1)[: span.stop - span.start])
-
-    def _encode_chunks(self, x: Tensor, message: Tensor, seed: int) -> Iterator[tuple[slice, Tensor, Tensor]]:
-        """Quantize ``x`` into ``message`` in cache-sized chunks, and yield each chunk's slice, integers
-        ``[blocks, BLOCK]`` and scales.
-        """
         for span in iter_cache_sized_slices(x):
-            scales, words = self._split_message(message, x.numel(), span)
+            scales, words = self._split_message(code, x.numel(), span)
             buffer = self._get_scratch("x", scales.numel() * BLOCK, x, torch.float32)
             buffer[: span.stop - span.start].copy_(x[span])
             buffer[span.stop - span.start :].zero_()
@@ -66,7 +53,7 @@ class Blockwise(Codec):
             magnitudes = self._get_scratch("magnitudes", blocks.numel(), x, torch.float32).view_as(blocks)
             torch.amax(torch.abs(blocks, out=magnitudes), 1, out=scales)
             scales.div_(self._top).clamp_(min=_MIN_SCALE)
-            self._round_to_integers(blocks.div_(scales.unsqueeze(1)), seed)
+            self._round_to_integers(blocks.div_(scales.unsqueeze(1)), tick)
             # Signed, since torch converts to unsigned integers several times more slowly.
             digits = self._get_scratch("digits", blocks.numel(), x, torch.int8).view_as(blocks).copy_(blocks)
             if self._bits == 8:
@@ -74,7 +61,6 @@ class Blockwise(Codec):
             else:
                 halves = digits.add_(8).view(torch.uint8).view(-1, 2, BLOCK // 2)
                 torch.bitwise_left_shift(halves[:, 1], 4, out=words).bitwise_or_(halves[:, 0])
-            yield span, blocks, scales.unsqueeze(1)
 
     def _round_to_integers(self, blocks: Tensor, seed: int) -> None:
         blocks.round_()

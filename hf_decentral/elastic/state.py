@@ -103,10 +103,6 @@ class TrainingState:
                 checksums = list(map(compute_tensor_checksum, tensors))
                 yield xxhash.xxh3_64_intdigest(messages.encode([outline, checksums])) >> 1
 
-    def compute_weight_hashes(self) -> Tensor:
-        """Return the hashes of all weights."""
-        return torch.tensor(list(self.iter_weight_hashes()))
-
     def split_structure_and_tensors(self, differs: Sequence[bool]) -> tuple[bytes, list[list[Tensor]]]:
         """Prepare the state for sending: return its serialized structure without tensor data, and the
         tensors.

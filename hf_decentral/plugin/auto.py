@@ -16,7 +16,6 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral import files
 from hf_decentral.codecs.formats import PLAIN
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
@@ -39,7 +38,7 @@ from hf_decentral.timing import recommend_strategy
 from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, serialize_cluster
+from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, write_cluster_file
 from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.workers.handshake import build_and_check_ranks_agree
 
@@ -250,7 +249,7 @@ class TopologyChooser:
             return
         path = Path(self._settings.write_cluster).expanduser()
         try:
-            files.write_json(path, serialize_cluster(measurements))
+            write_cluster_file(path, measurements)
             print_status(f"wrote the cluster measurements to {path}, for hf-decentral plan --cluster")
         except SettingsError as error:
             print_status(str(error))

@@ -34,10 +34,6 @@ class DataShards:
         """The number of workers."""
         return len(self.starts) - 1
 
-    def get_indices(self, worker: int) -> Indices:
-        """Return the indices of one worker's samples."""
-        return self.order[self.starts[worker] : self.starts[worker + 1]]
-
     def draw_batch(self, step: int, size: int) -> Tensor:
         """Return each worker's sample indices for a step, ``[workers, size]``, drawn with replacement from
         that worker's part of the training data.

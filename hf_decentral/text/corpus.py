@@ -20,7 +20,7 @@ from hf_decentral.text import decoding, folders, hub, readers
 from hf_decentral.text.columns import ColumnSelection, get_cell_text
 from hf_decentral.text.hub import ALIASES, load_splits
 
-__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "open_corpus", "read_documents"]
+__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "open_corpus"]
 
 TINY = Path(__file__).parent / "tiny" / "text.txt"
 # Beside files like these, CSV and JSON files are usually metadata, and are not read.
@@ -179,23 +179,6 @@ def _list_data_files(path: Path) -> list[Path]:
             "rename or convert the file; plain text is .txt",
         )
     return files
-
-
-def read_documents(path: Path, column: str) -> Iterator[str]:
-    """Yield the documents of one file in order, without blank and null ones.
-
-    Args:
-        path: a .txt or .md file, or a format that `readers` supports.
-        column: the column, or JSON key, that holds the text.
-
-    Raises:
-        DataError: the file is unreadable, empty, binary, not UTF-8 or malformed, or lacks the column.
-    """
-    texts = _iter_nonblank_documents(path, column)
-    if not (first := next(texts, "")):
-        raise make_empty_dataset_error(str(path))
-    yield first
-    yield from texts
 
 
 def _iter_nonblank_documents(path: Path, column: str) -> Iterator[str]:

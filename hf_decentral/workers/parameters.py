@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
     from hf_decentral.transport import Transport
 
-_MAX_ELEMENT_BYTES = 16  # complex128
-
 
 def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
     """Return whether a tensor is a DTensor, of which this process may hold only a shard."""
@@ -83,12 +81,10 @@ def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> li
     return [model for model in models if any(id(p) in own for p in model.parameters())]
 
 
-def count_trained_bytes(optimizer: Optimizer, max_element_bytes: int = _MAX_ELEMENT_BYTES) -> int:
-    """Return the bytes of an optimizer's trainable parameters on this process, counting at most
-    ``max_element_bytes`` per element.
-    """
+def count_trained_bytes(optimizer: Optimizer) -> int:
+    """Return the bytes of an optimizer's trainable parameters on this process."""
     params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
-    return sum(to_local(p).numel() * min(p.element_size(), max_element_bytes) for p in params)
+    return sum(to_local(p).numel() * p.element_size() for p in params)
 
 
 def get_gradients(optimizer: Optimizer) -> list[Tensor]:

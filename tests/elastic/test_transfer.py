@@ -124,7 +124,7 @@ def test_any_layout_and_dtype_arrives_and_equal_weights_are_not_sent():
 
 def test_a_state_that_does_not_fit_changes_nothing():
     other, joiner = host_of(1, steps=1).state, host_of(steps=1)
-    before = joiner.state.compute_weight_hashes()
+    before = list(joiner.state.iter_weight_hashes())
     weights, states = messages.decode(whole := joiner.state.split_structure_and_tensors([True])[0])
     huge = type(weights["0.weight"])(torch.Size([2**40]), torch.float32, True)
     outlines = [
@@ -137,7 +137,7 @@ def test_a_state_that_does_not_fit_changes_nothing():
         with pytest.raises(MismatchError, match="another host"):
             joiner.state.load_from_donor(outline, None)
     assert (
-        torch.equal(joiner.state.compute_weight_hashes(), before)
+        list(joiner.state.iter_weight_hashes()) == before
         and joiner.optimizer.state
         and not joiner.state.mixed
     )
@@ -219,7 +219,7 @@ def test_the_deadline_counts_progress_also_for_bystanders(monkeypatch):
     hashes = joiner.iter_weight_hashes
     monkeypatch.setattr(joiner, "iter_weight_hashes", lambda: (time.sleep(0.1) or own for own in hashes()))
     carry(donor, joiner, num_idle=1, timeout=2)
-    assert torch.equal(donor.compute_weight_hashes(), torch.tensor(list(hashes())))
+    assert list(donor.iter_weight_hashes()) == list(hashes())
 
 
 def test_tensors_of_a_gpu_pass_through_a_few_pinned_buffers(monkeypatch):

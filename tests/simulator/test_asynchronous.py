@@ -14,6 +14,7 @@ from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.simulator import Problem, problems, simulate
 from hf_decentral.simulator.shards import split_samples_among_workers
 from hf_decentral.timing import Cluster
+from tests.simulator.test_shards import get_indices
 
 
 def quadratic() -> Problem:
@@ -80,7 +81,7 @@ def test_the_dead_do_not_count() -> None:
     assert run.sent_bytes == 0
     # What the dead one would have trained on makes no difference, be it no number at all.
     given = quadratic()
-    own = split_samples_among_workers(given, 2).get_indices(1)
+    own = get_indices(split_samples_among_workers(given, 2), 1)
     for value in (100.0, math.nan):
         inputs = given.train[0].clone()
         inputs[own] = value
@@ -91,7 +92,7 @@ def test_the_dead_do_not_count() -> None:
 def test_who_joins_in_pairs_does_not_count_before() -> None:
     given = quadratic()
     inputs = given.train[0].clone()
-    inputs[split_samples_among_workers(given, 4).get_indices(3)] = math.nan
+    inputs[get_indices(split_samples_among_workers(given, 4), 3)] = math.nan
     bad = replace(given, train=(inputs, given.train[1]))
     early, late = (simulate(item, "ad_psgd", "ring", 4, steps=5, joins={3: 1e6}) for item in (given, bad))
     assert late.points == early.points

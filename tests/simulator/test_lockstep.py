@@ -15,6 +15,7 @@ from hf_decentral.simulator.lockstep import LockstepSimulation
 from hf_decentral.simulator.members import Members
 from hf_decentral.simulator.results import SimulationSettings
 from hf_decentral.simulator.shards import split_samples_among_workers
+from tests.simulator.test_shards import get_indices
 
 WORKERS, STEPS, RATE = 6, 8, 0.3
 
@@ -156,7 +157,9 @@ def poisoned(sample: int) -> Problem:
 
 def test_a_worker_with_a_nan_gradient_is_named():
     given = poisoned(7)
-    owner = next(w for w in range(WORKERS) if 7 in split_samples_among_workers(given, WORKERS).get_indices(w))
+    owner = next(
+        w for w in range(WORKERS) if 7 in get_indices(split_samples_among_workers(given, WORKERS), w)
+    )
     with pytest.raises(
         DecentralizedError, match=rf"Worker {owner} of 6 had a loss or gradient .* in step \d+"
     ):
@@ -165,7 +168,9 @@ def test_a_worker_with_a_nan_gradient_is_named():
 
 def test_a_non_finite_gradient_can_be_skipped():
     given = poisoned(7)
-    owner = next(w for w in range(WORKERS) if 7 in split_samples_among_workers(given, WORKERS).get_indices(w))
+    owner = next(
+        w for w in range(WORKERS) if 7 in get_indices(split_samples_among_workers(given, WORKERS), w)
+    )
     simulation = simulated(SimulationSettings(given, plain(), "ring", WORKERS, 2, skip=True), 60)
     shards = split_samples_among_workers(given, WORKERS)
     expected = sum(7 in shards.draw_batch(step, 2)[owner] for step in range(60))

@@ -12,6 +12,10 @@ from hf_decentral.simulator import Problem, problems
 from hf_decentral.simulator.shards import get_sample_group_labels, split_samples_among_workers
 
 
+def get_indices(shards, worker):
+    return shards.order[shards.starts[worker] : shards.starts[worker + 1]]
+
+
 def with_targets(targets: Tensor, groups: Tensor | None = None) -> Problem:
     data = torch.zeros(len(targets), 2), targets
     return Problem("own", nn.Linear(2, 1), nn.functional.mse_loss, data, data, groups=groups)
@@ -26,7 +30,7 @@ def kinds(problem: Problem, workers: int, skew: float | None) -> float:
     return float(
         np.mean(
             [
-                np.bincount(groups[shards.get_indices(w)]).max() / len(shards.get_indices(w))
+                np.bincount(groups[get_indices(shards, w)]).max() / len(get_indices(shards, w))
                 for w in range(workers)
             ]
         )
@@ -38,7 +42,7 @@ def kinds(problem: Problem, workers: int, skew: float | None) -> float:
 def test_every_sample_has_one_owner_and_no_worker_has_more_than_one_more(workers: int, skew: float | None):
     shards = split_samples_among_workers(problems.build("logistic", samples=1003), workers, skew)
     assert sorted(shards.order.tolist()) == list(range(1003))
-    sizes = {len(shards.get_indices(w)) for w in range(workers)}
+    sizes = {len(get_indices(shards, w)) for w in range(workers)}
     assert max(sizes) - min(sizes) <= 1
     assert min(sizes) >= 1
 
@@ -57,7 +61,7 @@ def test_a_large_alpha_has_the_variance_of_its_law():
     problem = with_targets(torch.zeros(40_000), groups)
     shards = split_samples_among_workers(problem, 400, 2.0, seed=1)
     first = np.array(
-        [np.bincount(groups.numpy()[shards.get_indices(w)], minlength=10) / 100 for w in range(400)]
+        [np.bincount(groups.numpy()[get_indices(shards, w)], minlength=10) / 100 for w in range(400)]
     )
     expected = 0.1 * 0.9 / 21 + 0.1 * 0.9 * 20 / 21 / 100  # of the shares, and of 100 draws
     assert np.isclose(first.var(0).mean(), expected, rtol=0.15)
@@ -85,7 +89,7 @@ def test_a_batch_is_the_workers_own():
     for step in (0, 5):
         batch = shards.draw_batch(step, 4)
         for w in range(7):
-            assert set(batch[w].tolist()) <= set(shards.get_indices(w).tolist())
+            assert set(batch[w].tolist()) <= set(get_indices(shards, w).tolist())
     assert not torch.equal(shards.draw_batch(0, 4), shards.draw_batch(1, 4))
 
 
@@ -97,8 +101,8 @@ def test_a_worker_draws_the_same_whatever_the_number_of_workers_is():
         split_samples_among_workers(problem, 8, seed=5),
     )
     for w in range(4):
-        there = [many.get_indices(w).tolist().index(k) for k in many.draw_batch(3, 6)[w].tolist()]
-        here = [few.get_indices(w).tolist().index(k) for k in few.draw_batch(3, 6)[w].tolist()]
+        there = [get_indices(many, w).tolist().index(k) for k in many.draw_batch(3, 6)[w].tolist()]
+        here = [get_indices(few, w).tolist().index(k) for k in few.draw_batch(3, 6)[w].tolist()]
         assert [k // 2 for k in here] == there
 
 

@@ -21,6 +21,10 @@ def write(path: Path, content: str | bytes) -> Path:
     return path
 
 
+def read_documents(path, column):
+    return corpus.open_corpus(str(path), column).documents(0)
+
+
 def lines(*texts: str, key: str = "text") -> str:
     return "".join(json.dumps({key: text}) + "\n" for text in texts)
 
@@ -28,14 +32,14 @@ def lines(*texts: str, key: str = "text") -> str:
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.gz"])
 def test_json_lines_are_documents(tmp_path: Path, name: str) -> None:
     path = write(tmp_path / name, lines("one", "", "zwei\nZeilen", "drei ☃") + "\n")
-    assert list(corpus.read_documents(path, "text")) == ["one", "zwei\nZeilen", "drei ☃"]
+    assert list(read_documents(path, "text")) == ["one", "zwei\nZeilen", "drei ☃"]
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.txt.gz"])
 def test_plain_text_is_cut_at_blank_lines_and_nothing_is_lost(tmp_path: Path, name: str) -> None:
     paragraphs = [f"paragraph {k} " + "words " * 300 for k in range(20)]
     path = write(tmp_path / name, "\n\n".join(paragraphs))
-    items = list(corpus.read_documents(path, "text"))
+    items = list(read_documents(path, "text"))
     assert len(items) > 2
     assert all(piece.startswith("paragraph") for piece in items)
     assert "".join(items).replace("\n", "") == "".join(paragraphs)
@@ -46,14 +50,14 @@ def test_parquet_is_read_by_column(tmp_path: Path) -> None:
     parquet = pytest.importorskip("pyarrow.parquet")
     table = pyarrow.table({"words": ["one", None, "two"], "n": [1, 2, 3]})
     parquet.write_table(table, tmp_path / "a.parquet")
-    assert list(corpus.read_documents(tmp_path / "a.parquet", "words")) == ["one", "two"]
+    assert list(read_documents(tmp_path / "a.parquet", "words")) == ["one", "two"]
     with pytest.raises(DataError, match=r"no column 'text'(.|\n)*'n', 'words'(.|\n)*--text_column"):
-        list(corpus.read_documents(tmp_path / "a.parquet", "text"))
+        list(read_documents(tmp_path / "a.parquet", "text"))
     with pytest.raises(DataError, match="holds int values"):
-        list(corpus.read_documents(tmp_path / "a.parquet", "n"))
+        list(read_documents(tmp_path / "a.parquet", "n"))
     write(tmp_path / "b.parquet", b"no parquet at all")
     with pytest.raises(DataError, match="cannot be read"):
-        list(corpus.read_documents(tmp_path / "b.parquet", "text"))
+        list(read_documents(tmp_path / "b.parquet", "text"))
 
 
 def test_a_long_line_is_read_in_pieces_without_tearing_characters(
@@ -61,9 +65,9 @@ def test_a_long_line_is_read_in_pieces_without_tearing_characters(
 ) -> None:
     monkeypatch.setattr(corpus, "LINE_BYTES", 7)
     text = "aé☃😀" * 50
-    assert "".join(corpus.read_documents(write(tmp_path / "a.txt", text), "text")) == text
+    assert "".join(read_documents(write(tmp_path / "a.txt", text), "text")) == text
     record = write(tmp_path / "a.jsonl", json.dumps({"text": text}, ensure_ascii=False) + "\n" + lines("b"))
-    assert list(corpus.read_documents(record, "text")) == [text, "b"]
+    assert list(read_documents(record, "text")) == [text, "b"]
 
 
 def test_marks_within_a_file_and_raw_controls_do_not_stop_it(tmp_path: Path) -> None:
@@ -96,7 +100,7 @@ def test_bad_files_get_a_sentence(tmp_path: Path, name: str) -> None:
     raw, expected = BAD[name]
     path = write(tmp_path / name, raw)
     with pytest.raises(DataError, match=expected) as caught:
-        list(corpus.read_documents(path, "text"))
+        list(read_documents(path, "text"))
     assert name in str(caught.value)
     assert len(str(caught.value).splitlines()) == 3
 
@@ -105,7 +109,7 @@ def test_a_torn_archive_is_named(tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl.gz"
     path.write_bytes(gzip.compress(lines(*"abcdefgh" * 500).encode())[:-40])
     with pytest.raises(DataError, match=r"a\.jsonl\.gz.*cannot be read"):
-        list(corpus.read_documents(path, "text"))
+        list(read_documents(path, "text"))
 
 
 @pytest.mark.parametrize("dataset", ["./nothing", "/no/such/folder", "nothing.jsonl", "a/b/c"])
