@@ -85,11 +85,11 @@ import json, sys
 # The fork has imported the libraries, which take seconds, and the package, which must be imported again.
 for name in [name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]:
     del sys.modules[name]
-import hf_decentral.trainer
-print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.startswith("hf_decentral.")}))
+from hf_decentral import DecentralizedTrainer
+print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.partition(".")[0] == "hf_decentral"}))
 """
     loaded = json.loads(subprocess.run([PYTHON, "-c", program], capture_output=True, check=True).stdout)
-    rooms = {module.split(".")[1] for module in loaded}
+    rooms = {module.split(".")[1] for module in loaded if "." in module}
     assert {"trainer", "engine", "errors"} <= rooms
     assert not rooms & {"timing", "elastic", "simulator", "bench", "text", "experiments", "launch", "cli"}
     optional = ("allreduce.reduction", "engine.step", "engine.consensus", "optimizers.accum_adam")

@@ -27,7 +27,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from hf_decentral.allreduce.buckets import suggest_bucket_mb
 from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.engine.registry import find_gossip_handle
@@ -314,6 +313,8 @@ def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | 
         else config.averaging == "plain"
     ):
         return None
+    from hf_decentral.allreduce.buckets import suggest_bucket_mb  # plain All-Reduce loads no codec
+
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
     # torch.compile needs 1 MB.
     floor = 0 if between_hosts and is_quantized(config.averaging) else 1

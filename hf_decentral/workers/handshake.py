@@ -20,14 +20,13 @@ from hf_decentral.errors import (
 )
 from hf_decentral.transport import Transport
 from hf_decentral.transport.processes import gather_from_all_processes
-from hf_decentral.workers.checks import Describe
 from hf_decentral.workers.parameters import is_non_overlapping_and_dense, view_with_worker_axis
 
 T = TypeVar("T")
 SettingRows = tuple[tuple[str, str], ...]
 
 
-def describe_parameters(params: Sequence[Tensor], get_name: Describe) -> SettingRows:
+def describe_parameters(params: Sequence[Tensor], get_name: Callable[[Tensor], str]) -> SettingRows:
     """Return ``(label, value)`` pairs with the number of parameters and each one's shape, dtype and strides,
     for comparison between workers.
     """
