@@ -27,6 +27,7 @@ ROOMS = (
     "seeding",
     "wrappers",
     "patching",
+    "patch_list",
     "network",
     "launched",
     "startup",

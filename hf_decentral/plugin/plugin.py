@@ -36,6 +36,7 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncHandler, gather_from_all_ranks
 from hf_decentral.optimizers import table
+from hf_decentral.patch_list import check_patched_names
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
@@ -122,6 +123,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 "All-Reduce",
                 "call attach(accelerator) right after Accelerator(...)",
             )
+        check_patched_names()
         launch.check_world_size(accelerator)
         self.axis = launch.get_replica_mesh(accelerator)
         self._handler, report_class = self._make_handler(accelerator)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from hf_decentral.patch_list import check_patched_names
 from hf_decentral.trainer.arguments import (
     DecentralizedSeq2SeqTrainingArguments,
     DecentralizedTrainingArguments,
 )
 from hf_decentral.trainer.trainers import DecentralizedSeq2SeqTrainer, DecentralizedTrainer
-from hf_decentral.trainer.upstream import check_overridden_methods_exist
 
-check_overridden_methods_exist()
+check_patched_names()
 
 __all__ = [
     "DecentralizedSeq2SeqTrainer",

@@ -1,7 +1,4 @@
-"""Check that the methods of transformers' Trainer that this package overrides still exist.
-
-Most are private. If one were renamed, its override would never run, and nothing would fail.
-"""
+"""Name the stock Trainer, and notice where it would train differently than the user expects."""
 
 from __future__ import annotations
 
@@ -19,26 +16,6 @@ if TYPE_CHECKING:
 else:
     TrainerMixin = object
 StockTrainer = Trainer  # for modules that load after hf_decentral.run has replaced that name
-
-OVERRIDDEN = (
-    *("create_accelerator_and_postprocess", "get_optimizer_cls_and_kwargs", "create_optimizer"),
-    *("set_initial_training_values", "_init_training_state", "_prepare_for_training", "_run_epoch"),
-    *("_get_dataloader", "get_batch_samples", "_get_num_items_in_batch", "_finalize_training"),
-    *("_maybe_log_save_evaluate", "_evaluate", "evaluation_loop", "log", "train"),
-    *("_save", "_save_checkpoint", "_save_optimizer_and_scheduler", "_save_rng_state"),
-    *("_load_from_checkpoint", "_load_optimizer_and_scheduler", "_load_scaler", "_load_rng_state"),
-    *("save_model", "_push_from_checkpoint", "_load_best_model"),
-)
-
-
-def check_overridden_methods_exist() -> None:
-    """Raise a LaunchError if the installed Trainer lacks a method that ours overrides."""
-    if missing := [name for name in OVERRIDDEN if not hasattr(Trainer, name)]:
-        raise LaunchError(
-            f"the Trainer of transformers {transformers.__version__} has no {', '.join(missing)}",
-            "expected these methods, through which hf_decentral keeps the workers synchronized",
-            "install a newer hf-decentral, or the version of transformers in its constraints.txt",
-        )
 
 
 def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:

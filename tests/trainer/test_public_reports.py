@@ -7,13 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from transformers import Trainer, TrainerCallback
+from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, LaunchError, SettingsError
 from hf_decentral.plugin import launch
-from hf_decentral.trainer.upstream import check_overridden_methods_exist
 from tests.processes import run
 from tests.trainer.runs import Rows, model, settings, shallow_trainer, trainer, weights
 from tests.versions import IS_OLD, needs_exact_losses
@@ -159,10 +158,3 @@ def test_other_accelerators_are_refused(kind):
         launch.check_device_type_supported(
             SimpleNamespace(device=SimpleNamespace(type=kind), num_processes=2)
         )
-
-
-def test_a_method_that_transformers_has_renamed_is_noticed(monkeypatch):
-    check_overridden_methods_exist()
-    monkeypatch.delattr(Trainer, "_finalize_training")
-    with pytest.raises(LaunchError, match="_finalize_training"):
-        check_overridden_methods_exist()

@@ -1,0 +1,127 @@
+"""Every patch of torch, Accelerate, transformers and TRL, and the check that what it relies on still exists.
+
+Many of these names are private. If one were renamed, its replacement might never run, and nothing would fail.
+"""
+
+from __future__ import annotations
+
+import sys
+from operator import attrgetter
+from typing import NamedTuple
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.log import warn_once
+
+
+class Patch(NamedTuple):
+    """A patch: its module or package here, the names that it replaces or calls, and when it can go."""
+
+    home: str
+    names: str
+    until: str
+    if_missing: str = "warn"  # or "raise"; or "ignore", where the patch itself looks for the name or version
+
+
+_PLUGINS = "the library takes a plugin for synchronization"
+_SCRIPTS = "unmodified scripts are no longer supported"
+_LATENCY = "these collectives take one round trip together"
+_DISKS = "the library saves atomically on every disk"
+_UNEVEN = "the library lets ranks take unequal batches"
+_EQUAL = "the library skips weights that are equal"
+_TUNNEL = "torch connects through forwarded ports"
+
+# By the patched module, or module:Class.
+PATCHES = {
+    "torch.distributed": [
+        # And every other collective that ProcessGroup has.
+        Patch("transport.interception", "ProcessGroup.allreduce", "torch has a hook for all collectives"),
+        Patch("transport.small_collectives", "all_gather_object broadcast_object_list", _LATENCY),
+        Patch("allreduce.ddp_messages", "Reducer._update_process_group", _LATENCY),
+        Patch("run.process_groups", "ProcessGroup.barrier", "NCCL's barrier uses the local rank's GPU"),
+        Patch("run.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL),
+        Patch("run.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
+        Patch("run", "distributed_c10d._update_default_pg", _SCRIPTS),
+    ],
+    "torch.distributed.algorithms.join:Join": [Patch("transport.small_collectives", "__enter__", _LATENCY)],
+    "torch._dynamo.variables.functions": [
+        Patch("transport.small_collectives", "CollectiveFunctionRewriteVariable.__init__", _LATENCY)
+    ],
+    "torch.nn.parallel.distributed": [Patch("workers.initial_weights", "_sync_module_states", _EQUAL)],
+    "torch.nn.parallel:DistributedDataParallel": [
+        Patch("workers.ddp", "_pre_forward", "DDP's own collectives have a hook"),
+        Patch("allreduce.ddp_messages", "_distributed_broadcast_coalesced", _LATENCY),
+        Patch("plugin.wrapping", "forward no_sync", _PLUGINS),  # on the model that stands in for DDP
+        Patch("run.ddp", "__init__ register_comm_hook", _SCRIPTS),
+    ],
+    "torch.nn:Module": [Patch("run.patches", "eval state_dict __getstate__", _SCRIPTS)],
+    "torch.optim:Optimizer": [
+        Patch("allreduce.look_ahead", "register_step_pre_hook", "step hooks can be ordered"),
+        Patch("run.optimizer", "__class__ step", _SCRIPTS),
+    ],
+    "torch.utils.data._utils.worker": [Patch("checkpoint.signals", "_worker_loop", "it can ignore signals")],
+    "accelerate:Accelerator": [
+        Patch("plugin", "prepare prepare_model prepare_optimizer backward free_memory", _PLUGINS),
+        Patch("plugin", "end_training wait_for_everyone join_uneven_inputs", _PLUGINS),
+        Patch("plugin", "save_state load_state get_state_dict save_model", _DISKS),
+        Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
+        Patch("balance.balancer", "_do_sync", _UNEVEN),
+        Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),
+    ],
+    "accelerate": [
+        Patch("plugin.wrapping", "ParallelismConfig.fsdp_dim_names", "HSDP's All-Reduce can be replaced"),
+        Patch("plugin.sharded_start", "accelerator.fsdp2_prepare_model", _EQUAL),
+        Patch("plugin.sharded_start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
+        Patch("run.patches", "PartialState.__init__ data_loader.DataLoaderShard.__iter__", _SCRIPTS),
+        Patch("run.patches", "data_loader.DataLoaderDispatcher.__iter__", _SCRIPTS),
+    ],
+    "transformers.trainer:Trainer": [
+        Patch("trainer", "create_accelerator_and_postprocess train _run_epoch log", _PLUGINS, "raise"),
+        Patch("trainer", "_init_training_state _prepare_for_training _finalize_training", _PLUGINS, "raise"),
+        Patch("trainer", "get_optimizer_cls_and_kwargs create_optimizer _evaluate", _PLUGINS, "raise"),
+        Patch("trainer", "set_initial_training_values _get_dataloader get_batch_samples", _UNEVEN, "raise"),
+        Patch("trainer", "_get_num_items_in_batch _maybe_log_save_evaluate", _LATENCY, "raise"),
+        Patch("trainer", "evaluate predict evaluation_loop prediction_step", _LATENCY, "raise"),
+        Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler save_model", _DISKS, "raise"),
+        Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
+        Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
+        Patch("trainer.checkpoints", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
+        Patch("trainer.elastic", "get_train_dataloader training_step is_world_process_zero", _PLUGINS),
+    ],
+    "transformers.trainer": [
+        Patch("run", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
+        Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
+        Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
+        Patch("trainer.saving", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
+        Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
+    ],
+    "transformers.trainer:CallbackHandler": [
+        Patch("trainer.lockstep", "call_event", "all ranks follow a callback's decision"),
+        Patch("trainer", "on_epoch_begin on_step_begin on_pre_optimizer_step on_step_end", _PLUGINS),
+    ],
+    "trl": [
+        Patch("trainer.trl_table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
+        Patch("trainer.trl_table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
+        Patch("trainer.trl_table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),
+        Patch("trainer.trl_patches", "GRPOTrainer._generate_and_score_completions", _LATENCY, "ignore"),
+        Patch("trainer.trl_patches", "GRPOTrainer._calculate_rewards", _LATENCY, "ignore"),
+        Patch("trainer.trl_patches", "trainer.grpo_trainer.gather_object", _LATENCY, "ignore"),
+        Patch("trainer.trl_patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
+    ],
+}
+
+
+def check_patched_names() -> None:
+    """Warn of each name that an imported library lacks; raise if our Trainer is loaded and needs it."""
+    for owner, patches in PATCHES.items():
+        module, _, kind = owner.partition(":")
+        checked = [patch for patch in patches if patch.if_missing != "ignore" and module in sys.modules]
+        for patch, name in ((row, name) for row in checked for name in row.names.split()):
+            try:
+                attrgetter(f"{kind}.{name}" if kind else name)(sys.modules[module])
+            except AttributeError:
+                home, library = f"hf_decentral.{patch.home}", module.partition(".")[0]
+                given = f"{kind or module} of {library} {sys.modules[library].__version__} has no {name}"
+                advice = f"install a newer hf-decentral, or the {library} of its constraints.txt"
+                if patch.if_missing == "raise" and home in sys.modules:
+                    raise LaunchError(given, f"{home} relies on it", advice) from None
+                warn_once(f"{given}, so {home} may fail or have no effect; {advice}.")
