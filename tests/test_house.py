@@ -22,6 +22,7 @@ ROOMS = (
     "names",
     "rounds",
     "files",
+    "combinations",
     "pictures",
     "log",
     "seeding",

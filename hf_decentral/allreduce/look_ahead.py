@@ -24,7 +24,8 @@ from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.allreduce.offsets import extrapolate, subtract_offsets
-from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.combinations import GOSSIP, make_refusal
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.log import print_status, warn_once
 from hf_decentral.workers.parameters import find_trained_models, get_params, is_dtensor, to_local
 from hf_decentral.workers.steps import (
@@ -202,7 +203,7 @@ class _MomentumResets:
                 self._seen.append((p, weakref.ref(momentum), momentum._version))
 
     def apply_to_offsets(self, optimizer: Optimizer) -> None:
-        """Copy the zeros of each momentum that was written to since the last step into its offset."""
+        """Zero the offsets wherever the script has zeroed the momentum since the last step."""
         for p, held, version in self._seen:
             if (momentum := held()) is not None and momentum._version != version:
                 offset = optimizer.state.get(p, {}).get(OFFSET)
@@ -271,11 +272,7 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
         SettingsError: the run never averages gradients.
     """
     if not handler.reduces_gradients:
-        raise SettingsError(
-            f"look_ahead={step_fraction} was given to a run that only gossips",
-            "only All-Reduce looks ahead",
-            "choose topology 'allreduce' or a schedule that ends in it, or set look_ahead to 0",
-        )
+        raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={step_fraction} was given with gossip")
     given, active = handler.config.look_ahead is not None, False
     held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
 

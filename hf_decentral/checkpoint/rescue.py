@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.launched import FOLDER_VARIABLE
 
 RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
@@ -80,4 +81,4 @@ def report_loop_checkpoint(path: Path) -> None:
     """Tell the launcher of a checkpoint that a script's own loop has saved."""
     folder = RescueFolder.find()
     if folder and not folder.read_statuses().get(os.getpid(), WorkerSaveStatus()).is_ready:
-        folder.write_status(WorkerSaveStatus(str(path), problem="the script has its own training loop"))
+        folder.write_status(WorkerSaveStatus(str(path), problem=FALLS_BACK[SAVE_ON_LOSS]["a loop"]))

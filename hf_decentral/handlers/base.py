@@ -20,9 +20,9 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.codecs.formats import resolve_look_ahead_setting
+from hf_decentral.combinations import ELASTIC, make_refusal
 from hf_decentral.engine import registry
-from hf_decentral.errors import LaunchError
-from hf_decentral.files import get_docs_page_path
+from hf_decentral.errors import DecentralizedError
 from hf_decentral.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
@@ -409,13 +409,7 @@ def describe_workers(workers: int, processes: int) -> str:
     return f"{workers} worker{'s' * (workers != 1)}{shared}"
 
 
-def make_loop_not_fault_tolerant_error() -> LaunchError:
-    """Return the error for fault-tolerant training with a loop that does not take its step numbers from
-    ``plugin.steps()`` or ``plugin.batches()``.
-    """
-    return LaunchError(
-        "a lighthouse was given to a training loop that counts its own steps",
-        "a host that joins must continue at the step of the others",
-        "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
-        f"{get_docs_page_path('fault_tolerance.md')} shows; Trainer scripts need no change",
-    )
+def make_loop_not_fault_tolerant_error() -> DecentralizedError:
+    """Return the error for a fault-tolerant run whose loop does not take its steps from the plugin."""
+    other = "a loop that counts its own steps"
+    return make_refusal(ELASTIC, other, f"a lighthouse was given to {other}")

@@ -35,6 +35,7 @@ from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
 from hf_decentral.balance.shares import LossReduction, summarize_row_shares_by_host
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.combinations import BALANCE, FALLS_BACK
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.config.values import EQUAL, SPEED
@@ -101,18 +102,18 @@ def create_batch_balancer(
         SettingsError: fixed shares that fit neither the hosts nor the workers.
     """
     settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
-    if sharding := launch.get_sharding_backend_name(accelerator):
-        raise CannotBalanceError(f"{sharding} needs the same passes on all processes")
+    if launch.get_sharding_backend_name(accelerator):
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
     membership = Membership.from_settings(settings)
     if membership.can_change and plugin.gossips:
-        raise CannotBalanceError("with a lighthouse, gossiping hosts do not take their steps together")
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["elastic gossip"])
     if settings.strategy.has_auto_topology:
-        raise CannotBalanceError("the topology auto measures and plans with equal batches")
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["topology=auto"])
     modules = (module for model in handler.models for module in model.modules())
     if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
-        raise CannotBalanceError("DDP's static_graph needs the same passes in every step")
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["static_graph"])
     if uses_cuda_graphs(accelerator, handler.models):
-        raise CannotBalanceError("CUDA graphs cannot accumulate gradients over several passes")
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["CUDA graphs"])
     plugin.report.data.compare_loaders(accelerator._dataloaders, gather)
     if plugin.report.data.differences:
         raise CannotBalanceError("the machines have different data")

@@ -12,22 +12,16 @@ from accelerate import Accelerator
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler, get_sampler
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
+from hf_decentral.combinations import ELASTIC, make_refusal
 from hf_decentral.config.settings import Settings
 from hf_decentral.errors import DataError
 from hf_decentral.seeding import use_temporary_seed
 
 
 def check_dataset_is_indexable(dataset: Any) -> None:
-    """Raise DataError unless the data set supports ``len()`` and indexing.
-
-    A host that joins a running job needs both to skip to the current position in the data.
-    """
+    """Raise DataError unless the data set supports ``len()`` and indexing."""
     if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
-        raise DataError(
-            f"the training data is a {type(dataset).__name__}",
-            "with a lighthouse it has a length and indexed rows, so that a joining host finds its place",
-            "load it without streaming",
-        )
+        raise make_refusal(ELASTIC, "streamed data", f"the training data is a {type(dataset).__name__}")
 
 
 def shard_dataset(dataset: Any, host_index: int, num_hosts: int) -> Any:

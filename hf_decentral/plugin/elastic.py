@@ -8,11 +8,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch.distributed as dist
-from accelerate import Accelerator
 
 from hf_decentral import topology
 from hf_decentral.balance.fingerprint import compute_fingerprints, describe_differences
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.combinations import ELASTIC, GOSSIP, make_refusal
 from hf_decentral.config.settings import Settings
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.config import ElasticConfig
@@ -22,11 +22,10 @@ from hf_decentral.elastic.lighthouse import require_torchft
 from hf_decentral.elastic.names import describe_host, get_elastic_flag
 from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import NextGroupPlan
-from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.handlers.base import SyncConfig, describe_workers
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import JOIN_TIMEOUT
-from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.figures import RunSummary
@@ -35,14 +34,13 @@ from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 
 
 def make_unsupported_error(given: str, reason: str) -> SettingsError:
-    """Return the SettingsError for an option that fault-tolerant (lighthouse) runs do not support."""
+    """Return the SettingsError for a script's option that fault-tolerant (lighthouse) runs do not support."""
     return SettingsError(f"{given} was given with {get_elastic_flag()}", reason, "leave one of them out")
 
 
-def reject_sharding_and_custom_topology(accelerator: Accelerator, topology_object: object) -> None:
-    """Raise for a sharded model or a ``Topology`` object, which fault-tolerant training does not support."""
-    if given := launch.get_sharding_backend_name(accelerator) or topology_object:
-        raise make_unsupported_error(str(given), "expected unsharded models, and a topology by its name")
+def make_elastic_refusal(other: str, given: object = "") -> DecentralizedError:
+    """Return the error for a row of ``REFUSED[ELASTIC]``, with the flag that the user has given."""
+    return make_refusal(ELASTIC, other, f"{given or other} was given with {get_elastic_flag()}")
 
 
 def make_elastic_handler(settings: Settings, config: SyncConfig) -> ElasticHandler:
@@ -60,20 +58,13 @@ def make_elastic_handler(settings: Settings, config: SyncConfig) -> ElasticHandl
 
 def _check_elastic_gossip_settings(settings: Settings) -> None:
     if settings.has_auto_topology or settings.strategy.switch_step is not None:
-        raise make_unsupported_error(
-            f"topology={settings.topology!r}", "expected 'allreduce' or a gossip topology by name"
-        )
+        raise make_elastic_refusal("a changing topology", f"topology={settings.topology!r}")
     if settings.look_ahead:
-        raise make_unsupported_error(
-            f"gossip with look_ahead={settings.look_ahead}", "only All-Reduce looks ahead"
-        )
+        raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={settings.look_ahead} was given with gossip")
     for name, allowed in (("averaging", ("plain", "bf16")), ("order", ("awc",)), ("delay", (None, 1))):
         if getattr(settings, name) not in allowed:
-            raise make_unsupported_error(
-                f"gossip with {name}={getattr(settings, name)!r} ({dict(settings.sources)[name]})",
-                "gossip survives with averaging 'plain' or 'bf16', order 'awc' and no further delay; "
-                "topology='allreduce' with all its formats",
-            )
+            given = f"gossip with {name}={getattr(settings, name)!r} ({dict(settings.sources)[name]})"
+            raise make_elastic_refusal("other kinds of gossip", given)
 
 
 def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> None:
@@ -81,12 +72,10 @@ def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> Non
         try:
             built = topology.build(name, hosts)
         except TopologyError as error:
-            reason = f"it cannot be formed by {hosts} live hosts; 'ring' and 'base_graph' serve any number"
-            raise make_unsupported_error(f"topology={name!r}", reason) from error
+            given = f"topology={name!r}, which cannot be formed by {hosts} live hosts,"
+            raise make_elastic_refusal("a topology of fixed size", given) from error
         if built.push or built.least:
-            raise make_unsupported_error(
-                f"topology={name!r}", "push-sum and consensus control need all hosts"
-            )
+            raise make_elastic_refusal("push-sum or above(...)", f"topology={name!r}")
 
 
 class ElasticDataCheck(DataCheck):

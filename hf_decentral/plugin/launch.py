@@ -10,6 +10,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedType
 
+from hf_decentral.combinations import NOT_STOCK, make_refusal
 from hf_decentral.errors import LaunchError
 from hf_decentral.log import warn_once
 
@@ -97,21 +98,12 @@ def get_replica_mesh(accelerator: Accelerator) -> DeviceMesh | None:
 def check_device_type_supported(accelerator: Accelerator) -> None:
     """Raise LaunchError if several workers use devices other than CPU or CUDA, where they would hang."""
     if accelerator.num_processes > 1 and accelerator.device.type not in ("cpu", "cuda"):
-        raise LaunchError(
-            f"the workers train on {accelerator.device.type!r} devices",
-            "gossip and quantized All-Reduce run on CPUs and on CUDA or ROCm GPUs",
-            "use the topology allreduce with plain averaging, which is left to torch",
-        )
+        raise make_refusal(NOT_STOCK, "other devices", f"the workers train on {accelerator.device.type!r}")
 
 
 def check_sharding_supported(accelerator: Accelerator) -> None:
     """Check that every worker holds a whole model, on one device or sharded by FSDP2."""
     kind = get_sharding_backend_name(accelerator)
     if kind and get_replica_mesh(accelerator) is None:
-        raise LaunchError(
-            f"{kind} shares one model among all {accelerator.num_processes} processes",
-            "several workers, each with the whole model: on one device, or on several by FSDP2",
-            "set fsdp_version to 2, and of the parallelism_config dp_replicate_size to the number of workers "
-            "and dp_shard_size to the devices of each; or start without sharding (distributed_type "
-            "MULTI_GPU), or leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead",
-        )
+        given = f"{kind} shares one model among all {accelerator.num_processes} processes"
+        raise make_refusal(NOT_STOCK, "sharding across all processes", given)

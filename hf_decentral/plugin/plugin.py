@@ -27,7 +27,8 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.formats import PLAIN, QUANTIZED, is_quantized
+from hf_decentral.codecs.formats import PLAIN, is_quantized
+from hf_decentral.combinations import FSDP2, make_refusal
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, SyncStrategy
@@ -163,7 +164,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
-            elastic.reject_sharding_and_custom_topology(accelerator, self._topology_object)
+            if sharding := launch.get_sharding_backend_name(accelerator):
+                raise elastic.make_elastic_refusal("sharding", sharding)
+            if self._topology_object:
+                raise elastic.make_elastic_refusal("a Topology object")
             return elastic.make_elastic_handler(run, config), elastic.ElasticRunReport
         if not strategy.uses_gossip:
             return AllReduceHandler(config), RunReport
@@ -204,17 +208,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if self.axis is None:
             return
         if self.settings.has_auto_topology or self._strategy.switch_step is not None:
-            raise SettingsError(
-                f"topology={self.settings.topology!r} was given for sharded workers",
-                "expected a fixed topology, without auto or a switch to allreduce",
-                "name one, such as 'aer'; `hf-decentral plan` compares them",
-            )
+            raise make_refusal(FSDP2, "a changing topology", f"FSDP2 was given topology={self.topology!r}")
         if self._handler.reduces_gradients and self.averaging != PLAIN and not is_quantized(self.averaging):
-            raise SettingsError(
-                f"averaging={self.averaging!r} was given for All-Reduce between sharded workers",
-                f"expected {', '.join(map(repr, QUANTIZED))}, or 'plain'",
-                "choose one of them; FSDP itself sends gradients in bf16 with mixed_precision='bf16'",
-            )
+            raise make_refusal(FSDP2, "All-Reduce in bf16", f"FSDP2 was given averaging={self.averaging!r}")
 
     def _get_gossip_options(self) -> dict[str, Any]:
         run = self.settings

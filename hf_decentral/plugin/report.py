@@ -28,6 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.codecs.formats import AUTO_FORMAT
+from hf_decentral.combinations import BALANCE, FALLS_BACK
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
@@ -255,7 +256,7 @@ class RunReport:
         """Warn if several workers train a loop on which the ``balance`` setting has no effect."""
         is_alone = self._settings.has_one_worker(len(self._units))
         if self._settings.balance != EQUAL and not self._tally.is_balanced and not is_alone:
-            self.warn_of_balancing_fallback("this loop does not call plugin.balance(loader)")
+            self.warn_of_balancing_fallback(FALLS_BACK[BALANCE]["an unmodified loop"])
 
     def _add_batch_shares_to_summary(self, run: RunSummary) -> RunSummary:
         """Add each host's share of the rows to a summary, or the reason why the shares are equal."""

@@ -29,8 +29,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.codecs.formats import is_quantized
+from hf_decentral.combinations import GOSSIP, NOT_STOCK, make_refusal
 from hf_decentral.engine.registry import find_gossip_handle
-from hf_decentral.errors import LaunchError, ParameterError, SettingsError
+from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin.launch import get_sharding_backend_name
@@ -281,12 +282,7 @@ class AcceleratorPatches:
         self._original["end_training"]()
 
     def _join_uneven_inputs(self, *args: Any, **kwargs: Any) -> NoReturn:
-        raise LaunchError(
-            "join_uneven_inputs() was called in a decentralized run",
-            "all workers take the same number of optimizer steps",
-            "keep even_batches=True of the loaders (the default), or drop_last=True, or train a fixed "
-            "number of steps",
-        )
+        raise make_refusal(GOSSIP, "join_uneven_inputs()")
 
 
 def _remove_autocast_wrapper(model: nn.Module) -> None:
@@ -331,12 +327,8 @@ def build_ddp_kwargs(
     if size is not None and "bucket_cap_mb" not in ddp_kwargs.to_kwargs():
         ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
     if ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
-        raise SettingsError(
-            f"averaging={averaging!r} was given to an Accelerator "
-            f"with comm_hook={ddp_kwargs.comm_hook.value}",
-            "a model averages its gradients in one way",
-            "leave comm_hook out of DistributedDataParallelKwargs, or averaging out of the plugin",
-        )
+        given = f"averaging={averaging!r} was given with comm_hook={ddp_kwargs.comm_hook.value}"
+        raise make_refusal(NOT_STOCK, "comm_hook", given)
 
     class Hooked(DistributedDataParallelKwargs):  # type: ignore[misc]
         def register_comm_hook(self, model: DistributedDataParallel) -> None:

@@ -20,8 +20,8 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
+from hf_decentral.combinations import GOSSIP, make_refusal
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
-from hf_decentral.errors import SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.log import warn_once
@@ -124,13 +124,8 @@ class DDPPatches:
         if run.lighthouse:
             raise make_loop_not_fault_tolerant_error()
         if run.strategy.uses_gossip:
-            raise SettingsError(
-                f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a script that "
-                "wraps its model in DistributedDataParallel",
-                "such a script can average gradients, but it cannot gossip",
-                "use the topology allreduce with the averaging int4, or replace the wrapper by "
-                "hf_decentral.decentralize(optimizer)",
-            )
+            given = f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a DDP script"
+            raise make_refusal(GOSSIP, "a DDP script", given)
         config = build_sync_config(run, workers)
         check_workers_agree(config, run.topology, gather_from_all_ranks)
         _warn_if_no_shared_filesystem()

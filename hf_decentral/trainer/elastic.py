@@ -16,6 +16,7 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
+from hf_decentral.combinations import ELASTIC, REFUSED
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
@@ -24,7 +25,7 @@ from hf_decentral.elastic.notices import announce
 from hf_decentral.errors import CheckpointError, LeftBehind
 from hf_decentral.launched import read_launch_info
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
-from hf_decentral.plugin.elastic import make_unsupported_error
+from hf_decentral.plugin.elastic import make_elastic_refusal
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
 from hf_decentral.trainer.checkpoints import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
@@ -37,11 +38,6 @@ _WRAPPED = (
     *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
     *("get_train_dataloader", "training_step"),
 )
-_UNSUPPORTED = {
-    "load_best_model_at_end": "the best checkpoint may be on a host that was lost",
-    "auto_find_batch_size": "all hosts take the same steps",
-    "ignore_data_skip": "a host that joins continues at the others' position in the epoch",
-}
 _SAME_ARGUMENTS = (
     *("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "max_grad_norm"),
     *("per_device_train_batch_size", "gradient_accumulation_steps", "label_smoothing_factor"),
@@ -77,9 +73,9 @@ class ElasticTrainerPatches:
 
     def __init__(self, trainer: PluginTrainer, handler: ElasticHandler) -> None:
         self._trainer, self._handler = trainer, handler
-        for name, reason in _UNSUPPORTED.items():
-            if getattr(trainer.args, name):
-                raise make_unsupported_error(f"--{name}", reason)
+        for flag in REFUSED[ELASTIC]:
+            if flag.startswith("--") and getattr(trainer.args, flag.removeprefix("--")):
+                raise make_elastic_refusal(flag)
         self._output = cast(str, trainer.args.output_dir)
         self._checkpoints = CheckpointDir(self._output, TRAINER_PREFIX)
         self._slot_checkpoints = self._checkpoints.get_host_directory(handler.elastic.slot)
@@ -101,7 +97,7 @@ class ElasticTrainerPatches:
         """Run ``train`` with this host's own output folder, and leave the group of hosts afterwards."""
         trainer, handler = self._trainer, self._handler
         if trial is not None:
-            raise make_unsupported_error("a hyperparameter search", "all hosts train one model")
+            raise make_elastic_refusal("a hyperparameter search")
         self._slot_checkpoints.restore_backups(trainer.args.process_index, handler.gather)
         self._saved = self._find_last_saved_step()
         check_dataset_is_indexable(trainer.train_dataset)
@@ -160,9 +156,7 @@ class ElasticTrainerPatches:
         finally:
             trainer.train_dataset = whole
         if trainer.num_examples(loader) > len(own):
-            raise make_unsupported_error(
-                "a training loader with other data", "each host reads its share of train_dataset"
-            )
+            raise make_elastic_refusal("a training loader with other data")
         return loader
 
     def _init_training_state(self, init: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:

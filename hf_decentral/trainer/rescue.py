@@ -20,6 +20,7 @@ from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 from hf_decentral.checkpoint.folder import RESCUED, CheckpointWriter
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
+from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.errors import PeerLost
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
@@ -242,10 +243,10 @@ def _find_obstacle(trainer: Any) -> str:
     if trainer.plugin.processes == 1:
         return "the run had only one worker"
     if trainer.plugin.handler.replicas_differ:
-        return "under gossip a checkpoint needs every worker"
+        return FALLS_BACK[SAVE_ON_LOSS]["gossip without --elastic"]
     by_transformers = getattr(trainer, "is_distributed_loading_by_transformers", False)
     if by_transformers or get_sharding_backend_name(trainer.accelerator):
-        return "a sharded model's checkpoint needs every worker"
+        return FALLS_BACK[SAVE_ON_LOSS]["other sharding than FSDP2 in a machine"]
     return ""
 
 

@@ -18,8 +18,8 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.workers import warn_if_replicas_differ
+from hf_decentral.combinations import GOSSIP, make_refusal
 from hf_decentral.config.values import EQUAL
-from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
@@ -131,22 +131,14 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         arguments.set_optim_from_algorithm(self.args)  # stock arguments have not done so
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
-            raise LaunchError(
-                f"this process owns {self.args.n_gpu} GPUs, which the Trainer wraps in torch.nn.DataParallel",
-                "one process for each GPU: every worker has a replica of its own",
-                "start with `accelerate launch` or `torchrun --nproc-per-node`, or make one GPU visible "
-                "(CUDA_VISIBLE_DEVICES=0)",
-            )
+            raise make_refusal(GOSSIP, "DataParallel", f"DataParallel would use {self.args.n_gpu} GPUs")
         self.plugin.report.data.follows_loaders = False
         self._consensus = WeightAverager(self.plugin)
         arguments.warn_of_all_reduce_or_fsdp_fallback(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:
             if self.args.auto_find_batch_size:
-                raise SettingsError(
-                    "auto_find_batch_size=True was given to several workers with a topology",
-                    "all workers take the same steps; it restarts only the one that ran out of memory",
-                    "choose per_device_train_batch_size by hand, or topology='allreduce'",
-                )
+                given = "auto_find_batch_size=True was given to several workers that gossip"
+                raise make_refusal(GOSSIP, "--auto_find_batch_size", given)
             # A worker's loss is the mean over its own tokens: no gather in a step, no factor for DDP's mean.
             self.args.average_tokens_across_devices = False
 

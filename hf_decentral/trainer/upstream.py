@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import transformers
 from transformers import Trainer
 
-from hf_decentral.errors import LaunchError
+from hf_decentral.combinations import NOT_STOCK, make_refusal
 from hf_decentral.log import warn_once
 
 # The base of our mixin. Type checkers see a Trainer; at run time the concrete class chooses which one.
@@ -31,9 +31,4 @@ def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:
 def check_accelerate_prepares_model(trainer: Trainer) -> None:
     """Raise a LaunchError if transformers distributes the model itself, which bypasses our hooks."""
     if getattr(trainer, "is_distributed_loading_by_transformers", False):
-        raise LaunchError(
-            "the model was loaded with distributed_config=, so transformers averages its gradients",
-            "gossip and quantized All-Reduce need a model that Accelerate prepares",
-            "load it without that argument, and shard it by FSDP2 in the launch file; or use the "
-            "topology allreduce with plain averaging",
-        )
+        raise make_refusal(NOT_STOCK, "distributed_config")

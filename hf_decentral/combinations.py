@@ -1,0 +1,110 @@
+"""Which features do not work together, and why. The errors, the warnings and the manual's matrix read it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from hf_decentral.errors import DataError, DecentralizedError, LaunchError, SettingsError
+from hf_decentral.files import get_docs_page_path
+
+
+class Conflict(NamedTuple):
+    """Why two features do not work together; for a refusal, also what to do and the error's class."""
+
+    reason: str
+    advice: str = "leave one of them out"
+    error: type[DecentralizedError] = SettingsError
+
+
+ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
+BALANCE, SAVE_ON_LOSS = "balance", "save on loss"
+_USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
+
+REFUSED = {
+    ELASTIC: {
+        "sharding": Conflict("one process exchanges a host's whole model"),
+        "a loop that counts its own steps": Conflict(
+            "a host that joins must continue at the step of the others",
+            "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
+            f"{get_docs_page_path('fault_tolerance.md')} shows; Trainer scripts need no change",
+            LaunchError,
+        ),
+        "streamed data": Conflict("joining hosts need indexed rows", "load it without streaming", DataError),
+        "a training loader with other data": Conflict("each host reads its share of train_dataset"),
+        "a hyperparameter search": Conflict("all hosts train one model"),
+        "--load_best_model_at_end": Conflict("the best checkpoint may be on a host that was lost"),
+        "--auto_find_batch_size": Conflict("all hosts take the same steps"),
+        "--ignore_data_skip": Conflict("a host that joins continues at the others' position in the epoch"),
+        "a Topology object": Conflict("the topology is rebuilt by its name when a host leaves"),
+        "a changing topology": Conflict("all hosts keep one topology, given by name: no auto and no switch"),
+        "a topology of fixed size": Conflict("any number of hosts may be left", "use 'ring' or 'base_graph'"),
+        "push-sum or above(...)": Conflict("push-sum and consensus control need all hosts"),
+        "other kinds of gossip": Conflict(
+            "gossip survives with averaging 'plain' or 'bf16', order 'awc' and no further delay",
+            "use those, or topology='allreduce' with any of its formats",
+        ),
+    },
+    GOSSIP: {
+        "a DDP script": Conflict(
+            "DistributedDataParallel averages gradients, so it cannot gossip",
+            "use the topology allreduce, or replace the wrapper by hf_decentral.decentralize(optimizer)",
+        ),
+        "look_ahead": Conflict("only All-Reduce looks ahead", "use topology='allreduce', or look_ahead=0"),
+        "--auto_find_batch_size": Conflict("it restarts only the worker that ran out of memory"),
+        "DataParallel": Conflict(
+            "each GPU needs a process and a replica of its own",
+            "start with `accelerate launch` or `torchrun`, or make one GPU visible (CUDA_VISIBLE_DEVICES=0)",
+            LaunchError,
+        ),
+        "join_uneven_inputs()": Conflict(
+            "all workers take the same number of optimizer steps",
+            "keep the loaders' even_batches=True, set drop_last=True, or train a fixed number of steps",
+            LaunchError,
+        ),
+    },
+    FSDP2: {
+        "a changing topology": Conflict("auto and a switch need whole models", "name one, such as 'aer'"),
+        "All-Reduce in bf16": Conflict(
+            "FSDP itself sends gradients in bf16 with mixed_precision='bf16'",
+            "choose 'plain', or a quantized format such as 'int8'",
+        ),
+    },
+    NOT_STOCK: {
+        "sharding across all processes": Conflict(
+            "each of several workers needs the whole model: on one device, or on several by FSDP2",
+            "set fsdp_version to 2, dp_replicate_size to the number of workers and dp_shard_size to the "
+            f"devices of each; or start without sharding (distributed_type MULTI_GPU); or {_USE_STOCK}",
+            LaunchError,
+        ),
+        "distributed_config": Conflict(
+            "transformers averages such a model's gradients itself",
+            f"load it without that argument, and shard it by FSDP2 in the launch file; or {_USE_STOCK}",
+            LaunchError,
+        ),
+        "other devices": Conflict("only CPUs and CUDA or ROCm GPUs are supported", _USE_STOCK, LaunchError),
+        "comm_hook": Conflict("a model averages its gradients in one way"),
+    },
+}
+# These runs train, and tell the user the reason. They keep equal shares, or only their last checkpoint.
+FALLS_BACK = {
+    BALANCE: {
+        "sharding": "FSDP and other sharding need the same passes on all processes",
+        "elastic gossip": "with a lighthouse, gossiping hosts do not take their steps together",
+        "topology=auto": "the topology auto measures and plans with equal batches",
+        "--auto_find_batch_size": "auto_find_batch_size needs all workers to run out of memory together",
+        "static_graph": "DDP's static_graph needs the same passes in every step",
+        "CUDA graphs": "CUDA graphs cannot accumulate gradients over several passes",
+        "an unmodified loop": "this loop does not call plugin.balance(loader)",
+    },
+    SAVE_ON_LOSS: {
+        "a loop": "the script has its own training loop",
+        "gossip without --elastic": "under gossip a checkpoint needs every worker",
+        "other sharding than FSDP2 in a machine": "a sharded model's checkpoint needs every worker",
+    },
+}
+
+
+def make_refusal(feature: str, other: str, given: str = "") -> DecentralizedError:
+    """Return the error for a row of ``REFUSED``. ``given`` replaces its first sentence, to name values."""
+    reason, advice, error = REFUSED[feature][other]
+    return error(given or f"{other} was given with {feature}", reason, advice)
