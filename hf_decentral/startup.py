@@ -192,7 +192,7 @@ def mark_worker(options: Mapping[str, str] | None) -> WorkerMarker:
     return marker
 
 
-def set_holds_rank(holds_rank: bool) -> None:
+def mark_as_training_process(holds_rank: bool) -> None:
     """Record whether this process is the one of its worker that trains."""
     if marker := _read_marker():
         os.environ[_MARKER] = json.dumps(marker._replace(holds_rank=holds_rank))
@@ -280,7 +280,7 @@ def build_reexec_arguments(argv: Sequence[str]) -> list[str] | None:
     # The workers of `hf-decentral launch` need the patches for its network, whatever their script does.
     if "HF_DECENTRAL_LAUNCH" not in os.environ and _script_already_uses_decentral(command):
         mark_worker(None)
-        set_holds_rank(True)
+        mark_as_training_process(True)
         return None
     named = [*["-m"] * command.is_module, command.program]
     if inherited is None and not any(settings.values()):

@@ -22,7 +22,7 @@ def subtract_offsets(params: list[Tensor], buffers: list[Tensor], is_step_taken:
         torch._foreach_copy_(buffers, params)
         return
     gate = is_step_taken.to(params[0])
-    for weights, buffer in _edit_in_packs(params, buffers):
+    for weights, buffer in _concatenate_and_write_back(params, buffers):
         buffer.lerp_(weights.addcmul_(buffer, gate, value=-1), gate)
 
 
@@ -37,18 +37,18 @@ def extrapolate(
     if is_step_taken is None:
         torch._foreach_lerp_(buffers, params, 1 + share)
         torch._foreach_sub_(buffers, params)
-        for (buffer,) in _edit_in_packs(buffers):
+        for (buffer,) in _concatenate_and_write_back(buffers):
             buffer.nan_to_num_(0, 0, 0)
         torch._foreach_add_(params, buffers)
         return
     gate = is_step_taken.to(params[0])
     reach = gate * (1 + share)
-    for weights, buffer in _edit_in_packs(params, buffers):
+    for weights, buffer in _concatenate_and_write_back(params, buffers):
         buffer.lerp_(weights, reach).addcmul_(weights, gate, value=-1).nan_to_num_(0, 0, 0)
         weights.addcmul_(buffer, gate)
 
 
-def _edit_in_packs(*lists: list[Tensor]) -> Iterator[list[Tensor]]:
+def _concatenate_and_write_back(*lists: list[Tensor]) -> Iterator[list[Tensor]]:
     """Yield neighbouring tensors of each list joined into one, and copy the caller's changes back.
 
     This serves operations that have no foreach kernel.

@@ -79,7 +79,7 @@ class CostModel:
         self.changes: deque[tuple[TimedLoads, TimedLoads]] = deque(maxlen=_REMEMBERED_CHANGES)
 
     def fit_costs(self, now: TimedLoads) -> dict[int, PassCost]:
-        """Return the costs that give the present times, and fit the recent changes by least squares."""
+        """Return each worker's cost of a pass: its fixed part by least squares, its seconds from ``now``."""
         products, squares = dict.fromkeys(now, 0.0), dict.fromkeys(now, 0.0)
         for before, after in self.changes:
             for worker in now:

@@ -115,7 +115,7 @@ class RebalancePolicy:
         return self._settled.speeds
 
     def _notice_changed_speeds(self, step: int, now: _Measurement) -> bool:
-        """Return whether a worker's speed has changed since the last trial, and forget what that outdates."""
+        """Return whether a worker's speed changed since the last trial; if so, drop the older timings."""
         if self._settled is None:
             return False
         pairs = ((time.compute, now.times[k].compute) for k, time in self._settled.times.items())

@@ -127,7 +127,7 @@ class LauncherSession:
     def poll(self) -> None:
         """Sleep briefly, apply the new messages to the state, and run the callbacks."""
         time.sleep(POLL_SECONDS)
-        self.log.advance_clock()
+        self.log.count_time_awake()
         for message in self.log.receive():
             self.state.update_from_message(message)
             if isinstance(message, ConnectionTestRequest) and self.me in (

@@ -88,7 +88,7 @@ class SharedMessageLog:
         while self._inbox:
             yield self._inbox.popleft()
 
-    def advance_clock(self) -> None:
+    def count_time_awake(self) -> None:
         """Count the time since the last call, but not a sleep of this machine, in which nobody was silent."""
         previous, self._ticked_at = self._ticked_at, time.monotonic()
         self._clock += min(self._ticked_at - previous, _LONGEST_TICK_SECONDS)

@@ -185,7 +185,7 @@ class Tunnel:
                     self._links[index] = link
                     done = self._pool.map(partial(self._request, "forward", index=index), self._ports)
                     if taken := [port for port, ok in zip(self._ports, done, strict=True) if not ok]:
-                        raise _make_taken_error(self._describe_taken(taken[0], index))
+                        raise _make_taken_error(self._describe_port_in_use(taken[0], index))
         except BaseException:
             for link in links.values():
                 link.close()
@@ -280,7 +280,7 @@ class Tunnel:
             ):
                 for earlier in order[:done]:
                     self._request("cancel", port, earlier)
-                return self._describe_taken(port, index)
+                return self._describe_port_in_use(port, index)
         self._ports.append(port)
         return ""
 
@@ -289,7 +289,7 @@ class Tunnel:
         connection = link.control if port.is_control else link.data[port.stripe % len(link.data)]
         return connection.request(verb, "-L" if index == port.owner else "-R", port.number)
 
-    def _describe_taken(self, port: _Port, index: int) -> str:
+    def _describe_port_in_use(self, port: _Port, index: int) -> str:
         where = "the first machine" if index == port.owner else self._links[index].control.target
         return f"port {port.number} is taken on {where}"
 

@@ -34,7 +34,7 @@ from hf_decentral.run.deferred import FirstLibraryImport, call_after_import
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.process_groups import patch_process_groups
-from hf_decentral.startup import WorkerMarker, mark_worker, set_holds_rank
+from hf_decentral.startup import WorkerMarker, mark_as_training_process, mark_worker
 
 if TYPE_CHECKING:
     from hf_decentral.run.patches import ScriptPatches
@@ -93,7 +93,7 @@ def _patch_torch() -> None:
 
     def update(original: Method, group: object) -> None:
         original(group)
-        set_holds_rank(group is not None)
+        mark_as_training_process(group is not None)
 
     patch_process_groups()
     if (dist := sys.modules["torch.distributed"]).is_available():
@@ -101,7 +101,7 @@ def _patch_torch() -> None:
 
 
 def _must_use_settings(marker: WorkerMarker) -> bool:
-    """Return whether this is the worker's first process, and no subprocess has trained in its place."""
+    """Return whether to warn of unused settings: not in a subprocess, nor if one did the training."""
     return not marker.is_subprocess and not os.path.exists(marker.receipt)
 
 

@@ -38,7 +38,7 @@ from hf_decentral.run.loop import UnmodifiedScriptPlugin
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
-from hf_decentral.startup import set_holds_rank
+from hf_decentral.startup import mark_as_training_process
 from hf_decentral.trainer.arguments import DecentralizedArguments
 
 
@@ -108,7 +108,7 @@ class ScriptPatches:
         trains = any(isinstance(item, nn.Module | Optimizer) for item in (*args, *kwargs.values()))
         if trains and accelerator not in self._seen:
             self._seen.add(accelerator)
-            set_holds_rank(True)  # a single worker has no process group
+            mark_as_training_process(True)  # a single worker has no process group
             self._checked, self._trained_in = True, os.getpid()
             self._warn_of_hub_env_set_after_import()
             if hasattr(accelerator, _PLUGIN):

@@ -27,7 +27,7 @@ def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> I
     """
     if metrics := getattr(trainer, "_deferred_metrics", None):  # those of TRL
         gather = partial(metrics.exchange_with, gather)
-    losses, operations = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
+    losses, flops = zip(*gather((loss.item(), trainer.current_flos)), strict=True)
     stock, version, is_counted = dict(vars(transformers.trainer)), loss._version, False
 
     def gather_loss(tensors: object, *args: Any, **kwargs: Any) -> Any:
@@ -35,15 +35,15 @@ def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> I
             return stock["nested_gather"](tensors, *args, **kwargs)
         return loss.new_tensor(losses)
 
-    def gather_operations(scalars: list[float], *args: Any, **kwargs: Any) -> Any:
+    def gather_flops(scalars: list[float], *args: Any, **kwargs: Any) -> Any:
         nonlocal is_counted
         if is_counted or scalars != [trainer.current_flos]:  # a checkpoint asks again
             return stock["distributed_broadcast_scalars"](scalars, *args, **kwargs)
         is_counted = True
-        return torch.tensor(operations)
+        return torch.tensor(flops)
 
     with temporarily_set_attributes(
-        transformers.trainer, nested_gather=gather_loss, distributed_broadcast_scalars=gather_operations
+        transformers.trainer, nested_gather=gather_loss, distributed_broadcast_scalars=gather_flops
     ):
         yield list(losses)
 

@@ -76,7 +76,7 @@ def test_a_workers_children_are_left_alone_unless_they_are_workers(worker, monke
     Path("helper.py").touch()
     startup.mark_worker({})
     assert startup.build_reexec_arguments(["."]) is None
-    startup.set_holds_rank(True)
+    startup.mark_as_training_process(True)
     assert startup.build_reexec_arguments(["helper.py"]) == [*RUN, "helper.py"]  # an exec keeps the pid
     monkeypatch.setattr(os, "getpid", os.getppid)
     assert startup.build_reexec_arguments(["helper.py"]) is None
