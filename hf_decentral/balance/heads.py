@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
+from collections.abc import Iterator
 from enum import Enum, auto
 
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from transformers.loss import loss_utils
 from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
 
 
@@ -34,6 +37,8 @@ HEADS = {
 STOCK = ("transformers.", "hf_decentral.")
 # Their wrappers of a forward method leave its loss as it is.
 _LIBRARIES = ("torch.", "transformers.", "accelerate.", "peft.", "trl.", "hf_decentral.")
+_LOSS_CLASSES = ("CrossEntropyLoss", "BCEWithLogitsLoss", "MSELoss")
+_LOSS_FUNCTIONS = ("cross_entropy", "binary_cross_entropy_with_logits", "mse_loss", "fixed_cross_entropy")
 
 
 def unwrap_to_head(model: nn.Module) -> list[nn.Module]:
@@ -71,7 +76,23 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
     function = LOSS_MAPPING.get(getattr(head, "loss_type", ""), ForCausalLMLoss)
     if divisor is Divisor.NUM_ITEMS and getattr(head, "_loss_function", function) is not ForCausalLMLoss:
         return f"{name} has its own loss_function"
-    return ""
+    changed = next(_find_changed_loss_parts(head), "")
+    return changed and f"the script has changed {changed}, which {name} may use"
+
+
+def _find_changed_loss_parts(head: nn.Module) -> Iterator[str]:
+    """Yield the names of the loss's classes, functions and layers that are not stock."""
+    for module in (sys.modules[type(head).__module__], nn, nn.functional, loss_utils):
+        for name in sorted(vars(module).keys() & {*_LOSS_CLASSES, *_LOSS_FUNCTIONS}):
+            part = vars(module)[name]
+            functions = (part.__init__, part.forward) if hasattr(part, "forward") else (part,)
+            # A partial is no function, and may bind class weights.
+            if not all(inspect.isfunction(f) and is_defined_in(f, _LIBRARIES) for f in functions):
+                yield name
+    if layer := getattr(head, "mlm_loss_fct", None):  # only DistilBERT keeps its loss as a layer
+        is_plain = type(layer) is nn.CrossEntropyLoss and layer.weight is None
+        if not is_plain or (layer.reduction, layer.ignore_index) != ("mean", -100):
+            yield "mlm_loss_fct"
 
 
 def is_method_defined_in(target: object, name: str, modules: tuple[str, ...]) -> bool:

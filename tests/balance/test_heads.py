@@ -1,6 +1,6 @@
 """Every head of the table gives DDP's gradient when split, and nothing else is split unless declared."""
 
-from functools import partial, wraps
+from functools import partial, partialmethod, wraps
 
 import pytest
 import torch
@@ -86,6 +86,12 @@ def compare_heads(rank, folder):
         {"input_ids": row["input_ids"], "start_positions": k % 7, "end_positions": k % 8}  # some are cut off
         for k, row in enumerate(make_rows(""))
     ]
+    with pytest.MonkeyPatch.context() as patch:
+        weighted = partial(torch.nn.CrossEntropyLoss, torch.tensor([1.0, 9.0]))
+        patch.setattr(transformers.models.bert.modeling_bert, "CrossEntropyLoss", weighted)
+        labelled = [{**row, "labels": int(k % 4 == 3)} for k, row in enumerate(make_rows(""))]
+        bert = partial(build, "BertForSequenceClassification")
+        assert_equals_stock(partial(make_trainer, folder, bert, labelled.copy, TWO_STEPS), "weights", "3,1")
     answers = partial(build, "BertForQuestionAnswering")
     assert_equals_stock(partial(make_trainer, folder, answers, rows.copy, TWO_STEPS), "answers", "7,1")
 
@@ -145,6 +151,27 @@ def check_changed_losses(rank, folder):
         assert find(stock, **{name: lambda *_: None}) is LossReduction.INDIVISIBLE, name
     router = build("MixtralForCausalLM", output_router_logits=True)
     assert find(router, "sum") is find(stock, "other") is LossReduction.INDIVISIBLE
+    check_patched_losses(find)
+
+
+def check_patched_losses(find):
+    bert, distilled = build("BertForSequenceClassification"), build("DistilBertForMaskedLM")
+    nn, weight, module = torch.nn, torch.tensor([1.0, 9.0]), transformers.models.bert.modeling_bert
+    kind, init = nn.CrossEntropyLoss, partialmethod(nn.CrossEntropyLoss.__init__, weight)
+    for model, *change in (
+        (bert, module, "CrossEntropyLoss", partial(kind, weight)),
+        (bert, module, "CrossEntropyLoss", type("Weighted", (kind,), {"__init__": init})),
+        (bert, module, "MSELoss", lambda: nn.MSELoss(reduction="sum")),
+        (bert, kind, "__init__", init),
+        (bert, nn.functional, "cross_entropy", partial(nn.functional.cross_entropy, weight=weight)),
+        (runs.model(), transformers.loss.loss_utils, "fixed_cross_entropy", lambda *_: None),
+        (distilled, distilled.mlm_loss_fct, "reduction", "sum"),
+        (distilled, distilled, "mlm_loss_fct", kind(weight)),
+    ):
+        assert find(model) is not LossReduction.INDIVISIBLE
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(*change)
+            assert (find(model), find(model, "sum")) == (LossReduction.INDIVISIBLE, LossReduction.SUM), change
 
 
 def test_a_changed_loss_is_split_only_if_declared(tmp_path):
