@@ -32,7 +32,8 @@ _TOKENIZER = "the tokenizer"
 _BUDGET_BYTES = 1 << 28
 _OBJECT_BYTES, _TABLE_ROW_BYTES = 256, 1024  # the time for a Python object and a shuffled row, as bytes
 _BLOCKS, _MAX_PARTS, _MAX_DEPTH = 64, 64, 5
-_FOLDER = r"^/[^\n*/][^\n]*/([^/\n]+)$"  # machines keep the same files in different folders
+# Machines keep the same files in different folders. A path has a root, or else no space and a file's suffix.
+_PATH = re.compile(r"(file://|~|\.{0,2})/[^\n*/][^\n]*|[^\s/]*/\S*\.[A-Za-z]\w{0,10}")
 
 
 class DataFingerprint(NamedTuple):
@@ -139,9 +140,18 @@ def _find_stored_rows(name: str, value: Any, rows: int, depth: int) -> Iterator[
         stored = value if isinstance(value, dict) else getattr(value, "data", {})  # a BatchEncoding
         children = {key: item for key, item in islice(stored.items(), _MAX_PARTS) if isinstance(key, str)}
     elif isinstance(value, Dataset) or not name:
-        children, rows = getattr(value, "__dict__", {}), length
+        children, rows = _select_attributes(value, length, depth), length
     for key in sorted(children):
         yield from _find_stored_rows(f"{name}.{key}".lstrip("."), children[key], rows, depth - 1)
+
+
+def _select_attributes(dataset: object, rows: int, depth: int) -> dict[str, Any]:
+    """Return a data set's attributes without those that it declares as local, and without its caches."""
+    local = getattr(type(dataset), "machine_local_attributes", ())
+    stored = {key: item for key, item in getattr(dataset, "__dict__", {}).items() if key not in local}
+    sources = {key: item for key, item in stored.items() if "cache" not in key.lower().split("_")}
+    # A cache that is filled from nothing else is the data.
+    return sources if any(_find_stored_rows("", sources, rows, depth)) else stored
 
 
 def _hash_rows(rows: Any, budget: int) -> int:
@@ -171,7 +181,7 @@ class _Checksum:
             self.cost += len(value)
         elif isinstance(value, str | PurePath):
             text = str(value)
-            self.add((re.sub(_FOLDER, r"\1", text) if text[:1] == "/" else text).encode(errors="replace"))
+            self.add((PurePath(text).name if _PATH.fullmatch(text) else text).encode(errors="replace"))
         elif isinstance(value, Number):
             self.add(f"{value},".encode())
         elif isinstance(value, Tensor):

@@ -74,6 +74,29 @@ def test_storage_transforms_and_folders_do_not_count():
     assert here == there != other
 
 
+@pytest.mark.parametrize("folder", ["", "/", "~/my data/", "../", "data-2/a/", "file:///mnt/", "s3://eu/"])
+def test_only_the_last_name_of_a_path_counts(folder):
+    assert compute([f"{folder}1.png"]) == compute(["/data/1.png"]) != compute([f"{folder}2.png"])
+
+
+@pytest.mark.parametrize("text", ["{}/4", "{}/2.5", "see {}/a.py", "/* {} */ x", "// {}/b", "/{}\n/b"])
+def test_text_with_a_slash_is_no_path(text):
+    assert compute([text.format(1)]) != compute([text.format(3)])
+
+
+@pytest.mark.parametrize("name", ["cache", "_image_cache", "buffer"])
+def test_caches_and_declared_attributes_do_not_count(name):
+    class Lazy(Own):
+        machine_local_attributes = ("buffer",)
+
+    def make(source, leftover):
+        setattr(data := Lazy(source), name, np.full(50, leftover))
+        return compute(Subset(data, range(50)))
+
+    assert make(ROWS, 0) == make(ROWS, 1) != make(ROWS[::-1], 1)
+    assert (make(None, 0) == make(None, 1)) == (name == "buffer")
+
+
 def test_a_stream_is_not_read():
     class Stream(IterableDataset):
         def __iter__(self):
