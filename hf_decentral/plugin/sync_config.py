@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
 
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.plugin.membership import Membership
 from hf_decentral.transport.processes import get_hostname_and_node_rank
 from hf_decentral.workers.handshake import check_same_on_all_workers
 
@@ -21,7 +25,21 @@ def build_sync_config(
     """Return a handler's settings. By default each process is a worker."""
     workers, hosts = workers or processes, resolve_hosts_setting_for_training(run.hosts, processes)
     hosts = hosts and hosts[:: processes // workers]
-    return SyncConfig(workers, run.averaging, hosts, run.comm_timeout, run.bucket_mb, mesh, run.look_ahead)
+    timeout = _resolve_comm_timeout(run)
+    return SyncConfig(workers, run.averaging, hosts, timeout, run.bucket_mb, mesh, run.look_ahead)
+
+
+def _resolve_comm_timeout(run: Settings) -> float:
+    """Return ``comm_timeout``, by default at least as long as DDP would wait in the script's own group."""
+    drops_silent_hosts = Membership.from_settings(run).can_change
+    if run.is_explicitly_set("comm_timeout") or drops_silent_hosts or not dist.is_initialized():
+        return run.comm_timeout
+    group = dist.distributed_c10d._get_default_group()
+    timeouts = [run.comm_timeout]
+    for device in group._device_types:
+        with suppress(AttributeError, RuntimeError):  # a backend without options, such as MPI
+            timeouts.append(group._get_backend(device).options._timeout.total_seconds())
+    return max(timeouts)
 
 
 def check_workers_agree(

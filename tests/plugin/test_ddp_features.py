@@ -1,7 +1,10 @@
 """Features of DistributedDataParallel that a communication hook or gossip could drop without a word."""
 
 import logging
+import time
 from contextlib import nullcontext
+from dataclasses import replace
+from datetime import timedelta
 from logging.handlers import BufferingHandler
 
 import pytest
@@ -11,6 +14,7 @@ from torch import nn
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import ParameterError
+from hf_decentral.plugin.sync_config import build_sync_config
 from tests.processes import run
 from tests.trainer.runs import settings, weights
 
@@ -58,6 +62,24 @@ def train(rank, how, net, steps=6, join=None, zero=False, **ddp):
     }
 
 
+def validate_alone(rank, how):
+    accelerator, plugin, net = Accelerator(cpu=True), DecentralizedPlugin(**how), Net()
+    plugin.settings = replace(plugin.settings, comm_timeout=0.3)  # stands for the default of ten minutes
+    plugin.attach(accelerator)
+    model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), 0.02))
+    time.sleep(0 if rank else 1)
+    accelerator.backward(model(ROWS[0, rank]))
+    optimizer.step()
+    accelerator.wait_for_everyone()
+    return weights(net), train(rank, how, Net(), steps=1)["weights"]
+
+
+def list_timeouts(seconds):
+    torch.distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=seconds))
+    given = {}, {"comm_timeout": 5}, {"lighthouse": "127.0.0.1:1", "slot": 0, "slots": 2}
+    return [build_sync_config(DecentralizedPlugin("allreduce", **k).settings, 2).comm_timeout for k in given]
+
+
 def situations(rank):
     settings("")
     logging.getLogger("hf_decentral.workers.ddp").addHandler(log := BufferingHandler(100))
@@ -75,6 +97,8 @@ def situations(rank):
             result = train(rank, how, Net(), 2 + 4 * rank, join, find_unused_parameters=True)
             results["join", name, initial] = {**result, "warnings": [line.msg for line in log.buffer]}
             log.flush()
+    results["alone"] = [validate_alone(rank, how) for how in (INT4, GOSSIP)]
+    results["timeouts"] = [list_timeouts(7200), list_timeouts(60)]
     return results
 
 
@@ -96,6 +120,12 @@ def test_what_ddp_is_told_to_ignore_stays_with_each_worker(workers, name, tolera
         ours, stock = results["ignored", name], results["ignored", "stock"]
         torch.testing.assert_close(ours["weights"], stock["weights"], atol=tolerance, rtol=0)
         assert ours["seen"] == stock["seen"] and ours["drifted"] == []
+
+
+def test_workers_wait_as_long_as_the_scripts_process_group_unless_told_otherwise(workers):
+    for results in workers:
+        assert all(torch.equal(*pair) for pair in results["alone"])
+        assert results["timeouts"] == [[7200, 5, 60], [600, 5, 60]]
 
 
 # ORNL/HydraGNN#538
