@@ -80,6 +80,8 @@ class TrainerLoss:
         return self._trainer.compute_loss_func is not None or any(map(self._overrides, methods))
 
     def _check_steps_are_stock(self, is_declared: bool) -> None:
+        if self._trainer.args.auto_find_batch_size:  # it restarts only the workers that get the error
+            raise CannotBalanceError("auto_find_batch_size needs all workers to run out of memory together")
         for name in ("_run_epoch", "get_batch_samples", "_prepare_inputs", "training_step"):
             if not self._overrides(name):
                 continue

@@ -265,7 +265,34 @@ def fixed_passes_keep_equal_shares(rank, folder):
         assert len(said) == (not rank) and all(reason in line for line in said), reason
 
 
+class RunsOutOfMemory:
+    """In the third step, four rows do not fit the forward pass, and three not the end of backward."""
+
+    def compute_loss(self, model, inputs, **kwargs):
+        def check_memory(limit, *_):
+            if self.state.global_step == 2 and self.rows > limit:
+                raise torch.OutOfMemoryError("CUDA out of memory.")
+
+        if not hasattr(self, "rows"):
+            next(model.parameters()).register_hook(partial(check_memory, 2))
+        loss, self.rows = super().compute_loss(model, inputs, **kwargs), len(inputs["labels"])
+        check_memory(3)
+        return loss
+
+
+def all_workers_retry_with_a_smaller_batch(rank, folder):
+    take_warnings, search = record_fallback_warnings(), {"auto_find_batch_size": True, "max_steps": 4}
+    make = partial(make_trainer, folder, runs.shallow_model, runs.Rows, mixin=RunsOutOfMemory)
+    expected = train(make(search))[0]
+    for more, tolerance in (({}, 0), ({"averaging": "int4", "hosts": "1,1"}, 0.02)):
+        ours = make(search | more | {"balance_loss": "sum"}, balance="3,1")
+        torch.testing.assert_close(train(ours)[0], expected, rtol=0, atol=tolerance)
+        assert ours._train_batch_size == 2
+        assert rank or "auto_find_batch_size" in take_warnings()[0]
+
+
 def run_scenarios(rank, folder):
+    all_workers_retry_with_a_smaller_batch(rank, folder)
     losses_and_loaders(rank, folder)
     resume_is_bitwise(rank, folder)
     quantized_runs_survive_branches_and_gathers(rank, folder)
