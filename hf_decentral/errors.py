@@ -38,6 +38,9 @@ class DecentralizedError(Exception):
         advice: what to do next.
     """
 
+    is_consequence = False  # of another worker's error, which the launcher shows instead
+    is_permanent = False  # a restart would raise it again; some classes always count as that
+
     def __init__(self, given: str, expected: str, advice: str) -> None:
         super().__init__(_PART_SEPARATOR.join(map(_capitalize_and_punctuate, (given, expected, advice))))
 
@@ -73,6 +76,8 @@ class PeerLost(DecentralizedError, RuntimeError):
         workers: the workers that were lost, as far as known.
         round: the index of the round that this worker was waiting for.
     """
+
+    is_consequence = True
 
     def __init__(self, given: str, expected: str, advice: str, workers: tuple[int, ...], round: int) -> None:
         super().__init__(given, expected, advice)
@@ -155,6 +160,7 @@ def exit_without_traceback() -> Iterator[None]:
         sys.last_value = error  # as for an uncaught error: exit handlers can tell that the run failed
         rank = os.environ.get("RANK", "0")
         reporter = _choose_error_printing_rank(str(error), rank)
+        error.is_consequence |= reporter != rank
         message = str(error) if reporter == rank else f"the same as worker {reporter}"
         sys.exit(f"{type(error).__name__} (worker {rank}): {message}")
     except KeyboardInterrupt:
@@ -222,6 +228,7 @@ def shorten_duplicate_error(printing_worker: int, error: DecentralizedError) -> 
     the full text, so that the log does not repeat it for every worker.
     """
     error.args = (f"{str(error).splitlines()[0]} The error of worker {printing_worker} says what to do.",)
+    error.is_consequence = True
 
 
 def join_worker_messages(messages_by_worker: dict[int, str]) -> str:

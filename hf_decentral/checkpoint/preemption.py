@@ -110,13 +110,15 @@ class StopSignalCoordinator:
             return True
         self._wake.set()
         if not self._decided.wait(_ANSWER_SECONDS + 5) or self._problem:
-            raise PeerLost(
+            error = PeerLost(
                 f"no checkpoint could be saved after a signal: {self._problem}",
                 "all workers agree on a step and save together",
                 "resume from the last checkpoint",
                 self._missing,
                 -1,
             )
+            error.is_consequence = False  # or the launcher would report an orderly stop
+            raise error
         self._step += 1
         return self._step == self._stop_step
 

@@ -230,7 +230,9 @@ def find_checkpoint_overwrite_error(plan: NextGroupPlan) -> CheckpointError | No
     ahead = max(plan.members, key=lambda host: host.saved)
     if plan.committed or ahead.saved <= plan.step:
         return None
-    return _make_checkpoint_overwrite_error(ahead, f"the run would start at step {plan.step}")
+    error = _make_checkpoint_overwrite_error(ahead, f"the run would start at step {plan.step}")
+    error.is_permanent = True
+    return error
 
 
 def _make_checkpoint_overwrite_error(host: HostStatus, run_step_text: str) -> CheckpointError:

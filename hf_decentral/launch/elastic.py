@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -24,17 +23,12 @@ from hf_decentral.launch.supervisor import (
     FAILED,
     STOP_SIGNALS,
     describe_failure,
-    find_root_failure,
     get_signal_from_exit_status,
     poll_until,
 )
 from hf_decentral.launch.workers import LocalWorkerProcesses
 
 _SIBLING_SECONDS = 2.0  # the worker that has failed first may exit last
-# A restart would raise these errors again.
-_PERMANENT = re.compile(
-    r"^(Settings|Topology|Data|Parameter)Error \(worker|The run would start at step", re.MULTILINE
-)
 
 
 class FirstMachineLost(Exception):
@@ -134,13 +128,9 @@ class ElasticSupervisor:
         if number := self._get_stop_signal() or max(map(get_signal_from_exit_status, workers.poll())):
             return self._stop_workers(workers, number)
         poll_until(session, workers.have_ended, _SIBLING_SECONDS)
-        failures = [
-            WorkerFailureNotice(session.me, end.describe(), end.get_output_excerpt())
-            for end in workers.poll()
-            if end.status
-        ]
-        failure = find_root_failure(failures) or failures[0]
-        self._is_permanent = bool(_PERMANENT.search(failure.output))
+        cause = min((end for end in workers.poll() if end.status), key=lambda end: end.is_consequence)
+        failure = WorkerFailureNotice(session.me, cause.describe(), cause.get_output_excerpt())
+        self._is_permanent = cause.is_permanent
         session.log.post(failure)
         if not self._options.attached:
             print_message(describe_failure(session, failure))

@@ -180,6 +180,7 @@ class WorkerFailureNotice:
     sender: str
     ending: str
     output: str
+    is_consequence: bool = False  # of another worker's failure
 
 
 @dataclass(frozen=True)

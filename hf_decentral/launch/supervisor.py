@@ -32,19 +32,13 @@ _STOPPING_SILENCE_SECONDS = 15.0  # a run that is ending does not wait for comm_
 _EARLY_SECONDS = 30.0  # a worker that has exited this long before the others may be keeping them waiting
 # The start of a traceback, or of the end of one, up to the exception's own lines.
 _FRAMES = re.compile(r"\A(.*Traceback \(most recent call last\):\n)?( .*\n)*  File .*\n( .*\n)*")
-# What a worker prints when another one has failed: gloo, NCCL, the store, and this package.
-_CONSEQUENCE = re.compile(
-    r"gloo/transport.*(Connection|Read error|Broken pipe)|Connection closed by peer|ncclRemoteError|"
-    r"remote process exited|DistNetworkError|PeerLost(?!.*No checkpoint)|"
-    r"the same as worker|The error of worker"
-)
 
 
 def find_root_failure(failures: list[WorkerFailureNotice]) -> WorkerFailureNotice | None:
     """Return the first worker failure that is not just a connection error caused by another failure,
     or None.
     """
-    return next((failure for failure in failures if not _CONSEQUENCE.search(failure.output)), None)
+    return next((failure for failure in failures if not failure.is_consequence), None)
 
 
 def describe_failure(session: LauncherSession, failure: WorkerFailureNotice) -> str:
@@ -154,13 +148,11 @@ class WorkerSupervisor:
     def _announce_worker_exits(self, workers: LocalWorkerProcesses) -> None:
         ended, exits = workers.have_ended(), workers.poll()
         for end in exits[self._seen :]:
-            failure = WorkerFailureNotice(self._session.me, end.describe(), end.get_output_excerpt())
-            by_signal = (
-                get_signal_from_exit_status(end)
-                or -end.status in STOP_SIGNALS
-                or not find_root_failure([failure])
-            )
+            by_signal = get_signal_from_exit_status(end) or -end.status in STOP_SIGNALS or end.is_consequence
             if end.status and not (self._stop and by_signal):
+                failure = WorkerFailureNotice(
+                    self._session.me, end.describe(), end.get_output_excerpt(), end.is_consequence
+                )
                 self._own.append(failure)
                 self._session.log.post(failure)
             elif not end.status:

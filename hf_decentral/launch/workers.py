@@ -24,6 +24,7 @@ import psutil
 
 from hf_decentral.launch import guard
 from hf_decentral.launched import FOLDER_VARIABLE
+from hf_decentral.run.failure import CONSEQUENCE_FILE, PERMANENT_FILE
 
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
@@ -45,6 +46,8 @@ class ProcessExitInfo:
     process: str
     status: int
     output: str
+    is_consequence: bool = False
+    is_permanent: bool = False
 
     def describe(self) -> str:
         """Return a sentence that says how the process ended."""
@@ -104,7 +107,9 @@ class LocalWorkerProcesses:
             status, name = self._guards[index].poll(), self._names[index]
             try:
                 report = json.loads(Path(self.folder, f"{index}.json").read_text())
-                self._exits[index] = ProcessExitInfo(name, report["status"], report["output"])
+                marks = (Path(self.folder, file.format(index)) for file in (CONSEQUENCE_FILE, PERMANENT_FILE))
+                kind = map(Path.exists, marks)
+                self._exits[index] = ProcessExitInfo(name, report["status"], report["output"], *kind)
             except FileNotFoundError:
                 if status is not None:
                     self._exits[index] = ProcessExitInfo(f"the parent of {name}", status, "")

@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.run.deferred import FirstLibraryImport, call_after_import
+from hf_decentral.run.failure import record_failure
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.process_groups import patch_process_groups
@@ -215,11 +216,15 @@ def main(words: Sequence[str] | None = None) -> None:
     own = 1 + (words[:1] == ["-m"])  # the script may have flags that are also written here
     chosen = parser.parse_args(words[:own])
     log_to_stderr()
-    with exit_without_traceback():
-        if chosen.m:
-            run_module(chosen.SCRIPT, words[own:], options)
-        else:
-            run_script(Path(chosen.SCRIPT), words[own:], options)
+    try:
+        with exit_without_traceback():
+            if chosen.m:
+                run_module(chosen.SCRIPT, words[own:], options)
+            else:
+                run_script(Path(chosen.SCRIPT), words[own:], options)
+    except BaseException as error:
+        record_failure(error)
+        raise
 
 
 if __name__ == "__main__":

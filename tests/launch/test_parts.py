@@ -32,7 +32,9 @@ from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.supervisor import find_root_failure
-from hf_decentral.launch.workers import ProcessExitInfo
+from hf_decentral.launch.workers import LocalWorkerProcesses, ProcessExitInfo
+from tests import warm
+from tests.launch.rig import wait_until
 
 PROGRAM = ScriptDescription("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
 FIRST = MachineInfo("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
@@ -249,11 +251,45 @@ def test_the_cause_is_preferred_to_its_consequences():
     )
     cause = WorkerFailureNotice("b", "", ProcessExitInfo("worker 1", 1, output).get_output_excerpt())
     assert cause.output == "Traceback (most recent call last):\n  x\nKeyError: 1"
-    consequence = WorkerFailureNotice(
-        "a", "", "RuntimeError: [gloo/transport/tcp/pair.cc:547] Connection closed by peer"
-    )
+    consequence = WorkerFailureNotice("a", "", "", is_consequence=True)
     assert find_root_failure([consequence, cause]) is cause and find_root_failure([consequence]) is None
     assert "memory" in ProcessExitInfo("worker 0", -9, "").describe()
+
+
+FAILING = """
+import os, sys
+from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, find_checkpoint_overwrite_error
+from hf_decentral.errors import *
+host = HostStatus("", 0, 1, saved=5)
+shorten_duplicate_error(0, duplicate := DataError("a", "b", "c"))
+raise eval(os.environ["ERROR"])
+"""
+# Whether each is a consequence, and whether it is permanent.
+ERRORS = {
+    "PeerLost('no checkpoint', 'b', 'c', (), 0)": (True, False),
+    "RuntimeError('[gloo/transport/tcp/pair.cc:547] Read error')": (True, False),
+    "OSError('the Hub: Connection closed by peer')": (False, False),
+    "SystemExit('SettingsError (worker 0): PeerLost')": (False, False),
+    "SettingsError('a' + 40 * '\\nline', 'b', 'c')": (False, True),
+    "find_checkpoint_overwrite_error(NextGroupPlan([host], host, [], []))": (False, True),
+    "CheckpointError('the run would start at step', 'b', 'c')": (False, False),
+    "duplicate": (True, True),
+}
+
+
+@pytest.mark.processes
+def test_a_workers_error_is_judged_by_its_class_whatever_it_prints(tmp_path, monkeypatch):
+    monkeypatch.setattr("sys.executable", warm.PYTHON)
+    subprocess.run([warm.PYTHON, "-c", ""], check=True)  # or its server would be killed with the workers
+    (script := tmp_path / "failing.py").write_text(FAILING)
+    ranks = [{"RANK": str(k), "LOCAL_RANK": str(k), "ERROR": error} for k, error in enumerate(ERRORS)]
+    workers = LocalWorkerProcesses(ranks, ["hf_decentral.run", str(script)], {})
+    try:
+        wait_until(workers.have_ended)
+        exits = sorted(workers.poll(), key=lambda end: end.process)
+    finally:
+        workers.kill()
+    assert [(end.is_consequence, end.is_permanent) for end in exits] == [*ERRORS.values()], exits
 
 
 def test_an_error_is_shown_without_the_frames_that_run_the_script():
