@@ -54,6 +54,14 @@ def make_default_variables(me: MachineInfo) -> dict[str, str]:
     return {name: value for name, value in defaults.items() if not os.environ.get(name)}
 
 
+def make_watchdog_variables(seconds: float) -> dict[str, str]:
+    """Return the variables, unless set, that keep a worker alive so long after an NCCL error, to save."""
+    limit = math.ceil(min(max(seconds, 480), 1e6))  # torch's default; it counts milliseconds in 32 bits
+    # The watchdog aborts after four times the first. Its monitor aborts if it sleeps longer than the second.
+    defaults = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": limit * 250, "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": limit}
+    return {name: os.environ.get(name) or str(value) for name, value in defaults.items()}
+
+
 def make_network_variables(me: MachineInfo, machines: Sequence[MachineInfo]) -> dict[str, str]:
     """Return the variables that keep gloo and NCCL on the network that was checked."""
     if me.tunnelled:

@@ -81,6 +81,8 @@ class MachineLauncher:
         variables = settings.make_settings_environment(chosen) | info.to_environment()
         variables |= environment.make_network_variables(me, [me] if offer.elastic else [*machines.values()])
         variables |= environment.make_default_variables(me)
+        if offer.machines > 1 and offer.joins_by_nccl(me):
+            variables |= environment.make_watchdog_variables(offer.silence_seconds + options.save_timeout)
         if not options.attached:
             where = "" if offer.elastic or not options.join else f" The progress is shown on {first}."
             print_message(f"Starting {format_count(me.processes, 'worker')} here.{where}")

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hf_decentral.launch.environment import make_default_variables
+from hf_decentral.launch.environment import make_default_variables, make_watchdog_variables
 
 
 @pytest.mark.parametrize(("driver", "expected"), [("535.54.03", "1"), ("560.28.03", None)])
@@ -19,3 +19,11 @@ def test_rtx_40_with_an_old_driver(monkeypatch, tmp_path, driver, expected):
     assert variables.get("NCCL_P2P_DISABLE") == variables.get("NCCL_IB_DISABLE") == expected
     monkeypatch.setenv("NCCL_IB_DISABLE", "0")
     assert "NCCL_IB_DISABLE" not in make_default_variables(machine)
+
+
+def test_nccls_watchdog_outlasts_the_wait_for_a_machine_and_the_save(monkeypatch):
+    dump, heartbeat = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
+    assert make_watchdog_variables(600 + 600) == {dump: "300000", heartbeat: "1200"}
+    assert 4 * int(make_watchdog_variables(float("inf"))[dump]) < 2**31
+    monkeypatch.setenv(dump, "5")
+    assert make_watchdog_variables(10) == {dump: "5", heartbeat: "480"}
