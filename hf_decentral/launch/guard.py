@@ -5,6 +5,7 @@ It relays the worker's output, and communicates with the launcher through files 
 - it writes the worker's exit status and last output to ``LOCAL_RANK.json``;
 - it sends the worker the signal whose number appears in ``signal``, once;
 - it kills its process group when the launcher's lock on FOLDER is gone, even if the launcher was killed.
+  Before that, one guard starts the command in ``successor``, if any, and waits for a line from it.
 
 It imports only the standard library, and starts in milliseconds.
 """
@@ -25,7 +26,7 @@ import time
 import tty
 from contextlib import suppress
 
-SIGNAL_FILE = "signal"
+SIGNAL_FILE, SUCCESSOR_FILE = "signal", "successor"
 _TAIL_BYTES = 16_384
 _POLL_SECONDS = 0.1
 
@@ -67,7 +68,10 @@ def _kill_group_when_launcher_exits(folder: str) -> None:
     group.
     """
     with suppress(OSError):
-        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_SH)
+        fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_EX)
+        with open(os.path.join(folder, SUCCESSOR_FILE)) as file:
+            successor = subprocess.Popen(json.load(file), stdout=subprocess.PIPE, start_new_session=True)
+        select.select([successor.stdout], [], [])
     shutil.rmtree(folder, ignore_errors=True)
     os.killpg(0, signal.SIGKILL)
 

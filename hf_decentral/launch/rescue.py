@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -17,19 +18,19 @@ from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE, Rescu
 from hf_decentral.launch.commands import format_shell_command
 from hf_decentral.launch.messages import CheckpointNotice, MachineInfo, RunAnnouncement
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.output import escape_control_characters
-from hf_decentral.launch.workers import LocalWorkerProcesses
+from hf_decentral.launch.output import escape_control_characters, print_message
 
+_POLL_SECONDS, _EXIT_SECONDS = 0.05, 10.0
 _REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
 
 class LocalRescue:
     """The launcher's side of :mod:`hf_decentral.checkpoint.rescue`, for workers that have just started."""
 
-    def __init__(self, workers: LocalWorkerProcesses, machine_id: str) -> None:
-        self._workers, self._machine_id = workers, machine_id
-        self._folder = RescueFolder(workers.folder)
-        self._folder.path.mkdir()
+    def __init__(self, folder: str, kill_workers: Callable[[], None], machine_id: str = "") -> None:
+        self._kill_workers, self._machine_id = kill_workers, machine_id
+        self._folder = RescueFolder(folder)
+        self._folder.path.mkdir(exist_ok=True)
         self._notice: CheckpointNotice | None = None
 
     def request(self) -> None:
@@ -50,7 +51,7 @@ class LocalRescue:
         try:
             was_pending, statuses = self.is_pending(), list(self._folder.read_statuses().values())
         finally:
-            self._workers.kill()
+            self._kill_workers()
         best = max(
             statuses, key=lambda s: (s.call, s.step, s.is_rescued, not s.is_ready), default=WorkerSaveStatus()
         )
@@ -123,3 +124,25 @@ def format_resume_command(path: str, call: int, offer: RunAnnouncement, options:
     variables = {RESUME_VARIABLE: path} | ({CALL_VARIABLE: str(call)} if call > 1 else {})
     variables |= {name: value for name, value in os.environ.items() if name.startswith(_REPEATED_VARIABLES)}
     return format_shell_command(["hf-decentral", *words], variables)
+
+
+def _finish_for_killed_launcher(folder: str, save_timeout: str) -> None:
+    """Have the workers save, and name their checkpoint. A guard runs this as the launcher's successor."""
+
+    def kill_workers() -> None:
+        pids, limit = list(RescueFolder(folder).read_statuses()), time.monotonic() + _EXIT_SECONDS
+        os.write(1, b"\n")  # the guards wait for this
+        while any(map(_is_running, pids)) and time.monotonic() < limit:
+            time.sleep(_POLL_SECONDS)
+
+    rescue, deadline = LocalRescue(folder, kill_workers), time.monotonic() + float(save_timeout)
+    rescue.request()
+    while rescue.is_pending() and time.monotonic() < deadline:
+        time.sleep(_POLL_SECONDS)
+    if (saved := rescue.kill_workers_and_commit()).path and saved.call:
+        variable = format_shell_command([], {RESUME_VARIABLE: saved.path}).strip()
+        print_message(f"The launcher was killed. To resume, put {variable} before its command.")
+
+
+if __name__ == "__main__":
+    _finish_for_killed_launcher(*sys.argv[1:])

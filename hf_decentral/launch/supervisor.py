@@ -92,7 +92,8 @@ class WorkerSupervisor:
     def run(self, start: Callable[[], LocalWorkerProcesses]) -> int:
         """Start the workers, watch them until the run ends, and return the launcher's exit status."""
         workers = start()
-        self._rescue = LocalRescue(workers, self._session.me)
+        self._rescue = LocalRescue(workers.folder, workers.kill, self._session.me)
+        workers.name_successor(str(self._options.save_timeout))
         try:
             status, verdict = self._watch_workers(workers)
         finally:

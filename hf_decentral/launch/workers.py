@@ -125,6 +125,11 @@ class LocalWorkerProcesses:
             self._signalled = True
             guard.write_atomically(os.path.join(self.folder, guard.SIGNAL_FILE), str(int(signum)))
 
+    def name_successor(self, *arguments: str) -> None:
+        """Have rescue.py run with these arguments if this launcher is killed."""
+        command = [sys.executable, "-m", "hf_decentral.launch.rescue", self.folder, *arguments]
+        guard.write_atomically(os.path.join(self.folder, guard.SUCCESSOR_FILE), json.dumps(command))
+
     def kill(self) -> None:
         """Kill the workers and everything below them."""
         family = []

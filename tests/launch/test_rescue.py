@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from hf_decentral.checkpoint.folder import read_manifest
 from tests.launch.rig import Machines, needs_namespaces
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
@@ -95,6 +96,10 @@ def test_plain_ddp_loses_its_link_and_then_its_first_machine_and_ends_as_if_undi
     first.expect("paused")
     first.process.kill()
     assert_saved(other, 8)
+    two.wait_until_empty()
+    assert "put HF_DECENTRAL_RESUME=out/checkpoint-8 before" in first.output
+    at_home, elsewhere = (read_manifest(folder / "out/checkpoint-8") for folder in two.folders)
+    assert at_home["token"] == elsewhere["token"]
     assert "Loading the checkpoint out/checkpoint-3" in first.output and "Sending" not in first.output
 
     shutil.rmtree(alpha / "out")
