@@ -34,6 +34,7 @@ class WorkerSaveStatus:
         is_rescued: whether ``path`` holds the last complete step.
         problem: why that step is not saved.
         staged: the hidden folder that it writes to, beside ``path``.
+        has_ended: whether its last ``train()`` has returned.
     """
 
     path: str = ""
@@ -43,6 +44,7 @@ class WorkerSaveStatus:
     is_rescued: bool = False
     problem: str = "no Trainer was training"
     staged: str = ""
+    has_ended: bool = False
 
 
 class RescueFolder:

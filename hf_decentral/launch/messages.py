@@ -181,6 +181,7 @@ class WorkerFailureNotice:
     ending: str
     output: str
     is_consequence: bool = False  # of another worker's failure
+    is_after_training: bool = False
 
 
 @dataclass(frozen=True)

@@ -44,6 +44,10 @@ class LocalRescue:
             status.is_ready and _is_running(pid) for pid, status in statuses.items()
         )
 
+    def has_training_ended(self) -> bool:
+        """Return whether a worker's last ``train()`` has returned."""
+        return any(status.has_ended for status in self._folder.read_statuses().values())
+
     def kill_workers_and_commit(self) -> CheckpointNotice:
         """End the workers, name the checkpoint that they saved, and return it. Later calls only return it."""
         if self._notice is not None:

@@ -151,8 +151,9 @@ class WorkerSupervisor:
         for end in exits[self._seen :]:
             by_signal = get_signal_from_exit_status(end) or -end.status in STOP_SIGNALS or end.is_consequence
             if end.status and not (self._stop and by_signal):
+                kind = end.is_consequence, self._rescue.has_training_ended()
                 failure = WorkerFailureNotice(
-                    self._session.me, end.describe(), end.get_output_excerpt(), end.is_consequence
+                    self._session.me, end.describe(), end.get_output_excerpt(), *kind
                 )
                 self._own.append(failure)
                 self._session.log.post(failure)
@@ -211,6 +212,10 @@ class WorkerSupervisor:
                 or self._signals.kill_requested
             )
 
+        is_trained = self._rescue.has_training_ended() or any(f.is_after_training for f in state.failures)
+        is_first = session.me == self._offer.sender
+        if is_trained and is_first:
+            self._let_script_finish(workers)
         self._rescue.request()
         poll_until(session, cause_is_known, _CAUSE_SECONDS)
         failures = state.failures or self._own
@@ -221,7 +226,25 @@ class WorkerSupervisor:
             verdict += f"\n{self._describe_first_clean_exit()} while the others still needed it."
         elif not cause and not self._stop and "has ended" not in loss:
             verdict += "\nTo wait longer for a silent machine, give --set comm_timeout=SECONDS."
-        return f"\nThe run has failed. {verdict}\n{self._save_and_end_workers(workers)}"
+        if cause and cause.is_after_training and cause.sender != self._offer.sender:
+            verdict += (
+                "\nOnly the first machine has the files of save_model(); --save_on_each_node changes that."
+            )
+        outcome = self._save_and_end_workers(workers)
+        if is_trained and (self._done if is_first else self._offer.sender in state.done) and not state.stops:
+            outcome = "The script has finished on the first machine."
+        return f"\nThe run has failed. {verdict}\n{outcome}"
+
+    def _let_script_finish(self, workers: LocalWorkerProcesses) -> None:
+        """Wait for what follows the training, such as saving or merging the model, unless it fails here."""
+
+        def is_over() -> bool:
+            self._announce_worker_exits(workers)
+            return bool(workers.have_ended() or find_root_failure(self._own) or self._signals.received)
+
+        if not is_over():
+            print_message("Another machine has failed after train(). This one continues; Ctrl-C ends it.")
+            poll_until(self._session, is_over, math.inf)
 
     def _save_and_end_workers(self, workers: LocalWorkerProcesses) -> str:
         """Wait for the last complete step to be saved, end the workers, and return how to resume."""

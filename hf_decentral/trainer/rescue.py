@@ -72,7 +72,7 @@ class LastStepRescuer:
         """Return the context for the training."""
         trainer = self._trainer
         with ExitStack() as stack:
-            self._report()
+            self._report(has_ended=False)
             if not self._checkpoints.awaited:
                 stack.enter_context(
                     temporarily_set_attributes(self._checkpoints, around_save=self._follow_save)
@@ -96,6 +96,7 @@ class LastStepRescuer:
                     self._rescue(0.0)
                 self._stop_watching("the training has failed on every worker that held it")
                 raise
+        self._report(has_ended=True)
         best = trainer.state.best_model_checkpoint
         if best and self._status.call == self._checkpoints.call and trainer.args.save_total_limit == 1:
             self._report(path=best)  # the Trainer has deleted all others

@@ -51,6 +51,12 @@ for output in sys.argv[1:]:
     trainer.train()
     evaluated = [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
     torch.save((runs.weights(model), evaluated), f"{{output}}.pt")
+if os.path.exists("merge"):
+    trainer.save_model()
+    model.from_pretrained(os.path.abspath("out"))
+    while os.path.exists("merge"):
+        time.sleep(0.05)
+    model.save_pretrained("merged")
 """
 
 
@@ -133,3 +139,15 @@ def test_gossip_saves_nothing_and_names_its_last_checkpoint(two):
     assert first.end() == 1
     assert "could not save" in first.output and "HF_DECENTRAL_RESUME=out/checkpoint-5 " in first.output
     assert os.listdir(two.folders[0] / "out") == ["checkpoint-5"]
+
+
+def test_the_first_machine_finishes_its_script_when_another_lacks_the_final_model(two):
+    two.write("merge", "")
+    first, other = two.launch_all("--averaging plain --balance equal train.py out")
+    first.expect("This one continues")
+    (two.folders[0] / "merge").unlink()
+    for launcher in (first, other):
+        assert launcher.end() == 1
+        verdict = launcher.output.partition("The run has failed. On beta")[2]
+        assert "--save_on_each_node" in verdict and "has finished on the first machine" in verdict
+    assert (two.folders[0] / "merged/model.safetensors").exists()
