@@ -37,7 +37,7 @@ from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "11"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "12"  # raise it when messages between hosts change, the quantized ones included
 
 
 class HostDataCheck(Protocol):
@@ -64,6 +64,7 @@ class ElasticHandler(SyncHandler):
         joined: whether this host takes part in the run now.
         slots: the indices of the hosts that take part in the run, or did when it ended.
         started_run: whether the last ``join`` found no live run, and so started it.
+        save_on_lost_majority: saves the last complete step with this host's processes.
     """
 
     reduces_gradients = True
@@ -75,6 +76,7 @@ class ElasticHandler(SyncHandler):
         self.elastic, self.topology = elastic, topology
         self.joined = self.started_run = False
         self.slots = [elastic.slot]
+        self.save_on_lost_majority: Callable[[], None] | None = None
         self._state: TrainingState | None = None
         self._params: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []
@@ -180,6 +182,7 @@ class ElasticHandler(SyncHandler):
                 self.elastic, texts, state, self.tally, size, self.data.compare_joiners
             )
             self._membership.status.data = fingerprints
+            self._membership.on_lost_majority = self._interrupt_wait_to_save
         self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()
         atexit.register(self.leave)
@@ -205,7 +208,7 @@ class ElasticHandler(SyncHandler):
         on all local processes.
         """
 
-        def attempt() -> tuple[T | None, list[int], object]:
+        def attempt() -> tuple[T | None, list[int], object] | None:
             try:
                 return work(), self._membership.slots, None
             except Preempted as stop:
@@ -217,7 +220,9 @@ class ElasticHandler(SyncHandler):
                 return None, [], 0
 
         try:
-            result, self.slots, status = self._local_group.run_on_first_process(attempt)
+            while not (outcome := self._local_group.run_on_first_process(attempt)):
+                cast(Callable[[], None], self.save_on_lost_majority)()
+            result, self.slots, status = outcome
         except LeftBehind:
             self.joined, self.slots = False, []
             raise
@@ -228,10 +233,17 @@ class ElasticHandler(SyncHandler):
             save, self.joined = self.save_on_signal if self.joined else None, False
             folder = save and save()
             if self._local_group.leads:
-                outcome = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
-                announce(f"Stopped by a signal while waiting for other hosts. {outcome}.")
+                advice = f"Resume from {folder or 'the checkpoint'}" if save else "Nothing was saved"
+                announce(f"Stopped by a signal while waiting for other hosts. {advice}.")
             raise Preempted(status)
         return cast(T, result)
+
+    def _interrupt_wait_to_save(self) -> None:
+        """Save, on the first process. The others wait for its result, and take None as the call to save."""
+        if self.joined and self.save_on_lost_majority:
+            self._local_group.run_on_first_process(lambda: None)
+            with self._membership.extend_stall_deadline():
+                self.save_on_lost_majority()
 
     def begin_step(self, step: int) -> None:
         """Admit hosts that wait to join. Call it before a step reads its data, while the training state is
@@ -312,6 +324,7 @@ class ElasticHandler(SyncHandler):
     def leave(self) -> None:
         """Disconnect this host from the training run; the other hosts continue without this one."""
         self.joined, self._state, self._params, self.save_on_signal = False, None, {}, None
+        self.save_on_lost_majority = None
         while self._hooks:
             self._hooks.pop().remove()
         if hasattr(self, "_membership"):

@@ -83,6 +83,7 @@ class HostMembership:
         formed_at: the highest training step of any member when the group was formed.
         patience: seconds to wait for a new group.
         ending: whether this host has taken its last step.
+        on_lost_majority: called before a wait that may end the run.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class HostMembership:
         self.slots: list[int] = []
         self.formed_at = 0
         self.patience, self.ending = config.join_timeout, False
+        self.on_lost_majority: Callable[[], None] = lambda: None
         self.waited_seconds = 0.0
         self._sent_before = self._attempts = 0
         self._names: list[str] = []
@@ -273,6 +275,7 @@ class HostMembership:
             self._names = names
             outlasts = is_majority([self.config.slot], self.config.slots)  # and then trains on alone
             if self._attempts >= (_ENDING_ATTEMPTS if self.ending else _ATTEMPTS + outlasts):
+                self.on_lost_majority()
                 raise notices.make_failed_exchanges_error(plan, self.status, self._attempts, cause)
             try:
                 self._connect_planned_group(plan)
@@ -309,7 +312,7 @@ class HostMembership:
             self._monitor.joins.record_failed_join(slots)
 
     def _wait_for_group_plan(self, start_time: float) -> NextGroupPlan:
-        report_at = _REPORT_SECONDS
+        report_at, has_saved = _REPORT_SECONDS, False
         while True:
             with suppress(Empty):
                 answer = self._monitor.answers.get(timeout=_SIGNAL_SECONDS)
@@ -320,7 +323,11 @@ class HostMembership:
                 if self.config.slot == 0:
                     raise notices.make_missed_end_error(self.config, self.status.step)
                 raise RunFinished
-            if (waited := time.monotonic() - start_time) > self.patience:
+            waited = time.monotonic() - start_time
+            if not has_saved and (not has_majority(hosts) or waited > self.patience):
+                has_saved = True
+                self.on_lost_majority()
+            if waited > self.patience:
                 raise notices.make_no_majority_error(self.config, hosts, self.status.step, self.patience)
             if waited > report_at:
                 notices.announce(f"Waiting for {notices.describe_wait(self.config, hosts)}.")

@@ -24,11 +24,14 @@ from hf_decentral.elastic.names import describe_host
 from hf_decentral.elastic.notices import announce
 from hf_decentral.errors import CheckpointError, LeftBehind
 from hf_decentral.launched import read_launch_info
+from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_refusal
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
 from hf_decentral.trainer.checkpoints import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.last_step import sample_trained_weights
+from hf_decentral.trainer.resumed_step import do_due_work, restore_due_work
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 logger = logging.getLogger(__name__)
@@ -45,6 +48,7 @@ _SAME_ARGUMENTS = (
     *("eval_strategy", "eval_steps", "eval_delay", "metric_for_best_model", "greater_is_better"),
 )
 _PROGRESS = ("global_step", "epoch", "log_history", "best_metric", "total_flos", "num_input_tokens_seen")
+_DUE = ("should_evaluate", "should_save", "should_training_stop")
 _trained_in: set[str] = set()  # folders whose earlier results are this process's own
 
 
@@ -83,6 +87,8 @@ class ElasticTrainerPatches:
         self._resume: Any = None
         self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
+        # During a due evaluation: the log, the model and a sample of its weights, as they were before.
+        self._before_evaluation: tuple[list[Any], Any, torch.Tensor] | None = None
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
@@ -167,12 +173,12 @@ class ElasticTrainerPatches:
     def _run_epoch(self, run_epoch: Method, **loop: Any) -> None:
         """Join the other hosts if not yet joined, then train from their step to the end of the epoch."""
         trainer = self._trainer
+        if loop["epoch"] == 0 and loop["resume_from_checkpoint"]:
+            restore_due_work(trainer, Path(loop["resume_from_checkpoint"]))
         while True:
-            if not self._handler.joined:
+            if joins := not self._handler.joined:
                 self._join_run(loop["train_dataloader"])
             epoch, done = divmod(trainer.state.global_step, loop["num_update_steps_per_epoch"])
-            if epoch > loop["epoch"] or trainer.state.global_step >= trainer.state.max_steps:
-                return
             self._epoch = loop["epoch"]
             skipped = done * trainer.args.gradient_accumulation_steps
             # The stock Trainer skips batches only if it is told of a checkpoint.
@@ -180,7 +186,13 @@ class ElasticTrainerPatches:
                 resume_from_checkpoint="", epochs_trained=epoch, steps_trained_in_current_epoch=skipped
             )
             try:
-                run_epoch(**loop)
+                if joins and trainer.state.global_step:
+                    place = loop["model"], None, epoch, loop["ignore_keys_for_eval"], loop["start_time"]
+                    do_due_work(
+                        trainer, partial(trainer._stops._log_save_evaluate, trainer._tr_loss, None, *place)
+                    )
+                if epoch <= loop["epoch"] and not trainer.control.should_training_stop:
+                    run_epoch(**loop)
                 return
             except LeftBehind as error:
                 announce(f"{str(error).splitlines()[0]} Joining again.")
@@ -208,12 +220,43 @@ class ElasticTrainerPatches:
                 )
             announce("No host has a checkpoint to resume from. Starting at step 0.")
         self._saved = 0
-        self._handler.save_on_signal = partial(trainer._stops.save_unscheduled, SaveReason.SIGNAL)
+        self._handler.save_on_signal = partial(self._save_while_waiting, SaveReason.SIGNAL)
+        self._handler.save_on_lost_majority = self._save_on_lost_majority
+        trainer.control.should_training_stop |= step >= state.max_steps
         _trained_in.add(self._slot_folder)
         # Logged losses are means over the steps that this host took.
         trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + step - counted
         trainer._globalstep_last_logged = step
         trainer._tr_loss.zero_()
+
+    def _save_on_lost_majority(self) -> None:
+        try:
+            outcome = f"The last step is saved in {self._save_while_waiting(SaveReason.LOST_MAJORITY)}."
+        except CheckpointError as error:  # the others may still return
+            outcome = str(error)
+        if self._trainer.args.process_index == 0:
+            announce(f"Too few hosts answer to train on. {outcome}")
+
+    def _save_while_waiting(self, reason: SaveReason) -> Path:
+        """Save the last complete step without the other hosts, with the work that is still due at it."""
+        trainer, control, history = self._trainer, self._trainer.control, self._trainer.state.log_history
+        due = {flag for flag in _DUE if getattr(control, flag)}
+        if self._before_evaluation:  # a resume repeats it, since no callback has seen its result
+            due.add("should_evaluate")
+            history, model, sample = self._before_evaluation
+            if model is not trainer.model or not sample.equal(sample_trained_weights(trainer)):
+                raise CheckpointError(
+                    "the last step is not saved: evaluate() has put other weights into the model",
+                    "expected the trained ones",
+                    "if the run ends here, resume from its last checkpoint",
+                )
+        with (
+            temporarily_set_attributes(self._handler, joined=False),
+            temporarily_set_attributes(control, should_save=False),  # a due save stays due
+            temporarily_set_attributes(trainer.state, log_history=history),
+            temporarily_set_attributes(trainer._checkpoints, postponed=frozenset(due)),
+        ):
+            return trainer._stops.save_unscheduled(reason)
 
     def _find_last_saved_step(self) -> int:
         """Return the step of the last checkpoint that this host saved before it was restarted, or 0.
@@ -271,8 +314,12 @@ class ElasticTrainerPatches:
             and not self._is_evaluation_scheduled()
         ):
             self._handler.finish_training()  # the others may train on, and would not answer
-        with self._handler.averaged(self._trainer.model):
-            return evaluate(*args, **kwargs)
+        trainer, before = self._trainer, self._before_evaluation
+        with self._handler.averaged(trainer.model):
+            if self._handler.joined and trainer.control.should_evaluate and not before:
+                before = [*trainer.state.log_history], trainer.model, sample_trained_weights(trainer)
+            with temporarily_set_attributes(self, _before_evaluation=before):
+                return evaluate(*args, **kwargs)
 
     def _is_evaluation_scheduled(self) -> bool:
         """Return whether the evaluation schedule is due at this step, so that all hosts evaluate together.
@@ -309,10 +356,18 @@ class ElasticTrainerPatches:
         callbacks = {
             name: held.state().get("attributes", {}) for name, held in self._get_stateful_callbacks().items()
         }
-        return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | {"callbacks": callbacks}
+        due = {flag: bool(getattr(self._trainer.control, flag)) for flag in _DUE}
+        rest = {
+            "callbacks": callbacks,
+            "due": due,
+            "in_epoch": self._trainer._checkpoints.is_before_epoch_end,
+        }
+        return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | rest
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the progress and callback state that another host sent."""
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
+        vars(self._trainer.control).update(state["due"])
+        self._trainer._checkpoints.is_before_epoch_end = state["in_epoch"]
         for name, callback in self._get_stateful_callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))
