@@ -175,7 +175,7 @@ class TrainerCheckpoints:
             writer = _commit(SaveGroup(args.process_index, gather, self.folder, write))
         if writer.is_writer:
             best = trainer.state.best_model_checkpoint
-            saving.rotate_checkpoints(self.folder, args.save_total_limit, best)
+            saving.rotate_checkpoints(str(self.folder.parent), args.save_total_limit, best, self.folder)
 
     def _write_with_all_ranks(
         self, gather: disks.Gather, diverged: list[Any], writer: CheckpointWriter

@@ -216,12 +216,13 @@ def list_checkpoints(output: Path) -> dict[int, Path]:
     return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
 
 
-def rotate_checkpoints(latest: Path, limit: int | None, best: str | None) -> None:
+def rotate_checkpoints(output: str, limit: int | None, best: str | None, latest: Path | None = None) -> None:
     """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights."""
     if limit is not None and limit > 0:
-        folders = [Path(path) for path in sort_checkpoints(str(latest.parent), use_mtime=True)]
-        folders.sort(key=latest.__eq__)  # with coarse file times, an earlier training's higher step is last
-        CheckpointDir(latest.parent, TRAINER_PREFIX).rotate_checkpoints(
+        folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
+        # With coarse file times, an earlier training's higher step would be last.
+        folders.sort(key=lambda path: path == latest)
+        CheckpointDir(output, TRAINER_PREFIX).rotate_checkpoints(
             limit, None if best is None else Path(best), folders
         )
 
