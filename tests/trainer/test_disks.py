@@ -56,11 +56,12 @@ def resume_and_rotation(rank, mode):
     if rank == 2:  # this disk's host was lost one checkpoint earlier
         shutil.rmtree(f"{mode}/checkpoint-3")
     dist.barrier()
-    with pytest.raises(CheckpointError):  # as a script that calls get_last_checkpoint() on each host
-        trained(mode, f"{mode}/{max(os.listdir(mode))}", **how)
+    with pytest.raises(CheckpointError):  # different ones, and not because each is its disk's last
+        trained(mode, f"{mode}/checkpoint-{3 if rank == 0 else 2}", **how)
     with pytest.raises(CheckpointError, match="Workers 2 resume"):
         trained(mode, f"{mode}/checkpoint-2" if rank == 2 else None, **how)
-    assert same(trained(mode, True, **how), whole)
+    # As a script that calls get_last_checkpoint() on each host; that is taken for True.
+    assert same(trained(mode, f"{mode}/{max(os.listdir(mode))}", **how), whole)
     whole.save_model()
     dist.barrier()
     assert Path(mode, "model.safetensors").exists() == (DISK[rank] == "a")
