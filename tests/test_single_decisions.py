@@ -45,14 +45,18 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
         assert named <= {"hf_decentral/codecs/formats.py", "hf_decentral/pictures.py"}
 
 
-def test_at_most_three_places_ask_whether_a_run_has_a_lighthouse():
+def test_few_places_ask_whether_a_run_has_a_lighthouse():
     paths = [
         path
         for path in INSIDE
         if path.parent in (PACKAGE / "plugin", PACKAGE / "trainer") and path.name != "elastic.py"
     ]
-    asking = [place for place, node in places(paths, ast.If, ast.IfExp) if mentions_elastic(node.test)]
-    assert 0 < len(asking) <= 3, asking
+    tests = [(place, ast.unparse(node.test).lower()) for place, node in places(paths, ast.If, ast.IfExp)]
+    by_name = ("elastic", "lighthouse")
+    by_consequence = ("membership", "can_change", "launches", "slot", "is_whole_run")
+    for words, limit in ((by_name, 3), (by_consequence, 9)):
+        asking = [place for place, test in tests if any(word in test for word in words)]
+        assert 0 < len(asking) <= limit, asking
 
 
 def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
@@ -61,10 +65,6 @@ def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
         place.partition(":")[0] for place, node in places(paths, ast.Attribute) if node.attr == "slots"
     }
     assert {file.rpartition("/")[2] for file in reading} == {"membership.py", "elastic.py", "dealing.py"}
-
-
-def mentions_elastic(test):
-    return any(word in ast.unparse(test).lower() for word in ("elastic", "lighthouse"))
 
 
 def test_one_module_builds_a_handlers_settings_and_one_unwraps_compiled_models():
