@@ -8,6 +8,7 @@ from transformers import Trainer
 from hf_decentral.balance import heads, losses
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.shares import LossReduction
+from hf_decentral.combinations import BALANCE, FALLS_BACK
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer import trl_table
 
@@ -81,7 +82,7 @@ class TrainerLoss:
 
     def _check_steps_are_stock(self, is_declared: bool) -> None:
         if self._trainer.args.auto_find_batch_size:  # it restarts only the workers that get the error
-            raise CannotBalanceError("auto_find_batch_size needs all workers to run out of memory together")
+            raise CannotBalanceError(FALLS_BACK[BALANCE]["--auto_find_batch_size"])
         for name in ("_run_epoch", "get_batch_samples", "_prepare_inputs", "training_step"):
             if not self._overrides(name):
                 continue
