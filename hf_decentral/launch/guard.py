@@ -71,7 +71,7 @@ def _kill_group_when_launcher_exits(folder: str) -> None:
         fcntl.flock(os.open(folder, os.O_RDONLY), fcntl.LOCK_EX)
         with open(os.path.join(folder, SUCCESSOR_FILE)) as file:
             successor = subprocess.Popen(json.load(file), stdout=subprocess.PIPE, start_new_session=True)
-        select.select([successor.stdout], [], [])
+        next(iter(successor.stdout or ()), None)
     shutil.rmtree(folder, ignore_errors=True)
     os.killpg(0, signal.SIGKILL)
 
