@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import torch
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
 from hf_decentral.checkpoint.folder import read_manifest
@@ -44,8 +45,9 @@ def finish_resumed_step(
         elif state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
 
-    if manifest.get("postponed") or _ends_epoch(trainer):
-        StockTrainer._load_rng_state(trainer, str(folder))
+    borrowed = _borrow_lost_random_state(trainer, folder, training)
+    if borrowed or manifest.get("postponed") or _ends_epoch(trainer):
+        StockTrainer._load_rng_state(trainer, borrowed or str(folder))
         with temporarily_set_attributes(trainer, _save_checkpoint=save):
             do_due_work(trainer, log_save_evaluate)
         _keep_random_state(trainer, training)
@@ -97,6 +99,23 @@ def _restore_callbacks(trainer: Any) -> bool:
             "Early stopping had ended the training at this checkpoint. To train on, raise its patience."
         )
     return has_stopped
+
+
+def _borrow_lost_random_state(trainer: Any, folder: Path, training: ExitStack) -> str | None:
+    """Return a folder with another worker's random state, if this one's was lost with its disk. Collective.
+
+    The Trainer seeds all workers alike. Without a state, this one would repeat the first steps' dropout.
+    """
+    file, seed = folder / f"rng_state_{trainer.args.process_index}.pth", torch.initial_seed()
+    gather = trainer.plugin.handler.gather
+    if all(gather(file.is_file())):
+        return None
+    states = dict(filter(None, gather(file.is_file() and (seed, file.read_bytes()))))
+    if file.is_file() or seed not in states:
+        return None
+    borrowed = training.enter_context(tempfile.TemporaryDirectory())
+    Path(borrowed, file.name).write_bytes(states[seed])
+    return borrowed
 
 
 def _keep_random_state(trainer: Any, training: ExitStack) -> None:

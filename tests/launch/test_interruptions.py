@@ -123,8 +123,9 @@ KNOWN = {
         "such as a moving average. The last checkpoint is out/checkpoint-2",
     ),
     "the machines find different last checkpoints": (
-        Case(BY_STEP, "last", 0.0, resume="get_last_checkpoint"),
-        "checkpoint-5 from alpha to beta",
+        # Under plain DDP the first machine finishes its save, without the other's random state.
+        Case(BY_STEP | {"averaging": "plain"}, "save", 0.5, resume="get_last_checkpoint"),
+        "checkpoint-4 from alpha to beta",
     ),
 }
 
