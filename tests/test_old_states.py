@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
+from torch.distributed.tensor._dtensor_spec import DeviceMesh, DTensorSpec
 from torch.utils._pytree import tree_leaves
 from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.checkpoint.shards import place_shards, read_state
 from tests.fixtures.write_states import CASES, in_memory, train
 from tests.processes import run
 from tests.trainer import runs
@@ -69,3 +72,15 @@ def test_a_default_launch_resumes_with_its_weights_momentum_and_chosen_format(st
     for began, chosen, held in run(2, resume_on_own_disk, str(tmp_path), step):
         assert (began, chosen) == (step, [(tmp_path / "chosen.txt").read_text()])
         torch.testing.assert_close((held["weights"], held["optimizer"]), (weights, momentum), rtol=0, atol=0)
+
+
+def test_pickled_shards_open_without_torchs_classes(tmp_path, monkeypatch):
+    shutil.unpack_archive(Path(__file__).parent / "fixtures/released_c773a21/fsdp2_int4.zip", tmp_path)
+    for kind in (DeviceMesh, DTensorSpec):
+        monkeypatch.setattr(kind, "__setstate__", None, raising=False)
+    allowed, folder = set(torch.serialization.get_safe_globals()), tmp_path / "checkpoint-3"
+    halves = [read_state(folder / f"decentral_worker_{rank}.pt")["models"][0] for rank in (0, 1)]
+    torch.testing.assert_close(
+        place_shards([], *halves), load_file(folder / "model.safetensors"), rtol=0, atol=0
+    )
+    assert set(torch.serialization.get_safe_globals()) == allowed

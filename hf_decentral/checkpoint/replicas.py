@@ -36,7 +36,7 @@ from hf_decentral.engine import stopping
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.processes import get_comm_device
-from hf_decentral.workers.parameters import is_dtensor, to_local
+from hf_decentral.workers.parameters import is_dtensor
 
 _NOTE_TEXT = """A signal stopped this run. This folder holds each worker's own weights, but not their mean.
 The next checkpoint, or save_model(), writes a model that from_pretrained reads. To resume, start the same
@@ -144,10 +144,9 @@ def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process_
 
 def load_memory_mapped(path: Path) -> State:
     """Return the state in a worker's file, with its tensors memory-mapped."""
-    import torch.distributed.tensor  # slow, and lets torch.load accept shards
+    from hf_decentral.checkpoint.shards import read_state
 
-    state: State = torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-    return state
+    return read_state(path, mmap=True)
 
 
 class _StateDictAverager:
@@ -171,7 +170,7 @@ class _StateDictAverager:
         """Add the weights of one process; a shard goes to its slice of the full tensor."""
         for name, total in self._totals.items():
             if process < self._terms[name][0]:
-                part = to_local(values[name])
+                part = getattr(values[name], "local", values[name])  # of a SavedShard
                 for dim, index, count in layout["cuts"].get(name, ()):
                     size = total.shape[dim]
                     total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Collection, Iterable
-from copy import deepcopy
-from itertools import chain
+from copy import copy, deepcopy
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,7 +12,6 @@ import torch
 from accelerate import Accelerator
 from torch import nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_map
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine.registry import STATE_KEY
@@ -117,35 +115,15 @@ def load_model_and_optimizer_states(
     accelerator: Accelerator, gossip_handles: list[Gossip], state: State
 ) -> None:
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
+    from hf_decentral.checkpoint.shards import place_shards
+
     for handle in gossip_handles:
         handle.discard_exchange()
     models = get_models(accelerator)
-    state = _move_state_to_device_mesh(next(chain(*(model.parameters() for model in models)), None), state)
     for model, values in zip(models, state["models"], strict=True):
-        _, unexpected = model.load_state_dict(values, strict=False)
-        if unexpected:
-            raise KeyError(f"unexpected weights {unexpected}")
+        load_weights_non_strict(model, place_shards(models, values))
     for optimizer, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
-        optimizer.load_state_dict(values)
-
-
-def _move_state_to_device_mesh(reference: Any, state: State) -> State:
-    """Return saved model and optimizer states with their shards on the device mesh of tensor ``reference``.
-
-    A run may resume on another mesh than it was saved on: the mesh depends on whether FSDP2 averages
-    gradients between workers. Each process's shard holds the same data on both.
-    """
-    if not hasattr(reference, "device_mesh"):
-        return state
-    from torch.distributed.tensor import DTensor  # takes most of a second
-
-    def move_shard(item: Any) -> Any:
-        if not isinstance(item, DTensor) or item.device_mesh == reference.device_mesh:
-            return item
-        where = reference.device_mesh, reference.placements
-        return DTensor.from_local(item.to_local(), *where, shape=item.shape, stride=item.stride())
-
-    return {name: tree_map(move_shard, state[name]) for name in ("models", "optimizers")}
+        optimizer.load_state_dict(place_shards(models, values))
 
 
 def load_training_loop_state(accelerator: Accelerator, state: State) -> None:
@@ -190,25 +168,21 @@ def load_weights_strict(model: nn.Module, state_dict: State) -> None:
 
     Of tied weights, only one needs to be present.
     """
-    own_values = model.state_dict()
-    state_dict = {
-        name: _shard_like_dtensor(own_values.get(name), value) for name, value in state_dict.items()
-    }
-    missing, unexpected = model.load_state_dict(state_dict, strict=False)
+    missing, own_values = load_weights_non_strict(model, state_dict), model.state_dict()
     loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
-    absent = [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]
-    if absent or unexpected:
-        raise KeyError(f"missing weights {absent}, unexpected weights {unexpected}")
+    if absent := [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]:
+        raise KeyError(f"missing weights {absent}")
 
 
-def load_weights_non_strict(model: nn.Module, state_dict: State) -> None:
-    """Load full tensors into a model that may be sharded; weights that ``state_dict`` lacks are kept."""
-    own_values = model.state_dict()
-    state_dict = {
-        name: _shard_like_dtensor(own_values.get(name), value) for name, value in state_dict.items()
-    }
-    if unexpected := model.load_state_dict(state_dict, strict=False).unexpected_keys:
+def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
+    """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
+    own, values = model.state_dict(), copy(state_dict)  # a copy keeps the modules' versions
+    values.update({name: _shard_like_dtensor(own.get(name), value) for name, value in values.items()})
+    missing, unread = model.load_state_dict(values, strict=False)
+    # A 4-bit layer saves its scales but cannot load them, so it must have them already.
+    if unexpected := [n for n in unread if n not in own or not own[n].cpu().equal(values[n].cpu())]:
         raise KeyError(f"unexpected weights {unexpected}")
+    return list(missing)
 
 
 def _shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:

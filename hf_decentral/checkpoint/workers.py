@@ -8,9 +8,7 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Protocol
 
-import torch
 from accelerate import Accelerator
-from accelerate.utils import load as load_plain
 
 from hf_decentral.checkpoint import snapshot
 from hf_decentral.checkpoint.disks import Gather
@@ -71,17 +69,18 @@ class CheckpointablePlugin(Protocol):
 
 def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
     """Save ``state`` and the quantization residuals to this worker's file in the checkpoint ``folder``."""
+    from hf_decentral.checkpoint.shards import write_state
+
     residuals = plugin.handler.state_dict()
     everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
-    torch.save(everything, folder / WORKER.format(plugin.accelerator.process_index))
+    write_state(everything, folder / WORKER.format(plugin.accelerator.process_index))
 
 
 def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
     """Return the saved state that this worker resumes from, on the CPU."""
-    state: State = load_plain(
-        folder / WORKER.format(choose_rank_to_load_from(plugin, folder)), map_location="cpu"
-    )
-    return state
+    from hf_decentral.checkpoint.shards import read_state
+
+    return read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)))
 
 
 def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:

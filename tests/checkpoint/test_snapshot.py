@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import torch
 from torch import nn
 
 from hf_decentral.averaging.rules import assign_averaging_rules_to_tensors, parse_per_parameter_rules
-from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_parameter_keys
+from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_parameter_keys, load_weights_strict
 
 
 class Quantized(nn.Linear):
@@ -38,3 +39,12 @@ def test_what_a_worker_froze_of_its_own_is_in_its_snapshot() -> None:
     model = nn.Linear(2, 3).requires_grad_(False)
     assign_averaging_rules_to_tensors(model, (), parse_per_parameter_rules("plain; bias: own")[1])
     assert list_frozen_parameter_keys(model) == {"weight"}
+
+
+def test_scales_that_a_layer_cannot_load_must_equal_its_own() -> None:
+    model, saved = Quantized(3, 2), Quantized(3, 2).state_dict()
+    load_weights_strict(model, saved)
+    assert torch.equal(model.weight, saved["weight"])
+    for name in ("weight.scale", "weight.other"):
+        with pytest.raises(KeyError, match=name):
+            load_weights_strict(model, saved | {name: torch.zeros(1)})

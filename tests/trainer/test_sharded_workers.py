@@ -181,3 +181,9 @@ def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> list[Tensor]:
 def test_hosts_that_share_no_disk_resume_bit_for_bit(sharded):
     for whole, again in sharded["two disks"]:
         assert torch.equal(again, whole)
+
+
+def test_no_checkpoint_holds_a_pickled_mesh(sharded, folder: Path):
+    files = [*folder.rglob("*.pt"), *folder.rglob("optimizer.bin"), *folder.rglob("pytorch_model*.bin")]
+    assert any(path.name == "decentral_worker_3.pt" for path in files)
+    assert not [path for path in files if b"torch.distributed" in path.read_bytes()]
