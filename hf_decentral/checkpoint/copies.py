@@ -16,6 +16,7 @@ from hf_decentral.checkpoint.disks import find_writer_of_each_rank
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
     RESCUED,
+    SHARDS,
     WORKER,
     is_checkpoint_complete,
     parse_file_rank,
@@ -64,15 +65,18 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
     )  # an earlier train() had this name too
     held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes and copy.call == call}
     was_cut = any(RESCUED in copy.manifest for copy in held.values())
-    tokens = {copy.manifest.get("token") for copy in ([held[min(held)]] if was_cut else held.values())}
+    saves = list(held.values())
+    if all(copy.manifest for copy in saves):  # one machine's part of a scheduled sharded save is not enough
+        saves.sort(key=lambda copy: SHARDS not in copy.manifest)
+    tokens = {copy.manifest.get("token") for copy in (saves[:1] if was_cut else saves)}
     if len(tokens) != 1 or len({copy.name for copy in copies}) != 1:
         return {}
     return {rank: copy for rank, copy in held.items() if copy.manifest.get("token") in tokens}
 
 
-def _is_sharded(plugin: CheckpointablePlugin) -> bool:
-    """Return whether checkpoints are in a sharding library's format, which is loaded by unpickling."""
-    return plugin.accelerator.distributed_type in _SHARDING
+def _is_foreign(plugin: CheckpointablePlugin, held: dict[int, _LocalCopy]) -> bool:
+    """Return whether a checkpoint is in a sharding library's format, which is loaded by unpickling."""
+    return plugin.accelerator.distributed_type in _SHARDING and SHARDS not in held[min(held)].manifest
 
 
 def _lacks_worker_files(held: dict[int, _LocalCopy]) -> bool:
@@ -96,10 +100,10 @@ def find_latest_checkpoint(
     oldest = directory.parse_checkpoint_number(common) if common else None
     for number, name in sorted(set().union(*gather(own)), reverse=True):
         folder = directory.folder / Path(name).name
-        if oldest is not None and (number <= oldest or _is_sharded(plugin)):
+        if oldest is not None and number <= oldest:
             break
         held = _select_one_save(gather(_LocalCopy.read(folder)))
-        if held and not (common and _lacks_worker_files(held)):
+        if held and not (common and (_lacks_worker_files(held) or _is_foreign(plugin, held))):
             return folder
     return common
 
@@ -117,7 +121,7 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path) -> None:
     if not held:
         return
     manifest, lacking = held[min(held)].manifest, [rank for rank in ranks if rank not in held]
-    if _is_sharded(plugin):
+    if _is_foreign(plugin, held):
         if lacking:
             raise _make_copy_by_hand_error(folder, lacking, list(held), gather(get_machine()))
         return

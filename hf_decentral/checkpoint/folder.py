@@ -36,6 +36,7 @@ JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enabl
 WORKER = "decentral_worker_{}.pt"
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
 RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
+SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files that make up one replica
 RECEIVED = "received"  # in the manifest: the files that came from another machine
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
@@ -317,6 +318,11 @@ def lacks_averaged_weights(folder: Path) -> bool:
     return REPLICAS in read_manifest(folder)
 
 
+def has_rescued_shards(folder: Path) -> bool:
+    """Return whether the processes of one FSDP2 replica saved this checkpoint after a loss."""
+    return SHARDS in read_manifest(folder)
+
+
 def compute_checksum(path: Path) -> int:
     """Return the CRC-32 of a file, reading it in chunks."""
     value = 0
@@ -341,7 +347,7 @@ def verify_file_checksums(folder: Path, rank_files: Collection[str], is_local_ma
         raise UnusableCheckpointError(f"{folder} holds no {MANIFEST}, which every complete checkpoint has")
     sums = manifest.get("crc32", {})  # older checkpoints have no checksums
     for name, size in manifest.get("files", {}).items():
-        path, common = folder / name, not name.startswith("decentral_")
+        path, common = folder / name, not name.startswith("decentral_") or name in manifest.get(SHARDS, ())
         if not path.is_file():
             if common or name in rank_files:
                 raise UnusableCheckpointError(f"{name} is missing")

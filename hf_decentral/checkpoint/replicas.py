@@ -170,7 +170,7 @@ class _StateDictAverager:
         """Add the weights of one process; a shard goes to its slice of the full tensor."""
         for name, total in self._totals.items():
             if process < self._terms[name][0]:
-                part = getattr(values[name], "local", values[name])  # of a SavedShard
+                part: Any = getattr(values[name], "local", values[name])  # of a SavedShard
                 for dim, index, count in layout["cuts"].get(name, ()):
                     size = total.shape[dim]
                     total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])

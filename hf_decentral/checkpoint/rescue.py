@@ -9,10 +9,15 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
+from itertools import count
 from pathlib import Path
+from typing import Any
+
+import psutil
 
 from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.launched import FOLDER_VARIABLE
@@ -77,6 +82,39 @@ class RescueFolder:
         with (self.path / "lock").open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
+
+    def make_gather(self, pids: Sequence[int]) -> Callable[[Any], list[Any]]:
+        """Return a gather of JSON values among these workers, whose process groups may be stuck.
+
+        It raises ProcessLookupError once one of them has ended or given up.
+        """
+        rounds = count()
+
+        def read(pid: int, number: int) -> Any:
+            path = self.path / f"{pid}.{number}"
+            while not path.exists():
+                status = self.read_statuses()[pid]
+                if not (status.is_ready and is_running(pid)) and not path.exists():
+                    raise ProcessLookupError(
+                        "a shard's process had ended" if status.is_ready else status.problem
+                    )
+                time.sleep(0.02)
+            return json.loads(path.read_bytes())
+
+        def gather(value: Any) -> list[Any]:
+            number, part = next(rounds), self.path / f"{os.getpid()}.value"
+            part.write_text(json.dumps(value), encoding="utf-8")
+            part.replace(part.with_suffix(f".{number}"))
+            return [read(pid, number) for pid in pids]
+
+        return gather if len(pids) > 1 else lambda value: [value]
+
+
+def is_running(pid: int) -> bool:
+    """Return whether a process exists, and is neither a zombie nor stopped."""
+    with suppress(psutil.Error):
+        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_STOPPED)
+    return False
 
 
 def report_loop_checkpoint(path: Path) -> None:

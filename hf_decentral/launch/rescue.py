@@ -7,14 +7,17 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-import psutil
-
 from hf_decentral.checkpoint.folder import CheckpointWriter, install_checkpoint
-from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE, RescueFolder, WorkerSaveStatus
+from hf_decentral.checkpoint.rescue import (
+    CALL_VARIABLE,
+    RESUME_VARIABLE,
+    RescueFolder,
+    WorkerSaveStatus,
+    is_running,
+)
 from hf_decentral.launch.commands import format_shell_command
 from hf_decentral.launch.messages import CheckpointNotice, MachineInfo, RunAnnouncement
 from hf_decentral.launch.options import LaunchOptions
@@ -41,7 +44,7 @@ class LocalRescue:
         """Return whether the step is not saved yet, and a worker may still save it."""
         statuses = self._folder.read_statuses()
         return not any(status.is_rescued for status in statuses.values()) and any(
-            status.is_ready and _is_running(pid) for pid, status in statuses.items()
+            status.is_ready and is_running(pid) for pid, status in statuses.items()
         )
 
     def has_training_ended(self) -> bool:
@@ -69,12 +72,6 @@ class LocalRescue:
             self._machine_id, best.path, best.step, best.call, best.is_rescued, problem
         )
         return self._notice
-
-
-def _is_running(pid: int) -> bool:
-    with suppress(psutil.Error):
-        return psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_STOPPED)
-    return False
 
 
 def _commit(status: WorkerSaveStatus) -> WorkerSaveStatus:
@@ -136,7 +133,7 @@ def _finish_for_killed_launcher(folder: str, save_timeout: str) -> None:
     def kill_workers() -> None:
         pids, limit = list(RescueFolder(folder).read_statuses()), time.monotonic() + _EXIT_SECONDS
         os.write(1, b"\n")  # the guards wait for this
-        while any(map(_is_running, pids)) and time.monotonic() < limit:
+        while any(map(is_running, pids)) and time.monotonic() < limit:
             time.sleep(_POLL_SECONDS)
 
     rescue, deadline = LocalRescue(folder, kill_workers), time.monotonic() + float(save_timeout)

@@ -23,6 +23,7 @@ from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
     CheckpointWriter,
+    has_rescued_shards,
     lacks_averaged_weights,
     remove_stale_manifest,
 )
@@ -345,14 +346,23 @@ class TrainerCheckpoints:
     ) -> None:
         if lacks_averaged_weights(folder := Path(resume_from_checkpoint)):
             saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, True)
+        elif has_rescued_shards(folder):
+            self._load_shards(folder, "weights")
         else:
             original(resume_from_checkpoint, *args, **kwargs)
 
     def _load_best_weights(self, original: Method) -> None:
         if lacks_averaged_weights(folder := Path(str(self._trainer.state.best_model_checkpoint))):
             saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, False)
+        elif has_rescued_shards(folder):
+            self._load_shards(folder, "weights")
         else:
             original()
+
+    def _load_shards(self, folder: Path, part: str) -> None:
+        from hf_decentral.trainer.rescued_shards import load_shards
+
+        load_shards(self._trainer, folder, part)
 
     def load_model(self, original: Method, checkpoint: str, model: Any) -> None:
         """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
@@ -372,7 +382,10 @@ class TrainerCheckpoints:
         """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
         trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
         with saving.check_loaded_optimizer_type(trainer.optimizer, plugin.settings.algorithm, checkpoint):
-            if self.is_stock and not lacks_averaged_weights(folder):
+            if has_rescued_shards(folder):
+                self._load_shards(folder, "optimizer")
+                saving.load_residuals(plugin, folder)  # for the format that auto chose
+            elif self.is_stock and not lacks_averaged_weights(folder):
                 original(checkpoint)
             elif saving.has_per_worker_states(plugin, folder):
                 saving.load_worker_states(plugin, folder, trainer.lr_scheduler)

@@ -1,6 +1,7 @@
 """Follow a Trainer, so that its last complete step can be saved when another worker is lost.
 
 The worker's own error starts the save. If it hangs instead, a second thread saves at the launcher's request.
+Under FSDP2 the processes of a replica save together, and the first of them reports the checkpoint.
 """
 
 from __future__ import annotations
@@ -17,16 +18,19 @@ from typing import Any
 import torch
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
-from hf_decentral.checkpoint.folder import RESCUED, CheckpointWriter
+from hf_decentral.checkpoint.folder import RESCUED, SHARDS, CheckpointWriter
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
 from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.errors import PeerLost
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.trainer import rescued_shards
 from hf_decentral.trainer.checkpoints import SaveGroup, SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.last_step import StepProgress, sample_trained_weights, write_model_and_optimizer
 from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.workers.machines import get_machine
+from hf_decentral.workers.parameters import all_finite, get_params, to_local
 
 Method = Callable[..., Any]
 _POLL_SECONDS = 0.25
@@ -50,7 +54,8 @@ class LastStepRescuer:
         self._run_id = gathered[0][0]
         # The Trainer seeds all workers alike, so this one's random state can stand in for theirs.
         self._ranks_seeded_alike = [k for k, (_, seed) in enumerate(gathered) if seed == torch.initial_seed()]
-        obstacle = _find_obstacle(trainer)
+        self._pids, self._is_sharded = _list_replica_processes(trainer), trainer.plugin.axis is not None
+        obstacle = _find_obstacle(trainer, bool(self._pids))
         # Until this call has a checkpoint, the run resumes from an earlier call's.
         last = folder.read_statuses().get(os.getpid(), WorkerSaveStatus())
         if awaited := checkpoints.awaited:
@@ -125,6 +130,8 @@ class LastStepRescuer:
             # A callback may wait for the lost worker before the schedule has reached the control.
             self._mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
             self._sample_weights()
+            if self._is_sharded:  # during a pass, the model holds gathered weights in their place
+                self._shards = rescued_shards.list_weights(self._trainer)
             self._is_updating, self._has_unsaved_step = False, True
             self._lock.notify()
         return on_step_end(args, state, control)
@@ -171,7 +178,8 @@ class LastStepRescuer:
         with self._lock:
             # Under plain DDP no rank waits for the one that writes.
             if not self._status.is_rescued and (checkpoints.is_writer or not checkpoints.is_stock):
-                self._has_unsaved_step = self._trainer.args.save_only_model
+                # A scheduled sharded checkpoint may need the lost machine's files.
+                self._has_unsaved_step &= self._is_sharded or self._trainer.args.save_only_model
                 self._report_checkpoint()
 
     def _report_checkpoint(self, **changes: Any) -> None:
@@ -197,8 +205,14 @@ class LastStepRescuer:
                     is_saved = self._status.step > 0 and self._status.call == self._checkpoints.call
                     self._report(problem="no step was complete", is_rescued=is_saved)
                 else:
-                    with self._folder.exclude_other_workers(), self._use_idle_stream():
-                        self._save_step()
+                    rank = self._pids.index(os.getpid())
+                    with (
+                        nullcontext() if rank else self._folder.exclude_other_workers(),
+                        self._use_idle_stream(),
+                    ):
+                        self._save_step(rank)
+            except ProcessLookupError as error:
+                self._report(problem=str(error))
             except Exception as error:
                 self._report(problem=f"saving failed ({type(error).__name__}: {error})")
             self._report(is_ready=False)
@@ -210,43 +224,72 @@ class LastStepRescuer:
         self._updated.synchronize()
         return torch.cuda.stream(torch.cuda.Stream(self._device))
 
-    def _save_step(self) -> None:
+    def _save_step(self, rank: int) -> None:
         trainer, step = self._trainer, self._trainer.state.global_step
         if any(other.is_rescued and other.step >= step for other in self._folder.read_statuses().values()):
             return
-        if not has_finite_weights(trainer.plugin):
+        if self._is_sharded:
+            self._folder.request.touch()  # the others may be waiting for this process in a collective
+            is_finite = all_finite([to_local(p) for p in get_params(trainer.optimizer) if p.requires_grad])
+        else:
+            is_finite = has_finite_weights(trainer.plugin)
+        if not is_finite:
             self._report(problem="its weights are not finite")
             return
-        if not self._has_other_weights():
-            target = self._checkpoints.folder
-            staged = target.absolute().with_name(f".{target.name}.rescue-{uuid.uuid4().hex[:8]}")
-            self._report(staged=str(staged))
-            self._checkpoints.save(SaveReason.LOST_MACHINE, SaveGroup(0, lambda x: [x], staged, self._write))
-            if not self._has_other_weights():  # the main thread may have run on meanwhile
-                self._report_checkpoint(is_rescued=True)
+        gather, target = self._folder.make_gather(self._pids), self._checkpoints.folder
+        if len(set(gather(f"{self._run_id}-{step}"))) > 1:
+            self._report(problem="the shards of the model were at different steps")
+            return
+        if not any(gather(self._has_other_weights())):
+            staged = target.absolute().with_name(f".{target.name}.rescue-{gather(uuid.uuid4().hex[:8])[0]}")
+            self._report(staged="" if rank else str(staged))
+            group = SaveGroup(rank, gather, staged, partial(self._write, rank))
+            self._checkpoints.save(SaveReason.LOST_MACHINE, group)
+            if not any(gather(self._has_other_weights())):  # the main thread may have run on meanwhile
+                if rank == 0:
+                    self._report_checkpoint(is_rescued=True)
                 return
         self._report(problem="the script had put other weights into the model, such as a moving average")
 
-    def _write(self, writer: CheckpointWriter) -> dict[str, Any]:
-        trainer, progress = self._trainer, self._progress
-        write_model_and_optimizer(trainer, writer.path)
-        progress.write(writer.path, self._ranks_seeded_alike)
+    def _write(self, rank: int, writer: CheckpointWriter) -> dict[str, Any]:
+        trainer, progress, entries = self._trainer, self._progress, dict[str, Any]()
+        if rank == 0:
+            progress.write(writer.path, self._ranks_seeded_alike)
+        if self._is_sharded:
+            entries[SHARDS] = rescued_shards.write_shards(
+                trainer, self._shards, writer, rank, len(self._pids)
+            )
+            saved = self._status.call, self._status.step
+            if rank == 0 and saved == (self._checkpoints.call, trainer.state.global_step):
+                rescued_shards.keep_model_files(self._checkpoints.folder, writer.path)
+        else:
+            write_model_and_optimizer(trainer, writer.path)
         # Survivors that stopped at the same point get the same token, so a resume sends nothing between them.
         token = "-".join(
             map(str, [self._run_id, trainer.state.global_step, *progress.position, *progress.due])
         )
-        entries = {"finite": True, RESCUED: True, "postponed": progress.due, "token": token}
+        entries |= {"finite": True, RESCUED: True, "postponed": progress.due, "token": token}
         return describe_run(trainer.plugin) | entries
 
 
-def _find_obstacle(trainer: Any) -> str:
+def _list_replica_processes(trainer: Any) -> list[int]:
+    """Return the ids of the processes that hold this replica, or none if they cannot save it. Collective."""
+    axis, accelerator = trainer.plugin.axis, trainer.accelerator
+    if axis is None or accelerator.parallelism_config.tp_enabled:
+        by_transformers = getattr(trainer, "is_distributed_loading_by_transformers", False)
+        return [] if by_transformers or get_sharding_backend_name(accelerator) else [os.getpid()]
+    gathered = trainer.plugin.handler.gather((axis.get_local_rank(), get_machine(), os.getpid()))
+    held = [(machine, pid) for replica, machine, pid in gathered if replica == axis.get_local_rank()]
+    return [pid for _, pid in held] if len(dict(held)) == 1 else []
+
+
+def _find_obstacle(trainer: Any, has_replica: bool) -> str:
     """Return why no worker of this run can save alone, or an empty string."""
     if trainer.plugin.processes == 1:
         return "the run had only one worker"
     if trainer.plugin.handler.replicas_differ:
         return FALLS_BACK[SAVE_ON_LOSS]["gossip without --elastic"]
-    by_transformers = getattr(trainer, "is_distributed_loading_by_transformers", False)
-    if by_transformers or get_sharding_backend_name(trainer.accelerator):
+    if not has_replica:
         return FALLS_BACK[SAVE_ON_LOSS]["other sharding than FSDP2 in a machine"]
     return ""
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
 
-from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.checkpoint.position import read_position, read_state_entry
 from hf_decentral.checkpoint.workers import can_resume_exactly
 from hf_decentral.log import warn_once
@@ -40,7 +40,7 @@ def finish_resumed_step(
 
     def save(*_: object) -> None:
         # Saving replaces the checkpoint. A stock one gets no backup, and other workers would lose its state.
-        if can_resume_exactly(trainer.plugin, manifest):
+        if can_resume_exactly(trainer.plugin, manifest) and not (checkpoints.is_stock and SHARDS in manifest):
             checkpoints.save(SaveReason.POSTPONED)
         elif state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)

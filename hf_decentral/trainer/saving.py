@@ -130,7 +130,7 @@ def write_unaveraged_replica(
     plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
     number = models.index(plain)  # a reference model may have been prepared first
     frozen = snapshot.get_full_state_dict(
-        plain, writer.is_writer, _exclude_base_model_keys(plain, state["frozen"][number])
+        plain, writer.is_writer, exclude_base_model_keys(plain, state["frozen"][number])
     )
     if writer.is_writer:
         torch.save({"model": number, "weights": frozen}, writer.path / _FROZEN)
@@ -138,7 +138,7 @@ def write_unaveraged_replica(
     checkpoint.write_worker_file(plugin, writer.path, state | {"layouts": layouts})
 
 
-def _exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
+def exclude_base_model_keys(model: Any, names: Sequence[str]) -> set[str]:
     """Return ``names`` without the weights of an adapter's base model, which the script loads itself."""
     adapters = set(getattr(model, "peft_config", None) or ())
     return {name for name in names if not adapters or adapters & set(name.split("."))}
