@@ -17,12 +17,15 @@ class ScriptPosition(NamedTuple):
     """A checkpoint's place in the script. The defaults stand for a checkpoint without a record.
 
     Attributes:
-        call: which of the script's ``train()`` calls saved it, from 1.
+        call: which of the script's ``train()`` calls with its ``output_dir`` saved it, from 1; 0 if unknown.
+            Others do not count, since a script may skip a finished stage when it runs again.
         is_before_epoch_end: whether ``on_epoch_end`` has not been called since its step.
+        is_scheduled: whether an undisturbed run would have saved it too.
     """
 
-    call: int = 1
+    call: int = 0
     is_before_epoch_end: bool = False
+    is_scheduled: bool = True
 
     def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:
         """Return the result of ``TrainerControl.state()`` with this record."""

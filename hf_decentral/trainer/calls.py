@@ -35,11 +35,12 @@ class ResumeRequest(NamedTuple):
     detour: str = ""
 
 
-def read_resume_request(gather: Gather, output: Path, call: int, is_whole_run: bool) -> ResumeRequest | None:
+def read_resume_request(gather: Gather, output: Path, call: int, turn: int) -> ResumeRequest | None:
     """Return what any worker's environment asks of this ``train()`` or a later one. Collective.
 
     Args:
-        is_whole_run: False if other hosts decide for themselves, so that this disk's folders must not count.
+        turn: this call's number among those with its ``output_dir``, which checkpoints record. 0 ignores
+            the records, for hosts that decide each for itself.
     """
     own = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, ""), str(output), _make_run_id()
     gathered: list[tuple[str, ...]] = gather(own)
@@ -48,18 +49,20 @@ def read_resume_request(gather: Gather, output: Path, call: int, is_whole_run: b
         raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
     if not path:
         return None
-    wanted = int(number or 1)
-    if path not in RESUME_LATEST:
-        if any(Path(path).parent == Path(folder) for _, _, folder, _ in gathered):
-            path = str(output / Path(path).name)
-    elif is_whole_run:
-        local = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints()
-        found = set().union(*gather([(read_position(p).call, step, p.name) for step, p in local.items()]))
-        last, _, name = max(found, default=(1, 0, ""))
-        wanted = int(number or last)
-        # The highest step in the folder may be an earlier call's.
-        if last == wanted and (last > call or min(found, default=(last,))[0] < last):
-            path = str(output / name)
+    is_latest, wanted = path in RESUME_LATEST, int(number or 1)
+    if not is_latest and any(Path(path).parent == Path(folder) for _, _, folder, _ in gathered):
+        path = str(output / Path(path).name)
+    local = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints() if turn else {}
+    meant = [
+        (read_position(p).call, step, p.name) for step, p in local.items() if is_latest or str(p) == path
+    ]
+    found = set().union(*gather(meant))
+    last, _, name = max(found, default=(0, 0, ""))
+    recorded = call + last - turn
+    if last and (wanted > recorded == call if number else is_latest or last > 1):
+        wanted = recorded
+    if last > 1 and wanted == recorded:  # the folder's highest step may be an earlier call's
+        path = str(output / name)
     is_at_risk = wanted > call and any(gather(Path(path).resolve().parent == output.resolve()))
     detour = str(output / f"{REPEATED_PREFIX}{run_id}") if is_at_risk else ""
     return ResumeRequest(wanted, path, detour) if wanted >= call else None

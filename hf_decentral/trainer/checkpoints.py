@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import logging
 import shutil
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from enum import Enum, auto
 from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,8 +27,8 @@ from hf_decentral.checkpoint.folder import (
     lacks_averaged_weights,
     remove_stale_manifest,
 )
-from hf_decentral.checkpoint.position import ScriptPosition
-from hf_decentral.checkpoint.rescue import CALL_VARIABLE
+from hf_decentral.checkpoint.position import ScriptPosition, read_position
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.log import warn_once
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
@@ -36,7 +36,7 @@ from hf_decentral.trainer import calls, saving
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
-_train_calls = count(1)
+_train_calls = Counter[str]()  # by output_dir
 
 
 class SaveReason(Enum):
@@ -72,6 +72,7 @@ class TrainerCheckpoints:
         call: which of the script's ``train()`` calls is running, from 1.
         postponed: the flags of TrainerControl whose work the next checkpoint leaves to its resume.
         is_whole_run: False where each host is a launch of its own, and takes its step from the others.
+        reason: that of a call to the Trainer's ``_save_checkpoint``, which a script may have wrapped.
         awaited: the request to resume a later call, while this one only runs again.
         around_save: returns the context of each save by all ranks.
     """
@@ -83,7 +84,8 @@ class TrainerCheckpoints:
         self._is_saving = self.is_before_epoch_end = False
         self.is_whole_run = True
         self.awaited: calls.ResumeRequest | None = None
-        self.call, self.saved_step = 0, -1
+        self.call, self._turn, self.saved_step = 0, 0, -1
+        self.reason = SaveReason.SCHEDULE
         self.trial: Any = None
         self.postponed: frozenset[str] = frozenset()
         self.around_save: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -91,7 +93,7 @@ class TrainerCheckpoints:
     def install(self) -> None:
         """Take over the instance's methods, and so also a subclass's, which may need a model file."""
         trainer = self._trainer
-        self._save_checkpoint, trainer._save_checkpoint = trainer._save_checkpoint, self._save_on_schedule
+        self._save_checkpoint, trainer._save_checkpoint = trainer._save_checkpoint, self._save_for_trainer
         trainer._load_from_checkpoint = partial(self._load_any_weights, trainer._load_from_checkpoint)
         trainer._load_best_model = partial(self._load_best_weights, trainer._load_best_model)
 
@@ -113,8 +115,8 @@ class TrainerCheckpoints:
 
     @property
     def position(self) -> ScriptPosition:
-        """The script's present place."""
-        return ScriptPosition(self.call, self.is_before_epoch_end)
+        """The script's present place, for an unscheduled checkpoint."""
+        return ScriptPosition(self._turn, self.is_before_epoch_end, is_scheduled=False)
 
     @property
     def _has_several_disks(self) -> bool:
@@ -138,7 +140,8 @@ class TrainerCheckpoints:
         trainer, args = self._trainer, self._trainer.args
         # Without the optimizer's state a resume would silently restart the schedule.
         is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
-        control_state = self.position.add_to(trainer.control.state())
+        is_scheduled = reason in (SaveReason.SCHEDULE, SaveReason.POSTPONED)
+        control_state = self.position._replace(is_scheduled=is_scheduled).add_to(trainer.control.state())
         with (
             self.around_save(),
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
@@ -153,19 +156,20 @@ class TrainerCheckpoints:
         self.saved_step = trainer.state.global_step
         return self.folder
 
-    def exclude_step_from_best(self) -> None:
-        """Keep an unscheduled checkpoint from becoming the best one; the undisturbed run has none here."""
-        state, directory = self._trainer.state, CheckpointDir("", TRAINER_PREFIX)
-        if state.best_global_step == state.global_step and "should_save" not in self.postponed:
-            state.best_global_step = directory.parse_checkpoint_number(
-                Path(state.best_model_checkpoint or "")
-            )
+    def exclude_step_from_best(self, best: str | None) -> None:
+        """Keep an unscheduled checkpoint from replacing ``best``, as if undisturbed. Collective."""
+        state = self._trainer.state
+        own = CheckpointDir("", TRAINER_PREFIX).parse_checkpoint_number(Path(best or "")) or 0
+        if self._trainer.args.metric_for_best_model and "should_save" not in self.postponed:
+            step = max(self._trainer.plugin.handler.gather(own))  # it decides who enters a barrier
+            if state.best_global_step == state.global_step:
+                state.best_global_step = step or None
 
-    def _save_on_schedule(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
+    def _save_for_trainer(self, model: Any, trial: Any = None, *args: Any, **kwargs: Any) -> None:
         original = self._save_checkpoint
         as_called = {"trial": trial, "_save_checkpoint": lambda *_: original(model, trial, *args, **kwargs)}
         with temporarily_set_attributes(self, **as_called):
-            self.save(SaveReason.SCHEDULE)
+            self.save(self.reason)
 
     def _commit_and_rotate(self) -> None:
         """Save with all ranks, and delete no checkpoint before this one is complete."""
@@ -316,10 +320,14 @@ class TrainerCheckpoints:
         from hf_decentral.trainer import resuming
 
         plugin, output = self._trainer.plugin, Path(self._trainer.args.output_dir)
-        self.call, self.saved_step, self.postponed = next(_train_calls), -1, frozenset()
+        _train_calls[str(output)] += 1
+        self.call, self._turn = _train_calls.total(), _train_calls[str(output)]
+        self.saved_step, self.postponed = -1, frozenset()
         if plugin.processes > 1:
             self._find_writer_ranks()
-        asked = calls.read_resume_request(plugin.handler.gather, output, self.call, self.is_whole_run)
+        asked = calls.read_resume_request(
+            plugin.handler.gather, output, self.call, self._turn * self.is_whole_run
+        )
         self.awaited = asked if asked and asked.call > self.call else None
         if asked and asked.detour:
             warn_once(
@@ -332,7 +340,13 @@ class TrainerCheckpoints:
                 yield resuming.resolve_checkpoint(plugin, asked.detour, request, self.is_stock)
             return
         request = self.localize(asked.checkpoint if asked and not self.awaited else request)
-        yield resuming.resolve_checkpoint(plugin, str(output), request, self.is_stock)
+        checkpoint = resuming.resolve_checkpoint(plugin, str(output), request, self.is_stock)
+        if checkpoint and not asked and read_position(Path(checkpoint)).call > self._turn:
+            warn_once(
+                f"{checkpoint} was saved by a later train() than the one that loads it. To resume each call "
+                f"from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
+            )
+        yield checkpoint
         if asked and not self.awaited and self.call > 1 and self.is_writer:
             for folder in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(folder, ignore_errors=True)

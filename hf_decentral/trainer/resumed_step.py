@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers.trainer_callback import EarlyStoppingCallback, ExportableState
+from transformers.trainer_callback import EarlyStoppingCallback
 
 from hf_decentral.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.checkpoint.position import read_position, read_state_entry
@@ -38,10 +38,17 @@ def finish_resumed_step(
     if state.global_step > state.max_steps:
         return
 
-    def save(*_: object) -> None:
+    # Two disks may hold different stock saves of this step.
+    checkpoints.is_before_epoch_end = any(trainer.plugin.handler.gather(checkpoints.is_before_epoch_end))
+    save_checkpoint, is_scheduled = trainer._save_checkpoint, read_position(folder).is_scheduled
+
+    def save(*args: Any, **kwargs: Any) -> None:
+        nonlocal is_scheduled
+        is_scheduled = True
         # Saving replaces the checkpoint. A stock one gets no backup, and other workers would lose its state.
         if can_resume_exactly(trainer.plugin, manifest) and not (checkpoints.is_stock and SHARDS in manifest):
-            checkpoints.save(SaveReason.POSTPONED)
+            with temporarily_set_attributes(checkpoints, reason=SaveReason.POSTPONED):
+                save_checkpoint(*args, **kwargs)
         elif state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
 
@@ -51,7 +58,8 @@ def finish_resumed_step(
         with temporarily_set_attributes(trainer, _save_checkpoint=save):
             do_due_work(trainer, log_save_evaluate)
         _keep_random_state(trainer, training)
-    checkpoints.exclude_step_from_best()
+    if not is_scheduled:
+        checkpoints.exclude_step_from_best(read_state_entry(folder, "best_model_checkpoint"))
 
 
 def restore_due_work(trainer: Any, folder: Path) -> None:
@@ -63,7 +71,7 @@ def restore_due_work(trainer: Any, folder: Path) -> None:
     due = read_manifest(folder).get("postponed", ())
     control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
     if read_state_entry(folder, "max_steps") == state.max_steps:
-        control.should_training_stop |= _restore_callbacks(trainer) or "should_training_stop" in due
+        control.should_training_stop |= _restore_early_stopping(trainer) or "should_training_stop" in due
     trainer._checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
 
 
@@ -81,19 +89,15 @@ def _ends_epoch(trainer: Any) -> bool:
     return trainer.control.should_training_stop or float(trainer.state.epoch or 0).is_integer()
 
 
-def _restore_callbacks(trainer: Any) -> bool:
-    """Restore the callbacks that have their saved arguments; return whether early stopping had stopped."""
+def _restore_early_stopping(trainer: Any) -> bool:
+    """Restore early stopping's count, unless its arguments have changed; return whether it had stopped."""
     has_stopped = False
-    for callback in trainer.callback_handler.callbacks:
-        saved = trainer.state.stateful_callbacks.get(type(callback).__name__)
-        if not saved or not isinstance(callback, ExportableState):
-            continue
-        for entry in saved if isinstance(saved, list) else [saved]:
-            if entry.get("args") == callback.state().get("args"):
-                for name, value in entry.get("attributes", {}).items():
-                    setattr(callback, name, value)
-        if isinstance(callback, EarlyStoppingCallback):
-            has_stopped |= callback.early_stopping_patience_counter >= (callback.early_stopping_patience or 1)
+    for own in trainer.callback_handler.callbacks:
+        saved = trainer.state.stateful_callbacks.get(type(own).__name__)
+        if isinstance(own, EarlyStoppingCallback) and isinstance(saved, dict):
+            if saved.get("args") == own.state().get("args"):
+                vars(own).update(saved.get("attributes", {}))
+            has_stopped |= own.early_stopping_patience_counter >= (own.early_stopping_patience or 1)
     if has_stopped:
         warn_once(
             "Early stopping had ended the training at this checkpoint. To train on, raise its patience."

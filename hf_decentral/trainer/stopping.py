@@ -84,8 +84,9 @@ class TrainerStops:
             for callback in trainer.callback_handler.callbacks:
                 if isinstance(callback, StepTimer):
                     callback.on_step_end(args, trainer.state, trainer.control)
-            checkpoints.exclude_step_from_best()
-            checkpoints.save(reason)
+            checkpoints.exclude_step_from_best(trainer.state.best_model_checkpoint)
+            with temporarily_set_attributes(checkpoints, reason=reason):
+                trainer._save_checkpoint(trainer.model_wrapped, checkpoints.trial)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
         trainer._finish_current_push()
         return checkpoints.folder

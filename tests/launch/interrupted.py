@@ -30,7 +30,8 @@ def reach(moment):
 
 def find_newest_checkpoint():
     folders = filter(is_checkpoint_complete, Path().glob("out*/checkpoint-*"))
-    return max(((read_position(p).call, int(p.name.partition("-")[2])) for p in folders), default=(0, 0))
+    places = ((p.parent.name, read_position(p).call, int(p.name.partition("-")[2])) for p in folders)
+    return max(places, default=())
 
 
 class Pausing(DecentralizedTrainer):

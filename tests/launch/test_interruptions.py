@@ -21,6 +21,7 @@ pytestmark = [needs_namespaces, pytest.mark.processes]
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
 BY_STEP = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
+MIXED = BY_STEP | {"eval_strategy": "epoch", "save_steps": 3, "metric_for_best_model": "loss"}
 
 
 class Case(NamedTuple):
@@ -41,7 +42,7 @@ def draw_case(seed):
     draw = random.Random(seed)
     cause = draw.choice(["signal", "lost machine", "killed launcher"])
     outputs = draw.choice([("out",), ("out",), ("out", "out"), ("out", "out2")])
-    schedules = [BY_EPOCH | BEST, BY_STEP | BEST, BY_STEP | {"eval_strategy": "epoch", "save_steps": 3}]
+    schedules = [BY_EPOCH | BEST, BY_STEP | BEST, MIXED]
     schedules += [BY_STEP | {"save_strategy": "no"}, BY_STEP | BEST | {"save_strategy": "best"}]
     settings = draw.choice([*schedules, BY_STEP | BEST | {"save_steps": 4}]) | {
         "max_steps": draw.choice([6, 7, 9]),

@@ -1,0 +1,89 @@
+"""A resume keeps the best checkpoint, and goes to the ``train()`` that was stopped."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import TrainerCallback
+
+from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.trainer import checkpoints
+from tests.processes import run_cases
+from tests.trainer.runs import shallow_trainer, weights
+
+
+class Steps(TrainerCallback):
+    def __init__(self, stop):
+        self.stop, self.taken = stop, []
+
+    def on_step_end(self, args, state, control, **kwargs):
+        self.taken.append(state.global_step)
+        if state.global_step == self.stop:
+            signal.raise_signal(signal.SIGTERM)
+
+
+def build(folder, stop=0, **changed):
+    settings = {"max_steps": 4, "save_strategy": "steps", "save_steps": 1, "save_total_limit": 1} | changed
+    trainer = shallow_trainer(folder, callbacks=[steps := Steps(stop)], **settings)
+    trainer.taken = steps.taken
+    return trainer
+
+
+def train(folder, resume=None, **changed):
+    (trainer := build(folder, **changed)).train(resume)
+    return trainer
+
+
+def stop(trainer, **variables):
+    """Train until the signal, and then begin the script again with these variables."""
+    with pytest.raises(Preempted):
+        trainer.train()
+    checkpoints._train_calls.clear()
+    os.environ.update(variables)
+
+
+def a_moved_folder_keeps_its_best():
+    best = {
+        "eval_strategy": "steps",
+        "eval_steps": 1,
+        "load_best_model_at_end": True,
+        "greater_is_better": True,
+    }
+    stop(first := build("before", 1, **best))
+    os.rename("before", "after")
+    assert torch.equal(weights(train("after", True, **best).model), weights(first.model))
+
+
+def a_finished_stage_is_skipped():
+    train("first")
+    stop(build("second", 2), HF_DECENTRAL_RESUME="second/checkpoint-2", HF_DECENTRAL_RESUME_CALL="2")
+    stop(again := build("second", 3), HF_DECENTRAL_RESUME="auto", HF_DECENTRAL_RESUME_CALL="")
+    assert (again.taken, train("second").taken) == ([3], [4])
+
+
+def a_path_goes_to_the_call_that_saved_it():
+    train("shared", save_strategy="no")
+    stop(build("shared", 2), HF_DECENTRAL_RESUME="shared/checkpoint-2")
+    assert (train("shared").taken, train("shared").taken) == ([1, 2, 3, 4], [3, 4])
+    assert os.listdir("shared") == ["checkpoint-4"]
+
+
+def a_scripts_wrapper_sees_the_signals_checkpoint():
+    trainer = build("wrapped", 2, save_strategy="no")
+    save, trainer._checkpoints = trainer._save_checkpoint, []  # a name that a subclass may use
+    trainer._save_checkpoint = lambda *args: trainer._checkpoints.append(save(*args))
+    stop(trainer)
+    assert len(trainer._checkpoints) == 1 and Path("wrapped/checkpoint-2").is_dir()
+
+
+def run_in(rank, folder, case):
+    os.chdir(folder)
+    checkpoints._train_calls.clear()
+    case()
+
+
+def test_resumed_calls(tmp_path):
+    cases = {name: (str(tmp_path), case) for name, case in globals().items() if name.startswith("a_")}
+    assert len(run_cases(1, run_in, cases)) == 4
