@@ -48,7 +48,7 @@ class _LocalCopy:
             sizes = {p.relative_to(folder).as_posix(): p.stat().st_size for p in paths if p.is_file()}
         except OSError:  # loading reports it, on every rank
             sizes = {}
-        return cls(folder.name, read_manifest(folder), sizes, read_position(folder).call)
+        return cls(folder.name, read_manifest(folder), sizes, read_position(folder).call or 1)
 
     def includes(self, name: str) -> bool:
         """Return whether a file was saved on this disk. If it is gone, the copy is damaged, not partial."""
@@ -60,9 +60,8 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
 
     After a cut link, each half may hold its own save of a step. That of the lowest rank then wins.
     """
-    call = max(
-        (copy.call for copy in copies if copy.sizes), default=0
-    )  # an earlier train() had this name too
+    # An earlier train() may have used this name too.
+    call = max((copy.call for copy in copies if copy.sizes), default=0)
     held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes and copy.call == call}
     was_cut = any(RESCUED in copy.manifest for copy in held.values())
     saves = list(held.values())

@@ -92,8 +92,8 @@ class ElasticTrainerPatches:
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
-        trainer._checkpoints.is_whole_run = False
-        vars(trainer._checkpoints)["localize"] = self._localize_request
+        trainer._decentral_checkpoints.is_whole_run = False
+        vars(trainer._decentral_checkpoints)["localize"] = self._localize_request
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -189,7 +189,8 @@ class ElasticTrainerPatches:
                 if joins and trainer.state.global_step:
                     place = loop["model"], None, epoch, loop["ignore_keys_for_eval"], loop["start_time"]
                     do_due_work(
-                        trainer, partial(trainer._stops._log_save_evaluate, trainer._tr_loss, None, *place)
+                        trainer,
+                        partial(trainer._decentral_stops._log_save_evaluate, trainer._tr_loss, None, *place),
                     )
                 if epoch <= loop["epoch"] and not trainer.control.should_training_stop:
                     run_epoch(**loop)
@@ -254,9 +255,9 @@ class ElasticTrainerPatches:
             temporarily_set_attributes(self._handler, joined=False),
             temporarily_set_attributes(control, should_save=False),  # a due save stays due
             temporarily_set_attributes(trainer.state, log_history=history),
-            temporarily_set_attributes(trainer._checkpoints, postponed=frozenset(due)),
+            temporarily_set_attributes(trainer._decentral_checkpoints, postponed=frozenset(due)),
         ):
-            return trainer._stops.save_unscheduled(reason)
+            return trainer._decentral_stops.save_unscheduled(reason)
 
     def _find_last_saved_step(self) -> int:
         """Return the step of the last checkpoint that this host saved before it was restarted, or 0.
@@ -360,7 +361,7 @@ class ElasticTrainerPatches:
         rest = {
             "callbacks": callbacks,
             "due": due,
-            "in_epoch": self._trainer._checkpoints.is_before_epoch_end,
+            "in_epoch": self._trainer._decentral_checkpoints.is_before_epoch_end,
         }
         return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | rest
 
@@ -368,6 +369,6 @@ class ElasticTrainerPatches:
         """Load the progress and callback state that another host sent."""
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
         vars(self._trainer.control).update(state["due"])
-        self._trainer._checkpoints.is_before_epoch_end = state["in_epoch"]
+        self._trainer._decentral_checkpoints.is_before_epoch_end = state["in_epoch"]
         for name, callback in self._get_stateful_callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))

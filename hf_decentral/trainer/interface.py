@@ -24,8 +24,8 @@ class PluginTrainer(TrainerMixin):
 
     model: nn.Module
     plugin: DecentralizedPlugin
-    _checkpoints: TrainerCheckpoints
-    _stops: TrainerStops
+    _decentral_checkpoints: TrainerCheckpoints
+    _decentral_stops: TrainerStops
     _is_plain_ddp: bool
     _use_averaged_weights: Callable[[str], AbstractContextManager[None]]
     _deferred_metrics: DeferredMetrics | None

@@ -84,7 +84,7 @@ def write_model_and_optimizer(trainer: Any, folder: Path) -> None:
     A subclass may have its own file format, so its methods are used, unless they need another worker.
     """
     alone = copy.copy(trainer)  # the main thread may be using the original
-    alone.args, alone._checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
+    alone.args, alone._decentral_checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
     alone.args.distributed_state = None
     alone.accelerator = Overlay(
         trainer.accelerator, wait_for_everyone=lambda: None, is_main_process=True, is_local_main_process=True

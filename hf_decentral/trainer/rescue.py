@@ -87,7 +87,7 @@ class LastStepRescuer:
                     (trainer.callback_handler, "on_pre_optimizer_step", self._begin_update),
                     (trainer.callback_handler, "on_step_end", self._end_update),
                     (trainer.callback_handler, "on_step_begin", self._begin_step),
-                    (trainer._stops, "_log_save_evaluate", self._end_step),
+                    (trainer._decentral_stops, "_log_save_evaluate", self._end_step),
                     (trainer, "_evaluate", self._evaluate),
                     (trainer, "_load_best_model", self._load_best_model),
                 ):

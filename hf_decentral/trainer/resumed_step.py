@@ -32,7 +32,7 @@ def finish_resumed_step(
     Args:
         training: is closed at the end of ``train()``.
     """
-    checkpoints: TrainerCheckpoints = trainer._checkpoints
+    checkpoints: TrainerCheckpoints = trainer._decentral_checkpoints
     state, manifest = trainer.state, read_manifest(folder)
     restore_due_work(trainer, folder)
     if state.global_step > state.max_steps:
@@ -72,15 +72,15 @@ def restore_due_work(trainer: Any, folder: Path) -> None:
     control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
     if read_state_entry(folder, "max_steps") == state.max_steps:
         control.should_training_stop |= _restore_early_stopping(trainer) or "should_training_stop" in due
-    trainer._checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
+    trainer._decentral_checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
 
 
 def do_due_work(trainer: Any, log_save_evaluate: Callable[[], None]) -> None:
     """Evaluate, save and end the epoch, as far as that is due. Collective."""
     if trainer.control.should_evaluate or trainer.control.should_save:
         log_save_evaluate()
-    if trainer._checkpoints.is_before_epoch_end and _ends_epoch(trainer):
-        trainer._checkpoints.is_before_epoch_end = False
+    if trainer._decentral_checkpoints.is_before_epoch_end and _ends_epoch(trainer):
+        trainer._decentral_checkpoints.is_before_epoch_end = False
         trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
         log_save_evaluate()
 

@@ -74,7 +74,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
-        self._checkpoints = TrainerCheckpoints(self)
+        self._decentral_checkpoints = TrainerCheckpoints(self)
         self._residuals = QuantizationResidualCache()
         if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
             from hf_decentral.trainer import trl_patches
@@ -93,8 +93,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             ("_maybe_log_save_evaluate", self._gather_losses_and_log_save_eval),
         ):
             setattr(self, name, partial(wrapper, getattr(self, name)))
-        self._checkpoints.install()
-        self._stops = TrainerStops(self, self._checkpoints)
+        self._decentral_checkpoints.install()
+        self._decentral_stops = TrainerStops(self, self._decentral_checkpoints)
         if not self._is_plain_ddp:
             gather = self._make_desync_detecting_gather("a decision of a callback")
             self.callback_handler = lockstep.SyncedCallbackHandler(
@@ -272,7 +272,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         with (
             self._consensus.use_averaged_weights(self.model, operation),
             self.plugin.translate_errors(),
-            self._checkpoints.defer_errors(),
+            self._decentral_checkpoints.defer_errors(),
         ):
             yield
 
@@ -291,11 +291,11 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
-        self._stops.finish_resumed_step()  # if no epoch was left
+        self._decentral_stops.finish_resumed_step()  # if no epoch was left
         if not self._is_plain_ddp:
             warn_if_replicas_differ(self.plugin, "At the end of training")
             self._consensus.average_parameters(self.model)
-        with self._checkpoints.enable_writer_ranks():  # each disk applies save_total_limit=1
+        with self._decentral_checkpoints.enable_writer_ranks():  # each disk applies save_total_limit=1
             result = super()._finalize_training(*args, **kwargs)
         self._consensus.mark_synchronized(self.model)
         return result
@@ -363,9 +363,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         try:
-            with self._checkpoints.resume(resume_from_checkpoint) as checkpoint:
+            with self._decentral_checkpoints.resume(resume_from_checkpoint) as checkpoint:
                 self._reset_for_training(checkpoint, gather)
-                with self.plugin.translate_errors(), self._stops.watch(checkpoint, *args, **kwargs):
+                with self.plugin.translate_errors(), self._decentral_stops.watch(checkpoint, *args, **kwargs):
                     result = super().train(checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:
@@ -390,25 +390,25 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self.model_wrapped = self.model
 
     def _run_epoch(self, *args: Any, **loop: Any) -> None:
-        if not self._stops.has_ended_at_checkpoint:  # the Trainer would take one more step
+        if not self._decentral_stops.has_ended_at_checkpoint:  # the Trainer would take one more step
             super()._run_epoch(*args, **loop)
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
-        self._checkpoints.write_model(super()._save, output_dir, state_dict)
+        self._decentral_checkpoints.write_model(super()._save, output_dir, state_dict)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
-        self._checkpoints.write_optimizer(super()._save_optimizer_and_scheduler, output_dir)
+        self._decentral_checkpoints.write_optimizer(super()._save_optimizer_and_scheduler, output_dir)
 
     def _save_rng_state(self, output_dir: str) -> None:
-        self._checkpoints.write_random_state(super()._save_rng_state, output_dir)
+        self._decentral_checkpoints.write_random_state(super()._save_rng_state, output_dir)
 
     @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        self._checkpoints.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
+        self._decentral_checkpoints.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            self._checkpoints.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
+            self._decentral_checkpoints.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:
