@@ -213,7 +213,7 @@ def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs,
 @pytest.mark.parametrize("name", PINNED)
 def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
     assert {worker[condition]["batches"] for worker in runs[name] for condition in MOVING} == {ROUNDS}
-    assert name != "argmax" or runs[name][0]["slow link"]["exchanges"] <= 6
+    assert name != "argmax" or runs[name][0]["slow host"]["exchanges"] <= 6  # the case of small results
 
 
 @pytest.mark.processes
