@@ -122,9 +122,13 @@ def format_resume_command(path: str, call: int, offer: RunAnnouncement, options:
         flags += [word for name, value in offer.settings.items() for word in ("--set", f"{name}={value}")]
         start = next((k for k, word in enumerate(words) if word.partition("=")[0] == "--join"), 0)
         words[start : start + 1 + (words[start : start + 1] == ["--join"])] = flags
-    variables = {RESUME_VARIABLE: path} | ({CALL_VARIABLE: str(call)} if call > 1 else {})
+    variables = _make_resume_variables(path, call)
     variables |= {name: value for name, value in os.environ.items() if name.startswith(_REPEATED_VARIABLES)}
     return format_shell_command(["hf-decentral", *words], variables)
+
+
+def _make_resume_variables(path: str, call: int) -> dict[str, str]:
+    return {RESUME_VARIABLE: path} | ({CALL_VARIABLE: str(call)} if call > 1 else {})
 
 
 def _finish_for_killed_launcher(folder: str, save_timeout: str) -> None:
@@ -141,8 +145,8 @@ def _finish_for_killed_launcher(folder: str, save_timeout: str) -> None:
     while rescue.is_pending() and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
     if (saved := rescue.kill_workers_and_commit()).path and saved.call:
-        variable = format_shell_command([], {RESUME_VARIABLE: saved.path}).strip()
-        print_message(f"The launcher was killed. To resume, put {variable} before its command.")
+        variables = format_shell_command([], _make_resume_variables(saved.path, saved.call)).strip()
+        print_message(f"The launcher was killed. To resume, put {variables} before its command.")
 
 
 if __name__ == "__main__":

@@ -103,7 +103,7 @@ def test_plain_ddp_loses_its_link_and_then_its_first_machine_and_ends_as_if_undi
     first.process.kill()
     assert_saved(other, 8)
     two.wait_until_empty()
-    assert "put HF_DECENTRAL_RESUME=out/checkpoint-8 before" in first.output
+    assert "put HF_DECENTRAL_RESUME=out/checkpoint-8 HF_DECENTRAL_RESUME_CALL=2 before" in first.output
     at_home, elsewhere = (read_manifest(folder / "out/checkpoint-8") for folder in two.folders)
     assert at_home["token"] == elsewhere["token"]
     assert "Loading the checkpoint out/checkpoint-3" in first.output and "Sending" not in first.output
