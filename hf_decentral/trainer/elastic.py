@@ -30,7 +30,7 @@ from hf_decentral.plugin.elastic import make_elastic_refusal
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
 from hf_decentral.trainer.checkpoints import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.last_step import sample_trained_weights
+from hf_decentral.trainer.last_step import DUE_FLAGS, WeightSample
 from hf_decentral.trainer.resumed_step import do_due_work, restore_due_work
 from hf_decentral.trainer.saving import RESUME_LATEST
 
@@ -48,7 +48,6 @@ _SAME_ARGUMENTS = (
     *("eval_strategy", "eval_steps", "eval_delay", "metric_for_best_model", "greater_is_better"),
 )
 _PROGRESS = ("global_step", "epoch", "log_history", "best_metric", "total_flos", "num_input_tokens_seen")
-_DUE = ("should_evaluate", "should_save", "should_training_stop")
 _trained_in: set[str] = set()  # folders whose earlier results are this process's own
 
 
@@ -87,8 +86,8 @@ class ElasticTrainerPatches:
         self._resume: Any = None
         self._saved = self._epoch = 0
         self._rows: dict[str, str] = {}
-        # During a due evaluation: the log, the model and a sample of its weights, as they were before.
-        self._before_evaluation: tuple[list[Any], Any, torch.Tensor] | None = None
+        # During a due evaluation: the log and a sample of the weights, as they were before.
+        self._before_evaluation: tuple[list[Any], WeightSample] | None = None
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
@@ -241,11 +240,11 @@ class ElasticTrainerPatches:
     def _save_while_waiting(self, reason: SaveReason) -> Path:
         """Save the last complete step without the other hosts, with the work that is still due at it."""
         trainer, control, history = self._trainer, self._trainer.control, self._trainer.state.log_history
-        due = {flag for flag in _DUE if getattr(control, flag)}
+        due = {flag for flag in DUE_FLAGS if getattr(control, flag)}
         if self._before_evaluation:  # a resume repeats it, since no callback has seen its result
             due.add("should_evaluate")
-            history, model, sample = self._before_evaluation
-            if model is not trainer.model or not sample.equal(sample_trained_weights(trainer)):
+            history, sample = self._before_evaluation
+            if not sample.matches(trainer):
                 raise CheckpointError(
                     "the last step is not saved: evaluate() has put other weights into the model",
                     "expected the trained ones",
@@ -318,7 +317,7 @@ class ElasticTrainerPatches:
         trainer, before = self._trainer, self._before_evaluation
         with self._handler.averaged(trainer.model):
             if self._handler.joined and trainer.control.should_evaluate and not before:
-                before = [*trainer.state.log_history], trainer.model, sample_trained_weights(trainer)
+                before = [*trainer.state.log_history], WeightSample(trainer)
             with temporarily_set_attributes(self, _before_evaluation=before):
                 return evaluate(*args, **kwargs)
 
@@ -357,7 +356,7 @@ class ElasticTrainerPatches:
         callbacks = {
             name: held.state().get("attributes", {}) for name, held in self._get_stateful_callbacks().items()
         }
-        due = {flag: bool(getattr(self._trainer.control, flag)) for flag in _DUE}
+        due = {flag: bool(getattr(self._trainer.control, flag)) for flag in DUE_FLAGS}
         rest = {
             "callbacks": callbacks,
             "due": due,

@@ -28,7 +28,7 @@ from hf_decentral.transport import interception
 from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)
-_DUE_FLAGS = ("should_evaluate", "should_save", "should_training_stop")
+DUE_FLAGS = ("should_evaluate", "should_save", "should_training_stop")
 _SAMPLES = 256  # of each parameter
 
 
@@ -40,7 +40,7 @@ class StepProgress:
     """
 
     def __init__(self, trainer: Any, control: TrainerControl, position: ScriptPosition) -> None:
-        self.due, self.position = [flag for flag in _DUE_FLAGS if getattr(control, flag)], position
+        self.due, self.position = [flag for flag in DUE_FLAGS if getattr(control, flag)], position
         self._state, self._logged = copy.copy(trainer.state), len(trainer.state.log_history)
         self._random_state = _get_random_state(trainer.args.device)
         exported = {"TrainerControl": [position.add_to(control.state())]}
@@ -65,13 +65,23 @@ def _get_random_state(device: torch.device) -> dict[str, Any]:
     return state
 
 
-@torch.no_grad()
-def sample_trained_weights(trainer: Any) -> torch.Tensor:
-    """Return a few elements of each trained parameter, without waiting for the device.
+class WeightSample:
+    """A few elements of each trained parameter, taken without waiting for the device.
 
     They show whether the script has swapped in other weights, such as a moving average. Version counters
     would miss a write to ``.data``.
     """
+
+    def __init__(self, trainer: Any) -> None:
+        self._model, self._values = trainer.model, _sample_trained_weights(trainer)
+
+    def matches(self, trainer: Any) -> bool:
+        """Return whether the Trainer still has the sampled model and weights."""
+        return self._model is trainer.model and self._values.equal(_sample_trained_weights(trainer))
+
+
+@torch.no_grad()
+def _sample_trained_weights(trainer: Any) -> torch.Tensor:
     params = (p for group in trainer.optimizer.param_groups for p in group["params"] if p.requires_grad)
     flats, device = (to_local(p).flatten() for p in params), trainer.args.device
     samples = [flat[:: len(flat) // _SAMPLES | 1].to(device) for flat in flats]

@@ -27,7 +27,7 @@ from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer import rescued_shards
 from hf_decentral.trainer.checkpoints import SaveGroup, SaveReason, TrainerCheckpoints
-from hf_decentral.trainer.last_step import StepProgress, sample_trained_weights, write_model_and_optimizer
+from hf_decentral.trainer.last_step import StepProgress, WeightSample, write_model_and_optimizer
 from hf_decentral.transport.lost import is_connection_error
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import all_finite, get_params, to_local
@@ -143,13 +143,9 @@ class LastStepRescuer:
 
     def _sample_weights(self) -> None:
         with self._lock:
-            self._sample = self._trainer.model, sample_trained_weights(self._trainer)
+            self._sample = WeightSample(self._trainer)
             if self._device.type == "cuda":
                 self._updated = torch.cuda.current_stream(self._device).record_event()
-
-    def _has_other_weights(self) -> bool:
-        model, sample = self._sample
-        return model is not self._trainer.model or not sample.equal(sample_trained_weights(self._trainer))
 
     def _mark(self, control: TrainerControl | None = None) -> None:
         """Make this the point from which a resume continues. What is begun after it is done again."""
@@ -240,12 +236,12 @@ class LastStepRescuer:
         if len(set(gather(f"{self._run_id}-{step}"))) > 1:
             self._report(problem="the shards of the model were at different steps")
             return
-        if not any(gather(self._has_other_weights())):
+        if all(gather(self._sample.matches(trainer))):
             staged = target.absolute().with_name(f".{target.name}.rescue-{gather(uuid.uuid4().hex[:8])[0]}")
             self._report(staged="" if rank else str(staged))
             group = SaveGroup(rank, gather, staged, partial(self._write, rank))
             self._checkpoints.save(SaveReason.LOST_MACHINE, group)
-            if not any(gather(self._has_other_weights())):  # the main thread may have run on meanwhile
+            if all(gather(self._sample.matches(trainer))):  # the main thread may have run on meanwhile
                 if rank == 0:
                     self._report_checkpoint(is_rescued=True)
                 return
