@@ -36,7 +36,7 @@ from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.start_line import describe_run
-from hf_decentral.transport.link_test import measure_link_bandwidth
+from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
@@ -219,12 +219,12 @@ class RunReport:
 
         def average_(values: Tensor) -> None:
             began = time.perf_counter()
-            _all_reduce_mean_(values)
+            ring_all_reduce_mean_(values)
             times.append(read_clock_after_device_sync(device) - began)
 
         self._tally.link = measure_link_bandwidth(average_, processes, model_bytes, device)
         if times and self._settings.averaging == AUTO_FORMAT:
-            _all_reduce_mean_(shortest := torch.tensor([min(times)], dtype=torch.float32, device=device))
+            ring_all_reduce_mean_(shortest := torch.tensor([min(times)], dtype=torch.float32, device=device))
             self._tally.has_low_latency = float(shortest) < _LOW_LATENCY_SECONDS
 
     def check_loop(self, accelerator: Accelerator) -> None:
@@ -386,11 +386,6 @@ def make_tracker_logger(accelerator: Accelerator) -> Callable[[Figures], None]:
             tracker.log(figures, step=None)
 
     return log
-
-
-def _all_reduce_mean_(values: Tensor) -> None:
-    dist.all_reduce(values, async_op=True).wait()  # torch's ring at any size; see small_collectives.py
-    values.div_(dist.get_world_size())
 
 
 def finish_reports() -> None:

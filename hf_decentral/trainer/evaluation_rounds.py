@@ -11,7 +11,6 @@ from itertools import chain, islice
 from typing import Any, cast
 
 import torch
-import torch.distributed as dist
 from accelerate.utils import recursively_apply, send_to_device
 from torch import Tensor
 
@@ -21,7 +20,7 @@ from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.evaluation_plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_evaluation import keeps_labels
-from hf_decentral.transport.link_test import measure_link_bandwidth
+from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.workers.handshake import check_same_on_all_workers
@@ -143,7 +142,7 @@ class SharedRounds:
         link, size = links[0], max(each.result_bytes // each.batches for each in costs)
         if link is None and all(movable) and size > _SMALL_BYTES:  # before train()
             link = handler.tally.link = measure_link_bandwidth(
-                lambda x: dist.all_reduce(x.div_(len(costs))), len(costs), size, get_comm_device(self._device)
+                ring_all_reduce_mean_, len(costs), size, get_comm_device(self._device)
             )
         rate = link.bits_per_second if link else _ASSUMED_RATE
         max_seconds = min(_MAX_SECONDS, handler.config.comm_timeout / 4)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.launched import read_launch_info
@@ -25,6 +26,12 @@ class LinkBandwidth(NamedTuple):
 
     bits_per_second: float
     is_lower_bound: bool
+
+
+def ring_all_reduce_mean_(values: Tensor) -> None:
+    """Replace a tensor by its mean over all processes. Collective."""
+    dist.all_reduce(values, async_op=True).wait()  # torch's ring at any size; see small_collectives.py
+    values.div_(dist.get_world_size())
 
 
 def measure_link_bandwidth(
