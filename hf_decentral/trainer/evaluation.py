@@ -48,12 +48,14 @@ def run_evaluation_loop(
         trainer, dataloader, trl_metrics is not None and trl_metrics.is_local_in_evaluation
     )
     gather = trainer._make_desync_detecting_gather("an evaluation")
-    machines, freedoms, weights = zip(*gather((get_machine(), freedom, sample_weights(trainer))), strict=True)
+    sample = sample_weights(trainer) if freedom is Freedom.ANYWHERE else None
+    machines, freedoms, weights = zip(*gather((get_machine(), freedom, sample)), strict=True)
     hosts = plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1 or min(freedoms) is Freedom.NONE:
         return loop(dataloader, *args, **kwargs)
-    are_equal = all((own - weights[0]).abs().max() < _WEIGHT_TOLERANCE for own in weights)
-    is_movable = are_equal and min(freedoms) is Freedom.ANYWHERE
+    is_movable = min(freedoms) is Freedom.ANYWHERE and all(
+        (own - weights[0]).abs().max() < _WEIGHT_TOLERANCE for own in weights
+    )
     rounds = SharedRounds(trainer, dataloader, gather, is_movable)
     rounds.trl_metrics = trl_metrics if is_movable else None
     with ExitStack() as patches:
