@@ -9,6 +9,7 @@ import torch
 from transformers import TrainerCallback
 
 from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.errors import SettingsError
 from hf_decentral.trainer import checkpoints
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
@@ -78,6 +79,16 @@ def a_scripts_wrapper_sees_the_signals_checkpoint():
     assert len(trainer._checkpoints) == 1 and Path("wrapped/checkpoint-2").is_dir()
 
 
+def a_bad_call_number_is_refused_before_the_first_step():
+    for number in ("0", "-1", "second"):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("HF_DECENTRAL_RESUME", "auto")
+            patch.setenv("HF_DECENTRAL_RESUME_CALL", number)
+            with pytest.raises(SettingsError, match=f"HF_DECENTRAL_RESUME_CALL is '{number}'"):
+                (trainer := build("refused")).train()
+        assert not trainer.taken
+
+
 def run_in(rank, folder, case):
     os.chdir(folder)
     checkpoints._train_calls.clear()
@@ -86,4 +97,4 @@ def run_in(rank, folder, case):
 
 def test_resumed_calls(tmp_path):
     cases = {name: (str(tmp_path), case) for name, case in globals().items() if name.startswith("a_")}
-    assert len(run_cases(1, run_in, cases)) == 4
+    assert len(run_cases(1, run_in, cases)) == 5
