@@ -1,4 +1,4 @@
-"""Time a full fine-tune on one machine, and on two over an emulated slow link: the README's first figure.
+"""Time a full fine-tune on one machine, and on two over an emulated slow link.
 
     python scripts/maintenance/time_to_loss.py TEXT --output_dir runs/time_to_loss
 
