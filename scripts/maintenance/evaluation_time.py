@@ -3,6 +3,7 @@
     sudo python scripts/maintenance/evaluation_time.py
 
 compute_metrics gets the logits or their argmax, or there is only the loss. Each host computes on one core.
+The hosts share a processor, so two unconnected evaluations side by side show what that alone costs.
 """
 
 from __future__ import annotations
@@ -89,15 +90,18 @@ def main() -> None:
         command = [sys.executable, __file__, f"--rows={options.rows}", f"--result={result}"]
         subprocess.run(command, check=True)
         alone = json.loads(result.read_text())
+        with subprocess.Popen([*command, f"--result={result}.neighbour"]):
+            subprocess.run(command, check=True)
+        beside = json.loads(result.read_text())
         with NamespaceHosts([options.link] * 2, options.round_trip / 2) as hosts:
             run_workers(hosts, 1, command, {"OMP_NUM_THREADS": "1"})
             sent = hosts.read_sent_bytes(0)
         shared = json.loads(result.read_text())
-    print("        one machine  two hosts  ratio  metrics differ by")
+    print("        one machine  beside another  two hosts  ratio  metrics differ by")
     for kind in KINDS:
-        one, two = alone[kind]["seconds"], shared[kind]["seconds"]
+        one, crowded, two = (run[kind]["seconds"] for run in (alone, beside, shared))
         gap = max(abs(alone[kind].get(k, 0) - shared[kind].get(k, 0)) for k in ("eval_loss", "eval_token"))
-        print(f"{kind:8}{one:9.2f} s{two:9.2f} s{two / one:7.2f}  {gap:.1e}")
+        print(f"{kind:8}{one:9.2f} s{crowded:14.2f} s{two:9.2f} s{two / one:7.2f}  {gap:.1e}")
     print(f"A host sent {sent / 1e6:.1f} MB, with the link test.")
 
 
