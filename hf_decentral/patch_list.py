@@ -80,7 +80,10 @@ PATCHES = {
         Patch("trainer", "get_optimizer_cls_and_kwargs create_optimizer _evaluate", _PLUGINS, "raise"),
         Patch("trainer", "set_initial_training_values _get_dataloader get_batch_samples", _UNEVEN, "raise"),
         Patch("trainer", "_get_num_items_in_batch _maybe_log_save_evaluate", _LATENCY, "raise"),
-        Patch("trainer", "evaluate predict evaluation_loop prediction_step", _LATENCY, "raise"),
+        Patch("trainer.evaluation", "_prepare_input", _LATENCY, "raise"),
+        Patch(
+            "trainer", "evaluate predict evaluation_loop prediction_step", _LATENCY, "raise"
+        ),
         Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler save_model", _DISKS, "raise"),
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
         Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
@@ -91,6 +94,7 @@ PATCHES = {
         Patch("run", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
+        Patch("trainer.checkpoints", "TrainerState.save_to_json", "an evaluation marks the best checkpoint"),
         Patch("trainer.saving", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
         Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
     ],

@@ -147,6 +147,7 @@ class TrainerCheckpoints:
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
             trainer.plugin.report.time_part("checkpoints"),
             temporarily_set_attributes(args, save_only_model=is_model_only),
+            nullcontext() if is_scheduled else self._keep_best_checkpoint(),
         ):
             # A stock save would overwrite the checkpoint that this run has just resumed from.
             if self.is_stock and (reason is not SaveReason.POSTPONED or self._name_foreign_writer()):
@@ -155,6 +156,27 @@ class TrainerCheckpoints:
                 self._commit_and_rotate()
         self.saved_step = trainer.state.global_step
         return self.folder
+
+    @contextmanager
+    def _keep_best_checkpoint(self) -> Iterator[None]:
+        """Keep a save from changing ``best_model_checkpoint``, or deleting the one that is to become it.
+
+        If an epoch's evaluation follows its step's checkpoint, only the next save marks that as best.
+        """
+        state, args = self._trainer.state, self._trainer.args
+        best, write_state = state.best_model_checkpoint, state.save_to_json
+        candidate = self.folder.with_name(f"{TRAINER_PREFIX}{state.best_global_step}")
+        is_pending = candidate.is_dir() and candidate.name != Path(best or "").name
+
+        def write_unchanged(json_path: str) -> None:
+            state.best_model_checkpoint = best
+            write_state(json_path)
+
+        with (
+            temporarily_set_attributes(state, save_to_json=write_unchanged, best_model_checkpoint=best),
+            temporarily_set_attributes(args, save_total_limit=None if is_pending else args.save_total_limit),
+        ):
+            yield
 
     def exclude_step_from_best(self, best: str | None) -> None:
         """Keep an unscheduled checkpoint from replacing ``best``, as if undisturbed. Collective."""
@@ -358,20 +380,23 @@ class TrainerCheckpoints:
     def _load_any_weights(
         self, original: Method, resume_from_checkpoint: str, *args: Any, **kwargs: Any
     ) -> None:
-        if lacks_averaged_weights(folder := Path(resume_from_checkpoint)):
-            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, True)
-        elif has_rescued_shards(folder):
-            self._load_shards(folder, "weights")
-        else:
+        if not self._load_without_model_file(Path(resume_from_checkpoint), is_resume=True):
             original(resume_from_checkpoint, *args, **kwargs)
 
     def _load_best_weights(self, original: Method) -> None:
-        if lacks_averaged_weights(folder := Path(str(self._trainer.state.best_model_checkpoint))):
-            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, False)
+        best = Path(str(self._trainer.state.best_model_checkpoint))
+        if not self._load_without_model_file(best, is_resume=False):
+            original()
+
+    def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
+        """Load weights that only the workers' files hold, and return whether that was the case."""
+        if lacks_averaged_weights(folder):
+            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
         elif has_rescued_shards(folder):
             self._load_shards(folder, "weights")
         else:
-            original()
+            return False
+        return True
 
     def _load_shards(self, folder: Path, part: str) -> None:
         from hf_decentral.trainer.rescued_shards import load_shards

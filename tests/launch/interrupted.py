@@ -76,7 +76,7 @@ def train(script):
             output, **script["settings"], seed=call, balance="equal", optim="adamw_torch"
         )
         trainer = globals()[script["trainer"]](
-            runs.shallow_model(0.1),
+            runs.shallow_model(script["dropout"]),
             DecentralizedTrainingArguments(**settings),
             train_dataset=runs.Rows(12),
             eval_dataset=runs.Rows(4),
@@ -89,7 +89,8 @@ def train(script):
         weights = runs.weights(trainer.model)[::50].tolist()
         results.append({"evaluations": evaluations, "best": best, "weights": weights})
         reach("between")
-        dist.barrier()
+        if dist.is_initialized():
+            dist.barrier()
     return results
 
 
@@ -102,3 +103,4 @@ def train_undisturbed(rank, folder, script):
 
 def main(script):
     Path("results.json").write_text(json.dumps(train(script)))
+    Path("moments.json").write_text(json.dumps(moments))

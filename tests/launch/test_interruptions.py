@@ -6,6 +6,7 @@
 import json
 import os
 import random
+import shutil
 import signal
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from tests.launch.test_rescue import paste_resume_line
 from tests.processes import run
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
+DRAWS = int(os.environ.get("INTERRUPTIONS", 2))
 BY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch"}
 BY_STEP = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
@@ -36,6 +38,7 @@ class Case(NamedTuple):
     outputs: tuple = ("out",)
     stops_early: bool = False
     trainer: str = "Pausing"
+    dropout: float = 0.1
 
 
 def draw_case(seed):
@@ -81,6 +84,11 @@ def interrupt(two, case, launchers):
     two.wait_until_empty()
 
 
+def write_script(two, script):
+    path = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r})"
+    two.write("train.py", f"{path}\nfrom tests.launch.interrupted import main\nmain({script!r})")
+
+
 def check_law(case, folder, monkeypatch):
     """Assert the law, and return what the interrupted and the resumed launcher have printed."""
     settings = {"topology": "allreduce", "averaging": "bf16"} | case.settings
@@ -90,8 +98,7 @@ def check_law(case, folder, monkeypatch):
     if case.resume == "auto":
         monkeypatch.setenv("HF_DECENTRAL_RESUME", "auto")
     with Machines(folder) as two:
-        path = f"import sys; sys.path.append({str(Path(__file__).parents[2])!r})"
-        two.write("train.py", f"{path}\nfrom tests.launch.interrupted import main\nmain({script!r})")
+        write_script(two, script)
         (two.folders[case.victim] / f"pause-{moment}-{1 + int(case.when * moments[moment])}").touch()
         interrupt(two, case, launchers := two.launch_all("train.py"))
         host = 0 if case.cause == "signal" else 1 - case.victim
@@ -105,12 +112,43 @@ def check_law(case, folder, monkeypatch):
     return launchers[host].output + resumed[0].output
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("INTERRUPTIONS", 2))))
+@pytest.mark.parametrize("seed", range(DRAWS))
 def test_a_drawn_interruption(seed, tmp_path, monkeypatch):
     check_law(draw_case(seed), tmp_path, monkeypatch)
 
 
+@pytest.mark.parametrize("seed", range(1 + DRAWS // 10))
+def test_a_drawn_loss_of_the_majority(seed, tmp_path, monkeypatch):
+    """Of two machines under --elastic, the second cannot train without the first."""
+    case = draw_case(seed)
+    settings = case.settings | {"topology": "allreduce", "averaging": "bf16", "load_best_model_at_end": False}
+    case = case._replace(settings=settings, outputs=("out",), dropout=0.0)  # joining seeds a machine again
+    moment = "evaluation" if case.moment in ("evaluation", "between") else "step"
+    monkeypatch.setenv("HF_DECENTRAL_RESUME", "auto")
+
+    def train():
+        launchers = two.launch_all("--elastic train.py")
+        assert [launcher.end() for launcher in launchers] == [0, 0], f"{case}\n{launchers[0].output}"
+        (result,) = json.loads((two.folders[0] / "results.json").read_text())
+        return result["weights"], result["evaluations"]
+
+    with Machines(tmp_path) as two:
+        write_script(two, case._asdict() | {"searches": False})
+        expected, count = train(), json.loads((two.folders[0] / "moments.json").read_text())[moment]
+        for own in two.folders:
+            shutil.rmtree(own / "out")
+        (pause := two.folders[0] / f"pause-{moment}-{1 + int(case.when * count)}").touch()
+        first, second = two.launch_all("--elastic train.py")
+        first.expect("paused")
+        two.kill(0)
+        second.expect("Waiting for the first machine|train_runtime")
+        two.kill(1)
+        pause.unlink()
+        assert train() == expected, case
+
+
 KNOWN = {
+    "a signal comes between the best evaluation and the next save": (draw_case(14), "Loading the checkpoint"),
     "the last evaluation finds the best model": (
         Case(BY_EPOCH | BEST | {"save_total_limit": 1}, "evaluation", 0.99, trainer="Communicating"),
         "Step 6, the last complete one",
