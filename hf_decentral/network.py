@@ -20,6 +20,7 @@ import psutil
 from hf_decentral.errors import out_of_range_error
 
 INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+PACKET_BYTES = 1448  # of TCP data, on Ethernet
 LOOPBACK = "127.0.0.1"
 LIGHTHOUSE_PORT = 29510
 COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, JOIN_TIMEOUT = 600.0, 60.0, 1800.0  # seconds

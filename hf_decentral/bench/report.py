@@ -14,9 +14,10 @@ from rich.table import Table
 
 from hf_decentral import files, pictures
 from hf_decentral.bench.settings import BenchmarkSettings
+from hf_decentral.network import PACKET_BYTES
 from hf_decentral.timing.units import parse_bit_rate
 
-WIRE_OVER_PAYLOAD = 1514 / 1448
+WIRE_OVER_PAYLOAD = 1514 / PACKET_BYTES
 """An Ethernet frame of 1514 bytes carries 1448 bytes of TCP payload (with timestamps, as Linux sends it)."""
 
 Case = dict[str, Any]

@@ -9,8 +9,9 @@ from dataclasses import dataclass, replace
 
 from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo
 from hf_decentral.launch.options import MAX_CONNECTIONS
-from hf_decentral.launch.probe import PACKET_BYTES, ProbeTarget, probe_bandwidth
+from hf_decentral.launch.probe import ProbeTarget, probe_bandwidth
 from hf_decentral.launch.tunnel import Tunnel
+from hf_decentral.network import PACKET_BYTES
 
 DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""

@@ -21,10 +21,9 @@ from typing import NamedTuple
 
 from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_socket_error, open_listener
 from hf_decentral.launch.messages import ConnectionTestResult
-from hf_decentral.network import list_addresses, parse_ip
+from hf_decentral.network import PACKET_BYTES, list_addresses, parse_ip
 
 STALLS = "small packets pass and large ones do not"
-PACKET_BYTES = 1448  # of data, on Ethernet
 _ECHO = b"e"
 _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops

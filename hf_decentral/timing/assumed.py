@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range_error
+from hf_decentral.network import PACKET_BYTES
 from hf_decentral.timing.cluster import Cluster, Distribution
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from hf_decentral.timing.units import MODELS, format_rate, parse_bit_rate, serialize_rate
@@ -30,7 +31,7 @@ UNCERTAINTY: Mapping[str, float] = {"compute": 0.1, "link": 0.2, "inside": 0.3}
 _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the optimizer step
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
 _LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
-_SEGMENT_BITS = 8 * 1448
+_SEGMENT_BITS = 8 * PACKET_BYTES
 _CONNECTIONS, _CONNECTION_USE = 32, 0.3  # a message waits for the slowest; fitted to bare_exchange.py
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 

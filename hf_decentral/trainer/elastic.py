@@ -186,11 +186,7 @@ class ElasticTrainerPatches:
             )
             try:
                 if joins and trainer.state.global_step:
-                    place = loop["model"], None, epoch, loop["ignore_keys_for_eval"], loop["start_time"]
-                    do_due_work(
-                        trainer,
-                        partial(trainer._decentral_stops._log_save_evaluate, trainer._tr_loss, None, *place),
-                    )
+                    do_due_work(trainer, trainer._decentral_stops.log_save_evaluate)
                 if epoch <= loop["epoch"] and not trainer.control.should_training_stop:
                     run_epoch(**loop)
                 return

@@ -129,8 +129,11 @@ class TrainerStops:
         if checkpoint and self._checkpoints.is_whole_run:
             from hf_decentral.trainer.resumed_step import finish_resumed_step
 
-            trainer = self._trainer
-            place = self._checkpoints.trial, trainer.state.epoch, self._ignore_keys, time.time()
-            run = partial(self._log_save_evaluate, trainer._tr_loss, None, trainer.model_wrapped, *place)
-            finish_resumed_step(trainer, Path(checkpoint), run, self._training)
-            self.has_ended_at_checkpoint = trainer.control.should_training_stop
+            finish_resumed_step(self._trainer, Path(checkpoint), self.log_save_evaluate, self._training)
+            self.has_ended_at_checkpoint = self._trainer.control.should_training_stop
+
+    def log_save_evaluate(self) -> None:
+        """Do what the Trainer's control asks for, outside its loop. Collective."""
+        trainer = self._trainer
+        place = self._checkpoints.trial, trainer.state.epoch, self._ignore_keys, time.time()
+        self._log_save_evaluate(trainer._tr_loss, None, trainer.model_wrapped, *place)
