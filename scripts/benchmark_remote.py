@@ -1,6 +1,6 @@
 """Measure examples/lora.py from the command to the saved adapter, between two emulated machines.
 
-    python scripts/benchmark_remote.py [--parts start trips pace step outage] [--json FILE]
+    python scripts/benchmark_remote.py [--parts start trips pace step outage setup] [--json FILE]
 
 One machine accepts no connection and the other only ssh. Needs root, iproute2, nftables, sshd and peft.
 
@@ -9,6 +9,7 @@ One machine accepts no connection and the other only ssh. Needs root, iproute2, 
     pace     a step of about a second at 100 Mbit/s, beside one machine alone
     step     a step that the link bounds (unquantized, rank 128), tunnelled and direct
     outage   the adapter after a cut link under --elastic, beside stock DDP's (SGD, no dropout)
+    setup    what --setup adds to a later launch of an empty script, also with 20,000 unchanged files
 """
 
 from __future__ import annotations
@@ -110,6 +111,10 @@ class Pair:
         for name in ("home", "rented"):
             shutil.rmtree(self.folder / name, ignore_errors=True)
             (self.folder / name).mkdir()
+        return self.run_again(words, on_step)
+
+    def run_again(self, words: Sequence[str], on_step: Callable[[int], None] | None = None) -> Output:
+        """Run Python on the first machine, with the working folders as they are."""
         began, output = time.monotonic(), Output([])
         with subprocess.Popen(
             self.hosts.wrap_command(0, [sys.executable, *words]),
@@ -265,12 +270,31 @@ def measure_outage(options: argparse.Namespace) -> dict[str, float]:
     }
 
 
+def measure_setup(options: argparse.Namespace) -> dict[str, float]:
+    def launch(*flags: str) -> float:
+        output = pair.run_again([*pair.make_launch("--connections=1", *flags), "train.py"])
+        return output.find_times("Starting 1 worker")[0]
+
+    with open_pair(options, options.link, options.round_trip) as pair:
+        (home := pair.folder / "home").mkdir()
+        (home / "train.py").touch()
+        launch("--setup")
+        figures = {"until workers start, without --setup, s": launch()}
+        (home / "train.py").write_text("# edited")
+        figures["with it, after an edit, s"] = launch("--setup")
+        for number in range(20_000):
+            (home / f"{number}.txt").write_text(str(number))
+        figures["with 20,000 new files, s"] = launch("--setup")
+        return figures | {"with 20,000 unchanged files, s": launch("--setup")}
+
+
 PARTS = {
     "start": measure_start,
     "trips": measure_trips,
     "pace": measure_pace,
     "step": measure_step,
     "outage": measure_outage,
+    "setup": measure_setup,
 }
 
 
@@ -280,7 +304,7 @@ def main() -> None:
     )
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--link", default="50mbit", help="for start and outage")
+    parser.add_argument("--link", default="50mbit", help="for start, outage and setup")
     parser.add_argument(
         "--step_links", nargs="+", default=["100mbit", "1gbit"], help="those in gbit get no latency"
     )

@@ -35,7 +35,7 @@ def make_server_command(
         variables: the environment of logins.
         options: further lines of sshd_config.
     """
-    environment = " ".join(f'"{name}={value}"' for name, value in {**variables, "HOME": folder}.items())
+    environment = " ".join(f'"{name}={value}"' for name, value in {"HOME": folder, **variables}.items())
     lines = [*options, f"ListenAddress {address}:{PORT}", f"SetEnv {environment}"]
     lines += [f'HostKey "{folder}/host"', f'AuthorizedKeysFile "{folder}/user.pub"', "PidFile none"]
     lines += ["StrictModes no", "UsePAM no", "PasswordAuthentication no", "PermitUserRC no"]

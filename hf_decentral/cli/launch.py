@@ -9,11 +9,12 @@ import typer
 from hf_decentral.cli.app import add_command
 from hf_decentral.config.options import option
 from hf_decentral.launch.addresses import PORT
-from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions
+from hf_decentral.launch.options import JOIN_SECONDS, MAX_COPY_MB, RESTARTS, SAVE_SECONDS, LaunchOptions
 from hf_decentral.launch.settings import parse_name_value_settings
 
 _FIRST_MACHINE_PANEL = {"rich_help_panel": "On the first machine"}
 _SETTINGS_PANEL = {"rich_help_panel": "On the first machine: how all workers synchronize"}
+_SETUP_PANEL = {"rich_help_panel": "On the first machine: what the --ssh machines get"}
 _ANY_MACHINE_PANEL = {"rich_help_panel": "On any machine"}
 
 
@@ -22,6 +23,7 @@ class LaunchCommand:
     """Train a script on several machines.
 
     `hf-decentral launch --ssh HOST train.py ARGS` starts the other machine too, and needs only its ssh port.
+    With --setup it first copies this folder and installs your packages there.
     `hf-decentral launch --machines 2 train.py ARGS` prints the command for it instead. The script needs no
     change. Gradients are sent in as few bits as the link needs; with --optim accumadam the workers gossip.
 
@@ -68,7 +70,9 @@ class LaunchCommand:
         **_FIRST_MACHINE_PANEL,
     )
     dry_run: bool = option(
-        "Print the equivalent torchrun commands, and start nothing.", False, **_FIRST_MACHINE_PANEL
+        "Print the equivalent torchrun commands and the plan of --setup, and start nothing.",
+        False,
+        **_FIRST_MACHINE_PANEL,
     )
     topology: str = option(
         "allreduce (the default), or for gossip aer, ring, ...", "", metavar="NAME", **_SETTINGS_PANEL
@@ -122,6 +126,16 @@ class LaunchCommand:
         metavar="N",
         **_FIRST_MACHINE_PANEL,
     )
+    setup: bool = option("Copy this folder, and install this machine's packages.", False, **_SETUP_PANEL)
+    include: list[str] | None = option("Also copy this path or pattern.", metavar="PATH", **_SETUP_PANEL)
+    exclude: list[str] | None = option("Do not copy this path or pattern.", metavar="PATH", **_SETUP_PANEL)
+    max_copy_mb: float = option("Ask before copying more.", MAX_COPY_MB, metavar="MB", **_SETUP_PANEL)
+    remote_python: str = option("The Python to use there.", "", metavar="PATH", **_SETUP_PANEL)
+    secret: list[str] | None = option(
+        "Pass on a variable, such as HF_TOKEN. The machine's owner can read it.",
+        metavar="NAME",
+        **_SETUP_PANEL,
+    )
 
     def run(self) -> None:
         """Start the training script on this machine, and exit with its status."""
@@ -134,6 +148,7 @@ class LaunchCommand:
         }
         for name in ("ssh", "allow_different"):
             flags[name] = flags[name].split(",") if flags[name] else []
+        flags |= {name: flags[name] or [] for name in ("include", "exclude", "secret")}
         raise typer.Exit(launch(LaunchOptions(**flags)))
 
 

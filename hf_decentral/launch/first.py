@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+import threading
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 
 from hf_decentral.elastic import lighthouse
@@ -13,20 +14,21 @@ from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch import addresses, checks, commands, rendezvous, route
 from hf_decentral.launch.admission import MachineAdmitter
 from hf_decentral.launch.bandwidth import BandwidthTest
-from hf_decentral.launch.cures import RemoteCures, append_commands, format_commands
 from hf_decentral.launch.machine import MachineLauncher
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
 from hf_decentral.launch.options import JOIN_SECONDS, LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.remotes import RemoteLauncher
 from hf_decentral.launch.session import LauncherSession
+from hf_decentral.launch.setup.machines import describe_what_is_missing
 from hf_decentral.launch.signals import StopSignalRecorder
-from hf_decentral.launch.ssh import SshTarget, parse_ssh_targets
+from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.tunnel import Tunnel
 from hf_decentral.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
 
 _LEAST_SILENCE_SECONDS = 3.0
+_OFFER_SECONDS = 30.0
 
 
 class FirstLauncher(MachineLauncher):
@@ -43,14 +45,13 @@ class FirstLauncher(MachineLauncher):
         self._remotes: dict[int, RemoteLauncher] = {}
         self._tunnel: Tunnel | None = None
         self._resources = ExitStack()
-        self._advised: set[str] = set()
 
     def run(self, reason_to_tunnel: Future[str]) -> int:
         """Wait for the other machines, train, and return the exit status."""
         options = self._options
         if options.elastic:
             lighthouse.require_torchft()
-        with self._resources as resources:
+        with self._offer_setup_after_errors(), self._resources as resources:
             with self._signals.exit_at_once():
                 targets = self._choose_route(reason_to_tunnel)
                 listener, training = map(resources.enter_context, self._open_listeners())
@@ -70,18 +71,19 @@ class FirstLauncher(MachineLauncher):
                 for remote in self._remotes.values():
                     remote.watch(session, redial=options.elastic)
                 if options.elastic:  # such a run goes on after a failure
-                    session.callbacks.append(lambda: self._print_cures_for_failures(session))
+                    session.callbacks.append(lambda: self._offer_setup_after_failures(session))
                 status = self._run_workers(session, offer)
-                self._print_cures_for_failures(session)
+                self._offer_setup_after_failures(session)
                 return status
 
     def _choose_route(self, reason_to_tunnel: Future[str]) -> list[SshTarget]:
         """Open the tunnel if the run needs it, and return the machines of ``--ssh``."""
         options = self._options
-        parsed = parse_ssh_targets(options.ssh_command, options.ssh)
-        direct = [replace(target, silence_seconds=self._silence) for target in parsed]
+        direct = [replace(target, silence_seconds=self._silence) for target in options.parse_ssh_targets()]
         if direct:
             print_message(f"Starting {', '.join(map(str, direct))} through ssh.")
+        if options.secret:
+            print_message(f"Passing on {', '.join(options.secret)}, which each machine's owner can read.")
         if not (reason := reason_to_tunnel.result()):
             return direct
         tunnelled = [replace(target, role=replace(target.role, tunnelled=True)) for target in direct]
@@ -115,14 +117,14 @@ class FirstLauncher(MachineLauncher):
             print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
             print_message(f"\n    {self._join_line}\n")
         for target in targets:
-            cures = RemoteCures(target, self._me.program)
-            remote = self._remotes[target.role.index] = RemoteLauncher(target, words, self._tunnel, cures)
+            remote = RemoteLauncher(target, words, self._tunnel, options.secret)
+            self._remotes[target.role.index] = remote
             self._resources.callback(remote.close)
 
     def _admit_machines(self, session: LauncherSession, offer: RunAnnouncement) -> None:
         def report_refusal(machine: MachineInfo, error: DecentralizedError) -> None:
-            append_commands(error, self._list_cures(machine))
-            if machine.ssh_index and not session.state.checks:
+            if machine.ssh_index in self._remotes and not session.state.checks:
+                self._remotes[machine.ssh_index].may_lack_something = True
                 raise error  # nobody would start it again
             print_message(f"Refused a machine, which may join again. {type(error).__name__}: {error}")
 
@@ -136,12 +138,8 @@ class FirstLauncher(MachineLauncher):
         rendezvous.wait_for_connection_tests(session, offer, check, self._options, self._signals)
         for machine in check.machines[1:]:
             if warnings := checks.describe_tolerated_differences(offer, check.machines[0], machine):
-                print_message(warnings + format_commands(self._list_cures(machine)))
-
-    def _list_cures(self, machine: MachineInfo) -> list[str]:
-        remote = self._remotes.get(machine.ssh_index)
-        needed = ["torchft"] * self._options.elastic
-        return remote.cures.fix_differences(machine, self._options.allow_different, needed) if remote else []
+                could_set_up = bool(machine.ssh_index) and not self._options.setup
+                print_message(warnings + " Otherwise launch with --setup." * could_set_up)
 
     def _serve_workers(self, listener: socket.socket, address: str) -> None:
         """Start the server at which the workers of all machines meet."""
@@ -154,12 +152,29 @@ class FirstLauncher(MachineLauncher):
         else:
             self._resources.enter_context(serve_tcp_store(listener, LOOPBACK))
 
-    def _print_cures_for_failures(self, session: LauncherSession) -> None:
+    @contextmanager
+    def _offer_setup_after_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except DecentralizedError as error:
+            remotes = self._remotes.values()
+            if any(remote.may_lack_something for remote in remotes):
+                with self._signals.exit_at_once():
+                    missing = describe_what_is_missing(self._options, [remote.target for remote in remotes])
+                error.args = (f"{error}\n{missing}".rstrip(),)
+            raise
+
+    def _offer_setup_after_failures(self, session: LauncherSession) -> None:
+        """Say once what a machine with a failed worker lacks. A thread asks it, since the run may go on."""
+
+        def offer(target: SshTarget) -> None:
+            if missing := describe_what_is_missing(self._options, [target]):
+                print_message(missing)
+
         for failure in session.state.failures:
-            if failure.sender in self._advised:
-                continue
-            self._advised.add(failure.sender)
-            machine = session.state.machines[failure.sender]
-            remote = self._remotes.get(machine.ssh_index)
-            if remote and (lines := remote.cures.fix_failure(machine, failure.output)):
-                print_message(f"To give {machine} what it lacks, run here:{format_commands(lines)}")
+            remote = self._remotes.get(session.state.machines[failure.sender].ssh_index)
+            if remote and not remote.may_lack_something:
+                remote.may_lack_something = True
+                thread = threading.Thread(target=offer, args=(remote.target,), daemon=True)
+                thread.start()
+                self._resources.callback(thread.join, _OFFER_SECONDS)

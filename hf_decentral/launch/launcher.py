@@ -6,6 +6,7 @@ import os
 import platform
 import socket
 import sys
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
@@ -18,6 +19,7 @@ from hf_decentral.launch.messages import MachineInfo, ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.script import build_script_description
+from hf_decentral.launch.setup.machines import MachineSetup
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import SshRole
 from hf_decentral.launch.store import import_torch_quietly
@@ -43,16 +45,21 @@ def launch(options: LaunchOptions) -> int:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )
-    reason_to_tunnel = route.start_choosing_route(options)
-    import_torch_quietly()
-    # A machine that joins takes the file's settings from the first one, whose flags may override them.
-    named = settings.merge_settings_sources(options.settings, "" if options.join else options.config_file)
-    variables = _apply_config_file(options, program) if options.config_file else {}
-    if options.dry_run:
-        sys.stdout.write(f"{format_torchrun_commands(options, named, variables)}\n")
-        return 0
-    os.environ.update(variables)
-    machine = _describe_machine(options, replace(program, settings=named))
+    with _start_setup(options) as setup:
+        reason_to_tunnel = route.start_choosing_route(options)
+        import_torch_quietly()
+        # A machine that joins takes the file's settings from the first one, whose flags may override them.
+        named = settings.merge_settings_sources(options.settings, "" if options.join else options.config_file)
+        variables = _apply_config_file(options, program) if options.config_file else {}
+        if setup:
+            setup.print_plans(program)
+        if options.dry_run:
+            sys.stdout.write(f"{format_torchrun_commands(options, named, variables)}\n")
+            return 0
+        os.environ.update(variables)
+        machine = _describe_machine(options, replace(program, settings=named))
+        if setup and setup.carry_out(uses_gpus=bool(machine.gpus)):
+            reason_to_tunnel = route.start_choosing_route(options)  # only now can all machines run the test
     with StopSignalRecorder() as signals:
         if not endpoints:
             return FirstLauncher(options, machine, signals).run(reason_to_tunnel)
@@ -63,6 +70,10 @@ def launch(options: LaunchOptions) -> int:
             except FirstMachineLost:
                 again = True
                 print_message("Waiting for the first machine. If it has ended, repeat its command there.")
+
+
+def _start_setup(options: LaunchOptions) -> AbstractContextManager[MachineSetup | None]:
+    return closing(MachineSetup(options, options.parse_ssh_targets())) if options.setup else nullcontext()
 
 
 def _apply_config_file(options: LaunchOptions, program: ScriptDescription) -> dict[str, str]:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import ipaddress
 import math
+import os
 from dataclasses import dataclass, field
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.launch.addresses import PORT
+from hf_decentral.launch.ssh import SshTarget, parse_ssh_targets
 
 COMPARED = ("versions", "script", "arguments", "data")
 MAX_MACHINES = 256
 MAX_CONNECTIONS = 64
+MAX_COPY_MB = 500.0
 JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
 
 
@@ -46,10 +49,17 @@ class LaunchOptions:
     no_tunnel: bool = False
     config_file: str = ""
     connections: int | None = None
+    setup: bool = False
+    include: list[str] = field(default_factory=list)
+    exclude: list[str] = field(default_factory=list)
+    max_copy_mb: float = MAX_COPY_MB
+    remote_python: str = ""
+    secret: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._check_flags_match_machine_role()
         self._check_tunnel()
+        self._check_ssh_flags()
         if self.address and not _is_ip_address(self.address):
             raise out_of_range_error(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
@@ -90,6 +100,26 @@ class LaunchOptions:
         """
         given = {word.partition("=")[0] for word in self.command[1:]}
         return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
+
+    def parse_ssh_targets(self) -> list[SshTarget]:
+        """Return the machines of ``--ssh``."""
+        return parse_ssh_targets(self.ssh_command, self.ssh, self.remote_python)
+
+    def _check_ssh_flags(self) -> None:
+        for name, needed in _NEEDED_FLAGS.items():
+            if getattr(self, name) and not getattr(self, needed):
+                raise SettingsError(
+                    f"{_format_flag(name)} was given without {_format_flag(needed)}",
+                    "alone it has no effect",
+                    "write `hf-decentral launch --setup --ssh HOST SCRIPT`, or leave it out",
+                )
+        for number, name in enumerate(self.secret, 1):  # a wrong name is not shown: it may be the value
+            if not (name.isascii() and name.isidentifier() and os.environ.get(name)):
+                raise SettingsError(
+                    f"--secret number {number} is not the name of a variable that is set",
+                    "expected only a name, such as HF_TOKEN, without $ or =",
+                    "set it first, as with `export HF_TOKEN=$(hf auth token)`",
+                )
 
     def _check_tunnel(self) -> None:
         conflicts = [
@@ -133,10 +163,21 @@ _LAUNCHER_ONLY_FLAGS = (
     "tunnel",
     "no_tunnel",
     "ssh_command",
+    "setup",
+    "remote_python",
+    "secret",
 )
+_NEEDED_FLAGS = {
+    "setup": "ssh",
+    "remote_python": "ssh",
+    "secret": "ssh",
+    "include": "setup",
+    "exclude": "setup",
+}
 _RANGES = {
     "machines": (1, MAX_MACHINES),
     "connections": (1, MAX_CONNECTIONS),
+    "max_copy_mb": (0, math.inf),
     "port": (0, 65535),
     "processes": (1, math.inf),
     "max_restarts": (0, math.inf),

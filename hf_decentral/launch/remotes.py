@@ -9,11 +9,11 @@ from contextlib import suppress
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch import SSH_TASK_FLAG
-from hf_decentral.launch.cures import RemoteCures, append_commands
 from hf_decentral.launch.messages import MachineInfo, MachineLostNotice
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import LauncherSession
-from hf_decentral.launch.ssh import DISCONNECTED, NO_FOLDER, NO_PACKAGE, SSH_FAILED, SshTarget, end_client
+from hf_decentral.launch.shell import NO_FOLDER, NO_PACKAGE
+from hf_decentral.launch.ssh import DISCONNECTED, SSH_FAILED, SshTarget, end_client
 from hf_decentral.launch.tunnel import Tunnel
 
 _POLL_SECONDS, _LAST_OUTPUT_SECONDS = 0.1, 3.0
@@ -26,20 +26,21 @@ class RemoteLauncher:
 
     Args:
         words: the arguments with which it joins.
+        secret_names: the variables that it gets from this process.
     """
 
     def __init__(
-        self, target: SshTarget, words: Sequence[str], tunnel: Tunnel | None, cures: RemoteCures
+        self, target: SshTarget, words: Sequence[str], tunnel: Tunnel | None, secret_names: Sequence[str]
     ) -> None:
-        self.target, self.cures = target, cures
-        self._words, self._tunnel = words, tunnel
+        self.target, self.may_lack_something = target, False
+        self._words, self._tunnel, self._secret_names = words, tunnel, secret_names
         self._closing = threading.Event()
         self._former: set[str] = set()  # the ids of its earlier launchers
         self._name, self._last_line = str(target), ""
         self._start()
 
     def _start(self) -> None:
-        self._client = self.target.start(["launch", "--attached", *self._words])
+        self._client = self.target.start(["launch", "--attached", *self._words], self._secret_names)
         if self._client.stdin:
             self._client.stdin.close()  # a script's prompt must fail, not wait
         self._relay = threading.Thread(target=self._relay_output, args=(self._client,), daemon=True)
@@ -52,28 +53,27 @@ class RemoteLauncher:
                 print_message(escape_control_characters(f"[{self._name}] {text}"))
 
     def raise_if_exited(self) -> None:
-        """Raise a LaunchError with the cure if the launcher has exited. Call it only before training."""
+        """Raise a LaunchError if the launcher has exited. Call it only before training."""
         if (status := self._client.poll()) is None:
             return
         self._relay.join(1.0)
-        target, cures = self.target, self.cures
+        target = self.target
         if status == SSH_FAILED:
             raise target.make_login_error(self._last_line)
+        self.may_lack_something = True
         if status == NO_PACKAGE:
-            error = LaunchError(
+            raise LaunchError(
                 f"hf-decentral is not installed on {target}",
-                "expected it in a Python at the same path as here, on ssh's PATH, or in the folder's .venv",
-                "copy the script and install the package with these commands, on this machine",
+                f"expected it in {target.python or 'one of its Pythons'}",
+                "--setup installs it, and --remote-python names a Python that has it",
             )
-            raise append_commands(error, [*cures.copy_program(), *cures.install_from_scratch()])
-        error = LaunchError(
+        raise LaunchError(
             f"there is no folder {target.folder} on {target}"
             if status == NO_FOLDER
             else f"the launcher on {target} exited with status {status}; its message is above",
             "expected the script and its files in the same folder as here; --ssh HOST:FOLDER names another",
-            "if they are missing, copy them from this machine",
+            "if they are missing, --setup copies them",
         )
-        raise append_commands(error, cures.copy_program())
 
     def watch(self, session: LauncherSession, *, redial: bool) -> None:
         """Start to watch the connection during training, and to dial again after each loss if ``redial``."""

@@ -110,7 +110,7 @@ def wait_for_admission(
         if mismatch := state.refused.get(session.me):
             # The first machine shows it for one that it has started.
             raise SystemExit(2) if options.attached else unpickle_error(MismatchError, mismatch)
-        _raise_if_first_machine_lost(session, announcement)
+        _raise_if_first_machine_lost(session, announcement, options)
         if session.me in state.refused:
             raise LaunchError(
                 f"the run has no place for this machine: it has its "
@@ -142,7 +142,7 @@ def wait_for_connection_tests(
     """
     state, deadline = session.state, time.monotonic() + _CHECK_SECONDS
     while silent := [m for m in test_request.machines if m.id not in state.links.get(test_request.id, {})]:
-        _raise_if_first_machine_lost(session, announcement)
+        _raise_if_first_machine_lost(session, announcement, options)
         gone = [machine for machine in silent if machine.id in state.gone]
         if gone == silent and session.me in test_request.new and len(test_request.new) == 1:
             break  # a returning machine needs only those that are still there
@@ -162,7 +162,11 @@ def wait_for_connection_tests(
         raise combine_errors(problems)
 
 
-def _raise_if_first_machine_lost(session: LauncherSession, announcement: RunAnnouncement) -> None:
+def _raise_if_first_machine_lost(
+    session: LauncherSession, announcement: RunAnnouncement, options: LaunchOptions
+) -> None:
+    if options.attached and (announcement.sender in session.state.gone or session.log.broken):
+        raise SystemExit(2)  # this output is shown on the first machine, which says why it has ended
     reason = session.state.gone.get(announcement.sender) or session.get_disconnect_reason(CONNECT_SECONDS)
     if reason:
         raise LaunchError(

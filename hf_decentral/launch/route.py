@@ -20,7 +20,7 @@ from hf_decentral.launch.addresses import (
 )
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.probe import ProbeServer, ProbeTarget, probe_links
-from hf_decentral.launch.ssh import SshTarget, end_client, parse_ssh_targets, read_marked_line
+from hf_decentral.launch.ssh import SshTarget, end_client, read_marked_line
 
 UNREACHABLE, PUBLIC = "the machines cannot connect directly", "the machines meet on public addresses"
 
@@ -34,7 +34,7 @@ def crosses_public_network(own: str, other: str) -> bool:
 def start_choosing_route(options: LaunchOptions) -> Future[str]:
     """Return the future reason to use the tunnel, or "". The test mostly waits, so it runs in a thread."""
     reason: Future[str] = Future()
-    targets = parse_ssh_targets(options.ssh_command, options.ssh)
+    targets = options.parse_ssh_targets()
 
     def choose() -> None:
         try:

@@ -47,6 +47,13 @@ def find_script(options: LaunchOptions) -> list[str]:
             "expected the Python script or module that each worker runs, with no launcher before it",
             f"write hf-decentral launch FLAGS {replacement or 'train.py ARGS'}",
         )
+    if name.endswith(".ipynb"):
+        raise LaunchError(
+            f"{name!r} is a notebook",
+            "expected a Python script",
+            "begin the training cell with `%%writefile train.py`, and run "
+            "`!hf-decentral launch FLAGS train.py` in another",
+        )
     if options.module:
         find_runnable_module_spec(name)
         return ["-m", name]

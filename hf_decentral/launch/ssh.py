@@ -16,22 +16,26 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 
 from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.launch import shell
 from hf_decentral.launch.output import escape_control_characters
+from hf_decentral.launch.versions import compute_text_checksum
 
-SSH_FAILED, DISCONNECTED, NO_FOLDER, NO_PACKAGE = 255, 75, 96, 127  # exit statuses
+SSH_FAILED, DISCONNECTED = 255, 75  # exit statuses
 ROLE_VARIABLE = "HF_DECENTRAL_SSH"
 _TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
 _ALIVE_SECONDS, _SPARE_SECONDS = 15, 60
 _PR_SET_PDEATHSIG = 1
-# A command of ssh gets no activated environment, so look where the package is usually installed.
-_FIND_AND_RUN = (
-    'run() {{ [ "$lacks" ] && exit "$lacks"; exec "$@"; }}; '
-    'try() {{ p=$1; shift; "$p" -c "import hf_decentral, psutil, typer" >/dev/null 2>&1 </dev/null && '
-    'run "$p" -m hf_decentral.cli "$@"; }}; try {python} "$@"; '
-    'command -v hf-decentral >/dev/null && run hf-decentral "$@"; '
-    'try .venv/bin/python "$@"; try python3 "$@"; exit {status}'
+_OPTIONS = (
+    "BatchMode=yes",  # no prompt can be answered
+    "ConnectTimeout=10",
+    # A master would impose its keep-alive on later connections. One that the user has opened is still used.
+    "ControlMaster=no",
+    # These two are meant for the user's terminal, which may also hold the forwarded port.
+    "RemoteCommand=none",
+    "ExitOnForwardFailure=no",
 )
 
 
@@ -62,6 +66,7 @@ class SshTarget:
         client: the ssh command, with the user's flags.
         host: ``[USER@]HOST``, with brackets around an IPv6 address.
         silence_seconds: the outage that a connection must outlast.
+        python: the interpreter that the user has named, if any.
     """
 
     client: list[str]
@@ -69,6 +74,7 @@ class SshTarget:
     folder: str
     role: SshRole
     silence_seconds: float = 0.0
+    python: str = ""
 
     def __str__(self) -> str:
         return self.host.rpartition("@")[2]
@@ -84,11 +90,29 @@ class SshTarget:
         is_openssh = os.path.basename(program) == "ssh"
         return replace(self, client=[program, "-oBatchMode=yes", *flags]) if is_openssh else self
 
-    def start(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
-        """Start ``hf-decentral ARGV`` in the machine's folder."""
-        run = _FIND_AND_RUN.format(python=shlex.quote(sys.executable), status=NO_PACKAGE)
-        script = f"cd -- {shlex.quote(self.folder)} 2>/dev/null || lacks={NO_FOLDER}; {run}"
-        return self.start_shell(script, argv)
+    @property
+    def environment_key(self) -> str:
+        """The name of the environment that ``--setup`` makes there for this machine's versions."""
+        installed = sorted({found.name for folder in sys.path for found in Path(folder).glob("*.dist-info")})
+        return compute_text_checksum(repr((sys.version_info[:2], self.python, installed)).encode())
+
+    def start(self, argv: Sequence[str], secret_names: Sequence[str] = ()) -> subprocess.Popen[bytes]:
+        """Start ``hf-decentral ARGV`` in the machine's folder, with the named variables of this process."""
+        script = shell.READ_LOGIN_VARIABLES + shell.READ_SECRETS * bool(secret_names)
+        script += shell.make_start_script(self.folder, self.python, self.environment_key)
+        client = self.start_shell(script, argv)
+        if secret_names and client.stdin:
+            line = shell.format_secrets({name: os.environ[name] for name in secret_names})
+            with suppress(OSError):  # the login has failed, as its status will show
+                os.write(client.stdin.fileno(), os.fsencode(line))
+        return client
+
+    def make_client_command(self, flags: Sequence[str] = ()) -> list[str]:
+        """Return the ssh command up to the host. Its options override the user's configuration file."""
+        # A machine that vanishes must not keep its ssh for hours.
+        probes = math.ceil(min(self.silence_seconds + _SPARE_SECONDS, 1e6) / _ALIVE_SECONDS)
+        options = [*_OPTIONS, f"ServerAliveInterval={_ALIVE_SECONDS}", f"ServerAliveCountMax={probes}"]
+        return [*self.client, "-T", *flags, *(word for option in options for word in ("-o", option))]
 
     def start_shell(
         self, script: str, argv: Sequence[str] = (), flags: Sequence[str] = ()
@@ -97,16 +121,11 @@ class SshTarget:
 
         The terminal's Ctrl-C does not reach the client, which is killed when the calling thread ends.
         """
-        probes = math.ceil(min(self.silence_seconds + _SPARE_SECONDS, 1e6) / _ALIVE_SECONDS)
-        # No prompt can be answered, and a machine that vanishes must not keep its ssh for hours.
-        options = ["BatchMode=yes", "ConnectTimeout=10"]
-        options += [f"ServerAliveInterval={_ALIVE_SECONDS}", f"ServerAliveCountMax={probes}"]
-        role = f"{ROLE_VARIABLE}={json.dumps(asdict(self.role))}"
-        remote = shlex.join(["exec", "env", role, "sh", "-c", script, "sh", *argv])
-        words = [word for option in options for word in ("-o", option)]
+        role = shlex.quote(f"{ROLE_VARIABLE}={json.dumps(asdict(self.role))}")
+        remote = f"exec env {role} " + shell.wrap_script(f"set -- {shlex.join(argv)}; {script}")
         prctl = ctypes.CDLL(None).prctl
         return subprocess.Popen(
-            [*self.client, "-T", *flags, *words, "--", self.destination, remote],
+            [*self.make_client_command(flags), "--", self.destination, remote],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -134,7 +153,7 @@ class SshTarget:
         )
 
 
-def parse_ssh_targets(ssh: str, targets: Sequence[str]) -> list[SshTarget]:
+def parse_ssh_targets(ssh: str, targets: Sequence[str], python: str = "") -> list[SshTarget]:
     """Parse each ``[USER@]HOST[:FOLDER]``. FOLDER defaults to the path of the working directory."""
     client, parsed = [], []
     with suppress(ValueError):
@@ -153,7 +172,8 @@ def parse_ssh_targets(ssh: str, targets: Sequence[str]) -> list[SshTarget]:
                 "install it, or name it with --ssh-command",
             )
         folder = re.sub("^~(/|$)", "", parts["folder"] or os.getcwd()) or "."  # ssh starts at home
-        parsed.append(SshTarget(client, parts["host"], folder, SshRole(index, token=secrets.token_hex(8))))
+        role = SshRole(index, token=secrets.token_hex(8))
+        parsed.append(SshTarget(client, parts["host"], folder, role, python=re.sub("^~/", "./", python)))
     return parsed
 
 

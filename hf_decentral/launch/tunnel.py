@@ -34,7 +34,6 @@ _MASTER_OPTIONS = (
     "ControlMaster=yes",
     "ControlPersist=no",
     "ClearAllForwardings=yes",  # the user's own go with the launcher's connection
-    "ExitOnForwardFailure=no",
     "Compression=no",
 )
 

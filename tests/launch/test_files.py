@@ -1,20 +1,13 @@
-"""Launch files under ``hf-decentral launch``, and the lines that install what another machine lacks."""
+"""Launch files under ``hf-decentral launch``."""
 
 from __future__ import annotations
 
-import json
-import shlex
-from dataclasses import replace
-from importlib import metadata
 from pathlib import Path
 
 import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch import config_file, settings
-from hf_decentral.launch.cures import RemoteCures
-from hf_decentral.launch.ssh import parse_ssh_targets
-from tests.launch.test_parts import OTHER, PROGRAM
 
 CONFIGS = Path(__file__).parents[2] / "accelerate_configs"
 SHARDED = CONFIGS / "sharded_workers.yaml"
@@ -59,41 +52,3 @@ def test_speeds_in_a_file(tmp_path):
     for value, named in (("3:1", "'3:1'"), ("off", "`equal`")):
         with pytest.raises(SettingsError, match=named):
             read(value)
-
-
-@pytest.mark.parametrize(
-    ("record", "copied", "installed"),
-    [
-        ({"url": "file:///my%20wheels/a.whl"}, "/my wheels/a.whl", "./.hf-decentral/a.whl[elastic]"),
-        ({"url": "file:///clone"}, "/clone/pyproject.toml", "./.hf-decentral[elastic]"),
-        (
-            {"url": "https://example.org/a.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}},
-            None,
-            "hf-decentral[elastic] @ git+https://example.org/a.git@abc",
-        ),
-    ],
-)
-def test_the_package_is_installed_from_where_this_machine_has_it(
-    monkeypatch, tmp_path, record, copied, installed
-):
-    (tmp_path / "hf_decentral-0.1.0.dist-info").mkdir()
-    (tmp_path / "hf_decentral-0.1.0.dist-info/direct_url.json").write_text(json.dumps(record))
-    monkeypatch.syspath_prepend(tmp_path)
-    ours, theirs = (
-        replace(PROGRAM, versions={"hf-decentral": v, "accelerate": v}, libraries={"torchft": "0.2.0"})
-        for v in "12"
-    )
-    cures = RemoteCures(*parse_ssh_targets("true -p 2", ["me@far:work"]), ours)
-    *copies, install = map(shlex.split, cures.fix_differences(replace(OTHER, program=theirs), []))
-    assert [copied in words for words in copies] == [True] * bool(copied)
-    assert install[:4] == ["true", "-p", "2", "me@far"]
-    assert shlex.split(install[4])[-2:] == [installed, f"accelerate=={metadata.version('accelerate')}"]
-
-
-def test_a_missing_module_is_installed_by_the_name_of_its_package():
-    cures = RemoteCures(*parse_ssh_targets("true", ["far"]), PROGRAM)
-    (line,) = cures.fix_failure(
-        OTHER, "Traceback:\n  import yaml\nModuleNotFoundError: No module named 'yaml'"
-    )
-    assert f"PyYAML=={metadata.version('pyyaml')}" in line
-    assert not cures.fix_failure(OTHER, "FileNotFoundError: No such file: '/etc/hosts'")

@@ -64,7 +64,7 @@ def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
         machines.rent(PYTHONHOME="/absent", PATH="/usr/bin:/bin")  # no Python there can import anything
         first = machines.launch_by_ssh("train.py")
         assert first.end() == 2, first.output
-        for words in ("is not installed", "./train.py", "-m venv", "pip install"):
+        for words in ("is not installed", "--setup installs it", "No Python was found"):
             assert words in first.output
 
         (tmp_path / "known_hosts").write_text("")

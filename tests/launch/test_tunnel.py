@@ -113,31 +113,6 @@ def test_an_sshd_that_does_not_fit_and_a_taken_port_are_named(tmp_path):
         assert first.end() == 2 and f"29400 is taken on {machines.address(1)}" in first.output, first.output
 
 
-def test_the_printed_lines_copy_what_is_missing_or_differs(tmp_path):
-    def paste(status):
-        first = machines.launch_by_ssh("--tunnel 'my code/train.py' --data=a:b.jsonl")
-        assert first.end() == status, first.output
-        lines = re.findall(r"^    (rsync .*)$", first.output, re.M)
-        shell = machines.start(0, ["sh", "-ec", "\n".join(lines)])
-        assert lines and shell.end() == 0, first.output + shell.output
-        return first.output
-
-    with Machines(tmp_path, 2, "20mbit") as machines:
-        machines.rent()
-        home, far = machines.folders[0], tmp_path / "it's" / "new $HOME"
-        machines.folders[1] = far
-        (home / "my code").mkdir()
-        for name in ("my code/train.py", "a:b.jsonl", "prompt.txt"):
-            (home / name).write_text("1")
-        paste(2)
-        assert (far / "a:b.jsonl").exists()
-        (home / "my code/train.py").write_text(f"open('prompt.txt')\n{RECORDS}")
-        assert "MismatchError" in paste(2)
-        (home / "a:b.jsonl").write_text("2")
-        assert "--allow-different data" in paste(1)
-        assert [(far / name).read_text() for name in ("a:b.jsonl", "prompt.txt")] == ["2", "1"]
-
-
 def test_an_elastic_run_ends_if_it_cannot_start_without_a_machine_that_has_given_up(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:
         machines.write("slot.py", f"open('prompt.txt')\n{SLOT}")
@@ -145,4 +120,4 @@ def test_an_elastic_run_ends_if_it_cannot_start_without_a_machine_that_has_given
         machines.rent()
         first = machines.launch_by_ssh("--tunnel --elastic slot.py")
         assert first.end() == 1 and "Restarting" in first.output, first.output
-        assert len(re.findall(r"rsync .*prompt\.txt", first.output)) == 1
+        assert len(re.findall(r"copy .*prompt\.txt", first.output)) == 1

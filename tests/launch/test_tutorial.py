@@ -29,7 +29,7 @@ def save_base_model(folder):
 
 def test_lora_trains_through_a_cut_link_to_the_adapter_of_stock_ddp(tmp_path):
     page = (ROOT / "docs/two_machines.md").read_text()
-    (arguments,) = re.findall(r"^hf-decentral launch --ssh \S+ --elastic lora.py (.*)$", page, re.M)
+    (arguments,) = re.findall(r"^hf-decentral launch --setup --ssh \S+ --elastic lora.py (.*)$", page, re.M)
     save_base_model(tmp_path / "base")
     arguments += f" --model {tmp_path}/base --block_size 8 --disable_dropout --optim sgd --learning_rate 0.1"
     arguments += " --logging_steps 1 --disable_tqdm true"

@@ -1,17 +1,13 @@
 """Every kind of install brings the start-up hook, and uninstalling removes it."""
 
-import shlex
 import subprocess
 import sys
 import sysconfig
 import venv
-from dataclasses import replace
 
 import pytest
 
-from hf_decentral.launch.cures import RemoteCures
-from hf_decentral.launch.ssh import parse_ssh_targets
-from tests.launch.test_parts import PROGRAM
+from hf_decentral.launch.setup.packages import InstalledPackages
 from tests.scripts.launches import ROOT, environment
 
 SCRIPT = "import os, sys; print(*sys.orig_argv[1:], flush=True); os._exit(0)"
@@ -23,14 +19,11 @@ def started_as(python, folder):
     return subprocess.check_output([python, "train.py"], cwd=folder, env=worker, text=True).strip()
 
 
-def copy_as_the_launcher_advises(folder):
-    """Copy the parts of this clone that the printed rsync line names, and return the folder."""
-    cures = RemoteCures(*parse_ssh_targets("true", ["far"]), replace(PROGRAM, versions={"hf-decentral": "1"}))
-    _, rsync, _ = cures.install_from_scratch()
-    sources = [word for word in shlex.split(rsync) if word.startswith("/")]
+def pack_as_setup_does(folder):
+    name, content = InstalledPackages().wheels["hf-decentral"]
     folder.mkdir()
-    subprocess.run(["cp", "-r", *sources, folder], check=True)
-    return folder
+    (folder / name).write_bytes(content)
+    return folder / name
 
 
 def test_the_editable_install_of_these_tests(tmp_path):
@@ -39,8 +32,8 @@ def test_the_editable_install_of_these_tests(tmp_path):
 
 @pytest.mark.parametrize(
     "make_source",
-    [lambda _: ROOT, lambda _: f"git+{ROOT.as_uri()}", copy_as_the_launcher_advises],
-    ids=["wheel", "git URL", "copy for --ssh"],
+    [lambda _: ROOT, lambda _: f"git+{ROOT.as_uri()}", pack_as_setup_does],
+    ids=["wheel", "git URL", "packed by --setup"],
 )
 def test_an_install_in_a_new_environment(tmp_path, make_source):
     venv.create(tmp_path / "venv", symlinks=True)

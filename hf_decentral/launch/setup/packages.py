@@ -1,0 +1,90 @@
+"""List the packages that a run on this machine can import, as another machine is to install them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cached_property
+from importlib import metadata
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+
+from hf_decentral.launch.setup import wheels
+from hf_decentral.launch.setup.remote.environment import Package
+from hf_decentral.launch.versions import PACKAGE, get_library_versions, get_package_versions
+
+TORCH_FAMILY = ("torch", "torchvision", "torchaudio")
+"""The packages that must be of one build."""
+_PART_OF_A_BUILD = re.compile(r"nvidia-(?!ml-py).*|cuda-.*|(pytorch-)?triton(-rocm|-xpu)?")
+_INSTALLERS = re.compile(r"pip|uv|conda(-.*)?|libmambapy|menuinst")
+_DEBIAN_PACKAGES = "/usr/lib/python3/dist-packages"
+
+
+class InstalledPackages:
+    """This machine's packages. All are mirrored, since libraries import many of them only on demand.
+
+    Args:
+        elastic: whether the run needs torchft, which has no wheel for some machines.
+    """
+
+    def __init__(self, elastic: bool = False) -> None:
+        self._found: dict[str, metadata.Distribution] = {}
+        # The metadata that setuptools leaves in a source folder says less than the installed one.
+        for found in sorted(metadata.distributions(), key=lambda own: own.read_text("METADATA") is None):
+            if (found.read_text("METADATA") or found.read_text("PKG-INFO")) and (name := found.name):
+                self._found.setdefault(canonicalize_name(name), found)
+        libraries = [name for name in get_library_versions() if elastic or name != "torchft"]
+        self._versions = get_package_versions()
+        main = [*self._versions, *libraries]
+        self._required = self._add_dependencies(main)
+        # Most of the operating system's own packages are on no index.
+        own = [name for name, found in self._found.items() if str(found.locate_file("")) != _DEBIAN_PACKAGES]
+        names = self._required | self._add_dependencies(own)
+        self.packages = [
+            self._describe(name)
+            for name in sorted(names, key=lambda name: (name not in main, name))
+            if not (_PART_OF_A_BUILD.fullmatch(name) or _INSTALLERS.fullmatch(name))
+        ]
+
+    def _add_dependencies(self, names: Iterable[str]) -> set[str]:
+        seen, waiting = set(), [(name, "") for name in names]
+        while waiting:
+            name, extra = entry = waiting.pop()
+            if entry in seen or name not in self._found:
+                continue
+            seen.add(entry)
+            for line in self._found[name].requires or ():
+                if not extra and "extra ==" in line:  # most lines, and parsing is slow
+                    continue
+                with suppress(InvalidRequirement):
+                    needed = Requirement(line)
+                    if not needed.marker or needed.marker.evaluate({"extra": extra}):
+                        waiting += [(canonicalize_name(needed.name), own) for own in ("", *needed.extras)]
+        return {name for name, _ in seen}
+
+    def _describe(self, name: str) -> Package:
+        found, is_required = self._found[name], name in self._required
+        version, origin = found.version.partition("+")[0], wheels.read_origin(found)
+        if name == PACKAGE:
+            return Package(name, self._versions[name], "", True)
+        if not origin or name in TORCH_FAMILY:
+            return Package(name, version, f"{name}=={version}", is_required)
+        if "archive_info" in origin and not origin["url"].startswith("file:"):
+            return Package(name, version, f"{name} @ {origin['url']}", is_required)
+        return Package(name, f"{version} (code {wheels.compute_digest(found)})", "", is_required)
+
+    def supports_python(self, version: str) -> bool:
+        """Return whether all required packages admit a Python such as ``3.12``."""
+        ranges = (self._found[name].metadata.get_all("Requires-Python") or () for name in self._required)
+        return all(f"{version}.99" in SpecifierSet(own) for found in ranges for own in found)
+
+    @cached_property
+    def wheels(self) -> dict[str, tuple[str, bytes]]:
+        """The file name and content of a wheel for pip, and for each package that no index has."""
+        local = (own for own in self.packages if not own.requirement)
+        packed = {own.name: wheels.pack(self._found[own.name], own.version) for own in local}
+        pip = wheels.find_pip_wheel(self._found.get("pip"))
+        return packed | ({"pip": pip} if pip else {})

@@ -1,0 +1,240 @@
+"""Find the machine's Pythons and GPUs, and build an environment with the first machine's packages.
+
+Each set of versions has a folder, ``environments/KEY``:
+
+    venv/           the private environment, unless one of the machine's fits
+    skipped.json    the optional packages that could not be installed, with the reasons
+    python          starts the chosen Python. It is written last, so it marks a complete environment
+"""
+
+from __future__ import annotations
+
+import base64
+import fcntl
+import json
+import os
+import shlex
+import shutil
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from hf_decentral.launch.setup.remote.installer import INDEX_ADVICE, Installer, read_output, run_step
+from hf_decentral.launch.setup.remote.protocol import SetupFailure, get_cache_folder, read_record, report
+
+DIGEST_FILE = "HF_DECENTRAL_DIGEST"
+"""In the metadata of a package that came from the first machine: its version, with a checksum."""
+_DESCRIBE = f"""
+import json, re, sys
+from contextlib import suppress
+from importlib import metadata
+packages = {{}}
+for found in metadata.distributions():
+    with suppress(Exception):
+        fields = found.metadata
+        version = found.read_text({DIGEST_FILE!r}) or fields["Version"].partition("+")[0]
+        packages.setdefault(re.sub(r"[-_.]+", "-", fields["Name"]).lower(), version)
+with suppress(Exception):
+    from hf_decentral.launch.versions import PACKAGE, get_package_versions
+    packages[PACKAGE] = get_package_versions()[PACKAGE]
+version = "%d.%d" % sys.version_info[:2]
+print()
+print(json.dumps(dict(path=sys.executable, version=version, packages=packages, sites=sys.path)))
+"""
+_KERNEL = "import sys, torch; x = torch.ones(8, 8, device=sys.argv[1]); sys.exit((x @ x).sum().item() != 512)"
+_IMPORTS = "import hf_decentral.cli.app; from transformers import Trainer"
+
+
+class Package(NamedTuple):
+    """A package of the first machine.
+
+    Attributes:
+        version: without the name of its build, and with a checksum if no index has its code.
+        requirement: what to install; empty if the first machine sends a wheel.
+        is_required: whether the set-up fails without it.
+    """
+
+    name: str
+    version: str
+    requirement: str
+    is_required: bool
+
+
+def _get_folder(key: str) -> Path:
+    return get_cache_folder() / "environments" / key
+
+
+def _describe_python(path: str | Path) -> dict[str, Any]:
+    last = read_output(path, "-c", _DESCRIBE).strip().rpartition("\n")[2]
+    return dict(json.loads(last)) if last.startswith("{") else {}
+
+
+def survey_machine(key: str, pythons: list[str]) -> dict[str, Any]:
+    """Return the GPUs, the Python that an earlier set-up chose, and those of ``pythons`` that exist."""
+    found = filter(None, (shutil.which(os.path.expanduser(name)) for name in pythons))
+    paths = [str(_get_folder(key) / "python"), *dict.fromkeys(map(os.path.abspath, found))]
+    query = "--query-gpu=driver_version,compute_cap", "--format=csv,noheader"
+    with ThreadPoolExecutor() as pool:
+        gpus = pool.submit(read_output, "nvidia-smi", *query)
+        chosen, *others = pool.map(_describe_python, paths)
+    return {
+        "chosen": chosen,
+        "others": [python for python in others if python],
+        # Drivers before 510 cannot report the compute capability.
+        "gpus": gpus.result() or read_output("nvidia-smi", "--query-gpu=driver_version", query[1]),
+        "skipped": read_record(_get_folder(key) / "skipped.json") if chosen else {},
+        "private": str(_get_folder(key) / "venv/bin/python"),
+    }
+
+
+class Order(NamedTuple):
+    """What the first machine asks for.
+
+    Attributes:
+        base: the machine's Python that has the right torch, if any.
+        pythons: the paths or versions from which a new environment may be made, the best first.
+        torch_builds: uv's arguments for each build of torch that suits the GPUs, the best first.
+        wheels: the file name and the content in base64, by package.
+    """
+
+    key: str
+    packages: list[Any]
+    base: dict[str, Any]
+    pythons: list[str]
+    torch_builds: list[list[str]]
+    device: str
+    wheels: dict[str, list[str]]
+
+
+def prepare_environment(**fields: Any) -> dict[str, str]:
+    """Carry out an :class:`Order`, and return the optional packages that failed, with the reasons."""
+    order = Order(**fields)
+    folder = _get_folder(order.key)
+    folder.mkdir(parents=True, exist_ok=True)
+    with (folder / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=folder) as scratch:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # machines may share a home folder
+        builder = _Builder(order, folder, Path(scratch))
+        python = builder.prepare()
+        (folder / "skipped.json").write_text(json.dumps(builder.skipped))
+        starter = Path(scratch, "python")
+        starter.write_text(f'#!/bin/sh\nexec {shlex.quote(str(python))} "$@"\n')
+        starter.chmod(0o755)
+        starter.replace(folder / "python")
+    return builder.skipped
+
+
+def list_missing(packages: list[Package], python: dict[str, Any], skipped: dict[str, str]) -> list[Package]:
+    """Return the packages that a Python lacks in their version, except optional ones that have failed."""
+    differing = (own for own in packages if python.get("packages", {}).get(own.name) != own.version)
+    return [own for own in differing if own.is_required or own.name not in skipped]
+
+
+class _Builder:
+    def __init__(self, order: Order, folder: Path, scratch: Path) -> None:
+        self._order, self._folder, self._venv = order, folder, folder / "venv"
+        self._python, self._packages = self._venv / "bin/python", [Package(*own) for own in order.packages]
+        self._wheels = {name: scratch / file for name, (file, _) in order.wheels.items()}
+        for name, path in self._wheels.items():
+            path.write_bytes(base64.b64decode(order.wheels[name][1]))
+        self.skipped: dict[str, str] = {}
+
+    @cached_property
+    def _installer(self) -> Installer:
+        return Installer(self._wheels.get("pip"))
+
+    def prepare(self) -> Path:
+        chosen, base = _describe_python(self._folder / "python"), self._order.base
+        lacks_torch = "torch" in [own.name for own in list_missing(self._packages, chosen, {})]
+        if chosen.get("path") == str(self._python) and not lacks_torch:
+            self.skipped = read_record(self._folder / "skipped.json")
+            self._install_missing()
+            return self._python
+        (self._folder / "python").unlink(missing_ok=True)
+        if base and (problem := run_step(base["path"], "-c", _KERNEL, self._order.device)):
+            report(f"The torch of {base['path']} does not run ({problem}). Installing another.")
+            base = {}
+        if base and not list_missing(self._packages, base, {}) and not run_step(base["path"], "-c", _IMPORTS):
+            return Path(base["path"])
+        try:
+            if (problem := self._build(base)) and base:
+                report(f"The packages of {base['path']} are in the way ({problem}). Building without them.")
+                problem = self._build({})
+            if problem:
+                raise SetupFailure(
+                    f"the new environment cannot import the Trainer ({problem})",
+                    "expected the first machine's versions to work together",
+                    "run `pip check` on the first machine",
+                )
+        except BaseException:
+            shutil.rmtree(self._venv, ignore_errors=True)  # uv keeps its downloads for the next attempt
+            raise
+        return self._python
+
+    def _build(self, base: dict[str, Any]) -> str:
+        """Build the environment, which also sees the packages of ``base``; return why it does not work."""
+        self._create([base["path"]] if base else self._order.pythons)
+        if base:
+            (site,) = self._venv.glob("lib/*/site-packages")
+            (site / "00_machine.pth").write_text("".join(f"{path}\n" for path in base["sites"]))
+        else:
+            self._install_torch()
+        self._install_missing()
+        report("Checking the environment")
+        return run_step(self._python, "-c", _IMPORTS)
+
+    def _create(self, pythons: list[str]) -> None:
+        problems = []
+        for python in pythons:
+            shutil.rmtree(self._venv, ignore_errors=True)
+            problems.append(self._installer.create_environment(self._venv, python))
+            if not problems[-1]:
+                return
+        raise SetupFailure(
+            f"uv could neither find nor download Python {pythons[0]} ({problems[0]})",
+            "expected one that the first machine's packages support",
+            "install it there, and name it with --remote-python",
+        )
+
+    def _install_torch(self) -> None:
+        report("Installing torch")
+        problem = "none runs with its driver and GPUs"
+        for arguments in self._order.torch_builds:
+            if not (problem := self._installer.install(self._python, arguments)):
+                break
+        else:
+            raise SetupFailure(
+                f"no suitable build of torch could be installed ({problem})",
+                "expected the first machine's version, built for that machine's driver and GPUs",
+                f"{INDEX_ADVICE}; with an old driver, install an older torch on the first machine",
+            )
+        if problem := run_step(self._python, "-c", _KERNEL, self._order.device):
+            raise SetupFailure(
+                f"torch cannot compute on the device {self._order.device!r} ({problem})",
+                "expected a driver and a GPU that its build supports",
+                "rent another machine, or install a torch that works there and name it with --remote-python",
+            )
+
+    def _install_missing(self) -> None:
+        missing = list_missing(self._packages, _describe_python(self._python), self.skipped)
+        if problem := self._install([own for own in missing if own.is_required]):
+            raise SetupFailure(
+                f"a package could not be installed ({problem})",
+                "expected a package index with the first machine's versions",
+                INDEX_ADVICE,
+            )
+        self._install_what_is_available([own for own in missing if not own.is_required])
+
+    def _install_what_is_available(self, packages: list[Package]) -> None:
+        """Install optional packages. uv installs all or none, so halve a list that fails."""
+        if (problem := self._install(packages)) and len(packages) == 1:
+            self.skipped[packages[0].name] = problem
+        elif problem:
+            self._install_what_is_available(packages[::2])
+            self._install_what_is_available(packages[1::2])
+
+    def _install(self, packages: list[Package]) -> str:
+        wanted = [own.requirement or str(self._wheels[own.name]) for own in packages]
+        # The list is complete, and works on the first machine even if a resolver would object.
+        return self._installer.install(self._python, ["--no-deps", *wanted]) if wanted else ""

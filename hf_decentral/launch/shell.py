@@ -1,0 +1,81 @@
+"""The lines of ``sh`` that run on an ``--ssh`` machine before Python does."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Mapping
+
+NO_FOLDER, NO_PACKAGE = 96, 127  # exit statuses
+IMAGE_PYTHONS = ("/opt/conda/bin/python", "/venv/main/bin/python")
+"""Those of PyTorch's and vast.ai's images, which are not on ssh's PATH."""
+
+# A command of ssh skips most of .bashrc, where providers set HF_HOME and activate conda. So ask a
+# terminal's shell. sed stops at the mark, since a program that .bashrc has started may hold the pipe.
+READ_LOGIN_VARIABLES = r"""
+case $SHELL in *csh) flags=-c ;; *) flags=-lc ;; esac
+ask='exec "$SHELL" -i -c "echo; env; echo hf-decentral-end"'
+variables=$(timeout -s KILL 10 "$SHELL" $flags "$ask" 2>/dev/null </dev/null | sed /^hf-decentral-end/q)
+set -f; IFS='
+'
+for line in $variables; do
+    name=${line%%=*}
+    case $name in
+        *[!A-Za-z0-9_]* | HF_DECENTRAL_*) ;;
+        PATH) login_path=${line#*=} ;;
+        HF_* | HUGGING*_HUB_* | XDG_CACHE_HOME | PIP_* | UV_* | SSL_CERT_* | [a-z]*_proxy | [A-Z]*_PROXY)
+            eval "[ \"\${$name+set}\" ]" || export "$line" ;;
+    esac
+done
+set +f; unset IFS
+: "${login_path:=$PATH}"
+"""
+READ_SECRETS = 'IFS= read -r line; eval "$(printf "$line")"\n'
+_FIND_AND_RUN = """
+named={named}; case $named in /*) ;; */*) named=$PWD/$named ;; esac
+cd -- {folder} 2>/dev/null || lacks={no_folder}
+run() {{ [ "$lacks" ] && exit "$lacks"; exec "$@"; }}
+try() {{
+    p=$1; shift
+    "$p" -c "import hf_decentral, psutil, typer" >/dev/null 2>&1 </dev/null &&
+        run "$p" -m hf_decentral.cli "$@"
+}}
+try "${{XDG_CACHE_HOME:-$HOME/.cache}}/hf-decentral/environments/{key}/python" "$@"
+if [ "$named" ]; then try "$(PATH=$login_path:$PATH; command -v "$named")" "$@"; exit {no_package}; fi
+try {own} "$@"
+command -v hf-decentral >/dev/null && run hf-decentral "$@"
+for python in .venv/bin/python python3 "$(PATH=$login_path; command -v python3)" {images}; do
+    try "$python" "$@"
+done
+exit {no_package}
+"""
+
+
+def make_start_script(folder: str, python: str, environment_key: str) -> str:
+    """Return the script that runs ``hf-decentral "$@"`` in a folder, wherever the package is installed."""
+    return _FIND_AND_RUN.format(
+        named=shlex.quote(python),
+        folder=shlex.quote(folder),
+        key=environment_key,
+        own=shlex.quote(sys.executable),
+        images=shlex.join(IMAGE_PYTHONS),
+        no_folder=NO_FOLDER,
+        no_package=NO_PACKAGE,
+    )
+
+
+def wrap_script(script: str) -> str:
+    """Return a command that runs a script of ``sh`` under any login shell, with the words that follow it."""
+    return f"""sh -c 'eval "$(printf "$0")"' '{_escape_for_printf(script)}'"""
+
+
+def format_secrets(values: Mapping[str, str]) -> str:
+    """Return the line of standard input from which ``READ_SECRETS`` sets variables."""
+    exports = "".join(f"export {name}={shlex.quote(value)};" for name, value in values.items())
+    return _escape_for_printf(exports) + "\n"
+
+
+def _escape_for_printf(text: str) -> str:
+    # Even inside single quotes, tcsh expands "!" and refuses a line break, and fish reads backslashes.
+    return re.sub(r"[!\n'\\%]", lambda found: f"\\{ord(found[0]):03o}", text)
