@@ -25,7 +25,7 @@ for line in $variables; do
         *[!A-Za-z0-9_]* | HF_DECENTRAL_*) ;;
         PATH) login_path=${line#*=} ;;
         HF_* | HUGGING*_HUB_* | XDG_CACHE_HOME | PIP_* | UV_* | SSL_CERT_* | [a-z]*_proxy | [A-Z]*_PROXY)
-            eval "[ \"\${$name+set}\" ]" || export "$line" ;;
+            export "$line" ;;
     esac
 done
 set +f; unset IFS

@@ -96,7 +96,7 @@ def test_qlora_trains_at_the_first_launch_on_an_image_with_another_torch(two, in
 def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path):
     home, far = two.folders
     (tmp_path / ".bashrc").write_text(
-        "case $- in *i*) ;; *) return ;; esac\nexport HF_ASSETS_CACHE='/big disk'\n"
+        "case $- in *i*) ;; *) return ;; esac\nexport XDG_CACHE_HOME=~/'big disk'\n"
     )
     two.rent()
     with (tmp_path / "ssh_config").open("a") as file:  # as providers and users write it
@@ -110,14 +110,14 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     (far / "only there").touch()
     (home / "train.py").write_text(RECORDS)
     secret = "hf_0123abc'\"\\n\n%s! $x"
-    first = two.launch_by_ssh("--setup --secret HF_TOKEN train.py", HF_TOKEN=secret)
+    first = two.launch_by_ssh("--setup --secret WANDB_API_KEY train.py", WANDB_API_KEY=secret)
     first.expect("recorded 1")
     lines = [own.info["cmdline"] for own in psutil.process_iter(["cmdline"]) if own.pid in two.processes(0)]
     (home / ".wait").unlink()
     assert first.end() == 0 and secret[:10] not in f"{lines}{first.output}", first.output
     assert "owner can read" in first.output and "install" not in first.output
     seen = json.loads((far / ".seen").read_text())
-    assert (seen["HF_TOKEN"], seen["HF_ASSETS_CACHE"]) == (secret, "/big disk")
+    assert (seen["WANDB_API_KEY"], seen["XDG_CACHE_HOME"]) == (secret, f"{tmp_path}/big disk")
     assert all((far / name).read_text() == "1" for name in NAMES) and (far / "logs").is_dir()
     assert [path.name for path in far.glob(".*")] == [".seen"] and not (tmp_path / "m").exists()
 
@@ -142,6 +142,7 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
     image = images.Image(tmp_path, index)
     image.install(conda := image.add_python(tmp_path / "conda"), "torch")
     image.add_to_bashrc(f"export PATH={conda.parent}:$PATH")
+    image.add_to_bashrc("export HF_HOME=~/workspace")
     image.rent(two, PIP_FIND_LINKS=str(tmp_path / "fewer"))
     (two.folders[0] / "train.py").write_text(RECORDS)
     first = two.launch_by_ssh("--setup --tunnel train.py")
@@ -152,6 +153,7 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
 
     output = launch(two, "--setup --tunnel train.py")
     assert f"on top of {conda.parent}" in output and "could not install loguru," in output
+    assert json.loads((two.folders[1] / ".seen").read_text())["HF_HOME"] == f"{image.home}/workspace"
     assert "is up to date" in launch(two, "--setup --dry-run train.py")
 
 
