@@ -1,7 +1,7 @@
 """Restart a launcher's worker through ``hf_decentral.run`` if it was launched with decentralized settings.
 
 Python runs ``hf_decentral_startup`` from site-packages before the script. In what may be a worker, that
-executes this file by its path, so this file must not import torch or the rest of the package.
+executes this file by its path, and other packages may not be on the path yet: use only the standard library.
 """
 
 from __future__ import annotations
@@ -95,11 +95,29 @@ def _list_parent_commands() -> list[tuple[list[str], Path]]:
 
 @cache  # settings are resolved several times for each Trainer
 def _read_parent_commands(pid: int, parent_pid: int) -> list[tuple[list[str], Path]]:
-    import psutil
+    if sys.platform != "linux":
+        return _read_parent_commands_without_proc()
+    found = []
+    with suppress(OSError):  # a parent has ended, or is hidden
+        while pid := _read_parent_pid(pid):
+            process = Path("/proc", str(pid))
+            with suppress(OSError):  # it is another user's
+                line = os.fsdecode((process / "cmdline").read_bytes()).rstrip("\0")
+                # A process that sets its title joins the words by spaces.
+                found.append((line.split("\0" if "\0" in line else " "), (process / "cwd").readlink()))
+    return found
+
+
+def _read_parent_pid(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+
+
+def _read_parent_commands_without_proc() -> list[tuple[list[str], Path]]:
+    import psutil  # the standard library has no way on macOS or Windows
 
     found = []
     with suppress(psutil.Error):
-        for parent in psutil.Process(pid).parents():
+        for parent in psutil.Process().parents():
             with suppress(psutil.Error, OSError):
                 found.append((parent.cmdline(), Path(parent.cwd())))
     return found
@@ -323,4 +341,11 @@ def _run_hook() -> None:
 
 
 if __name__ == "startup_hook":  # editable installs of earlier versions use this name too
-    _run_hook()
+    try:
+        _run_hook()
+    except Exception as error:  # Python would go on, and the script would train without its settings
+        sys.stderr.write(
+            f"hf_decentral: the start-up hook failed ({error!r}), so this worker cannot get its settings. "
+            f"Put `-m hf_decentral.run` before the script's name, or set {SWITCH}=0 to run it as written.\n"
+        )
+        os._exit(1)  # SystemExit would be shown as a crash of the interpreter

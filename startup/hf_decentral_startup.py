@@ -16,3 +16,8 @@ def main() -> None:
         package = find_spec("hf_decentral")
         if package and package.origin:
             run_path(os.path.join(os.path.dirname(package.origin), "startup.py"), run_name="startup_hook")
+        elif os.environ.get("HF_DECENTRAL_AUTORUN", "").lower() not in ("0", "false", "no", "off"):
+            # As after moving the clone of an editable install. The run may have nothing to do with it.
+            os.write(2, b"hf_decentral: the package is gone, so no settings apply. Install it again.\n")
+            if has_settings:
+                os._exit(1)

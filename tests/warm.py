@@ -223,9 +223,9 @@ def find_fork(program: int) -> psutil.Process | None:
 
 
 def _show_families() -> None:
-    """Have psutil see a fork and its children below the program that was started."""
+    """Have psutil and the start-up hook see a fork and its children below the program that was started."""
     linux = psutil._pslinux
-    parent, parents = linux.Process.ppid, psutil._ppid_map
+    parent, parents, read_parent = linux.Process.ppid, psutil._ppid_map, startup._read_parent_pid
 
     def ppid(self: Any) -> int:
         above = parent(self)
@@ -246,6 +246,7 @@ def _show_families() -> None:
 
     below = psutil.Process.children
     linux.Process.ppid, psutil._ppid_map, psutil.Process.children = ppid, ppid_map, children
+    startup._read_parent_pid = lambda pid: _stand_in(pid) or _stand_in(above := read_parent(pid)) or above
 
 
 # --- the server ---

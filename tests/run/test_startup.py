@@ -2,8 +2,10 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
+import venv
 from pathlib import Path
 
 import pytest
@@ -200,3 +202,32 @@ def test_the_installed_hook_patches_after_the_scripts_first_lines(tmp_path):
     assert ended.stdout.split() == ["my_cache", "DecentralizedTrainingArguments", "None", "None"], (
         ended.stderr
     )
+
+
+def test_the_hook_needs_no_other_package_and_stops_the_worker_if_it_fails(tmp_path):
+    venv.create(tmp_path / "venv", symlinks=True)
+    [site] = tmp_path.glob("venv/lib/*/site-packages")
+    shutil.copytree(ROOT / "startup", site, dirs_exist_ok=True)
+    (site / "a.pth").write_text(str(ROOT))
+    (tmp_path / "train.py").write_text("import os, sys; print(*sys.orig_argv[1:], flush=True); os._exit(0)")
+    (tmp_path / "accelerate").write_text("venv/bin/python train.py; exit $?")
+    (tmp_path / "our file.yaml").write_text("decentral_topology: aer")
+    (tmp_path / "stock.yaml").write_text("num_processes: 2")
+
+    def launch(file, **variables):
+        worker = environment(LOCAL_RANK="0", ACCELERATE_MIXED_PRECISION="no", PYTHONPATH="", **variables)
+        words = ["sh", "accelerate", "launch", "--config_file", file]
+        ended = subprocess.run(words, cwd=tmp_path, env=worker, capture_output=True, text=True)
+        return ended.returncode, ended.stdout.strip(), ended.stderr
+
+    # As with --system-site-packages, the dependencies come onto the path after the hook.
+    (site / "sitecustomize.py").write_text(f"import sys; sys.path += {sys.path}")
+    assert launch("our file.yaml") == (0, "-m hf_decentral.run train.py", "")
+    (site / "b.pth").write_text("import sys; sys.executable = 'gone'")
+    status, output, error = launch("our file.yaml")
+    assert (status, output) == (1, "") and "FileNotFoundError" in error
+    assert launch("stock.yaml") == launch("our file.yaml", HF_DECENTRAL_AUTORUN="0") == (0, "train.py", "")
+    (site / "a.pth").unlink()
+    assert launch("stock.yaml", DECENTRAL_TOPOLOGY="aer")[:2] == (1, "")
+    status, _, error = launch("stock.yaml")
+    assert status == 0 and "Install it again" in error
