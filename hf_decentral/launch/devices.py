@@ -14,7 +14,9 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.launch.messages import MachineInfo
 from hf_decentral.launch.output import format_count
 
-_CPU_QUOTA = Path("/sys/fs/cgroup/cpu.max")
+_CGROUP = Path("/sys/fs/cgroup")
+# The files with a container's quota and its period, in cgroup v2 and v1.
+_CPU_QUOTAS = ("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")
 
 
 def find_gpus() -> list[str]:
@@ -30,9 +32,10 @@ def find_gpus() -> list[str]:
 def count_cores() -> int:
     """Return the physical cores that this process may use, also in a container."""
     limits = [len(os.sched_getaffinity(0)), psutil.cpu_count(logical=False) or math.inf]
-    with suppress(OSError, ValueError):  # "max" means no limit
-        quota, period = map(int, _CPU_QUOTA.read_text().split())
-        limits.append(quota // period)
+    for files in _CPU_QUOTAS:
+        with suppress(OSError, ValueError):  # "max" and -1 mean no limit
+            quota, period = (int(word) for name in files for word in (_CGROUP / name).read_text().split())
+            limits.append(quota // period if quota > 0 else math.inf)
     return max(1, int(min(limits)))
 
 
