@@ -146,7 +146,7 @@ class QuantizedAllReduce:
         names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
         check_parameters(list(names), 0, names.__getitem__, self._shard_group)
         synchronize_over_group(
-            get_named_tensors(model), None if self._mesh is None else self._mesh.get_group()
+            get_named_tensors(model), None if self._mesh is None else self._mesh.get_group(), model
         )
         # Offloaded shards are on the CPU, but their gradients are reduced on the mesh's device.
         device = next((p.device_mesh.device_type for p in names if is_dtensor(p)), None)

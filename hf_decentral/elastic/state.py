@@ -21,6 +21,7 @@ from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchErr
 from hf_decentral.transport import messages
 from hf_decentral.workers.checksums import compute_tensor_checksum
 from hf_decentral.workers.parameters import get_params
+from hf_decentral.workers.scales import add_scales
 
 _BYTES_PER_WEIGHT, _OTHER_BYTES = 64, 1 << 28  # far above any common optimizer
 Fill = Callable[[Sequence[Tensor], int], None]
@@ -75,11 +76,11 @@ class TrainingState:
                 ) from error
 
     def get_weights(self) -> dict[str, Tensor]:
-        """Return the parameters and buffers, except those that DDP is told to ignore."""
+        """Return the parameters, buffers and scales, except those that DDP is told to ignore."""
         persistent = self._model.state_dict().keys()
         buffers = {name: buffer for name, buffer in self._model.named_buffers() if name in persistent}
         weights = dict(self._model.named_parameters()) | buffers | self._unsaved
-        return {name: tensor for name, tensor in weights.items() if not is_worker_local(tensor)}
+        return add_scales({name: t for name, t in weights.items() if not is_worker_local(t)}, self._model)
 
     def describe_for_comparison(self) -> dict[str, str]:
         """Return the model's layout and config and the optimizer and object types as ``{label: text}``, to

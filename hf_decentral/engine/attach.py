@@ -320,5 +320,5 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
         ]
         names = {id(t): name for name, t in get_named_tensors(model).items()} if model is not None else {}
         named = {names.get(id(t), f"parameter {k}"): t for k, t in enumerate(shared)}
-        synchronize_over_transport(named, handle.transport)
+        synchronize_over_transport(named, handle.transport, model)
         handle.mark_synchronized(params)

@@ -72,7 +72,7 @@ class GossipHandler(SyncHandler):
         )
         registry.notify_averaging_rules_changed()
         tensors = {name: t for name, t in get_named_tensors(model).items() if not rules.is_worker_local(t)}
-        synchronize_over_transport(tensors, self.transport)
+        synchronize_over_transport(tensors, self.transport, model)
 
     def close(self) -> None:
         """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,

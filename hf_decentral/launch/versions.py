@@ -7,7 +7,7 @@ from importlib import metadata
 from pathlib import Path
 
 PACKAGE = "hf-decentral"
-_LIBRARIES = ("peft", "trl", "datasets", "tokenizers", "torchft")
+_LIBRARIES = ("peft", "trl", "datasets", "tokenizers", "bitsandbytes", "torchft")
 _PACKAGE = Path(__file__).resolve().parents[1]
 
 

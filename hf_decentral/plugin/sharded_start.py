@@ -50,7 +50,7 @@ def replace_fsdp_broadcast(accelerator: Accelerator) -> Iterator[None]:
         # Without this dimension, the handler joins the replicas.
         if mesh is not None and _REPLICAS in (mesh.mesh_dim_names or ()):
             tensors = initial_weights.get_named_tensors(model)
-            initial_weights.synchronize_over_group(tensors, mesh.get_group(_REPLICAS))
+            initial_weights.synchronize_over_group(tensors, mesh.get_group(_REPLICAS), model)
 
 
 def _load_full_state_dict(

@@ -20,6 +20,7 @@ from hf_decentral.workers.handshake import check_same_on_all_workers
 from hf_decentral.workers.machines import get_machine, name_ranks
 from hf_decentral.workers.parameters import is_dtensor
 from hf_decentral.workers.progress import TransferProgress
+from hf_decentral.workers.scales import add_scales
 
 logger = logging.getLogger(__name__)
 Gather = Callable[[Any], list[Any]]
@@ -34,13 +35,18 @@ def get_named_tensors(model: nn.Module) -> dict[str, Tensor]:
     return {**dict(model.named_parameters()), **dict(model.named_buffers())}
 
 
-def synchronize_over_transport(tensors: Mapping[str, Tensor], transport: Transport) -> None:
+def synchronize_over_transport(
+    tensors: Mapping[str, Tensor], transport: Transport, model: nn.Module | None
+) -> None:
     """Give all workers of a transport the first one's tensors. Collective."""
     if len(transport.local) < transport.workers:
+        tensors = add_scales(tensors, model)
         _synchronize(tensors, transport.local[0], transport.gather, lambda t: transport.broadcast_(t[None]))
 
 
-def synchronize_over_group(tensors: Mapping[str, Tensor], group: dist.ProcessGroup | None) -> None:
+def synchronize_over_group(
+    tensors: Mapping[str, Tensor], group: dist.ProcessGroup | None, model: nn.Module
+) -> None:
     """Give all ranks of a process group the first one's tensors, or local shards of them. Collective."""
     # Offloaded shards are on the CPU, which the groups of a GPU mesh may not serve.
     device = next((t.device_mesh.device_type for t in tensors.values() if is_dtensor(t)), None)
@@ -50,6 +56,7 @@ def synchronize_over_group(tensors: Mapping[str, Tensor], group: dist.ProcessGro
         message.copy_(staged)
 
     if dist.get_world_size(group) > 1:
+        tensors = add_scales(tensors, model)
         _synchronize(tensors, dist.get_rank(group), partial(messages.gather, group=group), broadcast)
 
 
@@ -75,7 +82,8 @@ def _synchronize_ddp_module(
     **_: object,
 ) -> None:
     named = get_named_tensors(module).items() if broadcast_buffers else module.named_parameters()
-    synchronize_over_group({n: t for n, t in named if n not in params_and_buffers_to_ignore}, process_group)
+    shared = {name: tensor for name, tensor in named if name not in params_and_buffers_to_ignore}
+    synchronize_over_group(shared, process_group, module)
 
 
 @torch.no_grad()
@@ -149,6 +157,8 @@ def compare_checksums(
 
 def _describe_shape(tensor: Tensor) -> str:
     shape = f"{list(tensor.shape)} of {tensor.dtype}"
+    if kind := getattr(tensor, "quant_type", None):  # bitsandbytes' nf4 and fp4 read a code differently
+        shape += f" in {kind}"
     if tensor.layout != torch.strided or tensor.is_quantized:  # these cannot be overwritten piece by piece
         return f"{shape} with the checksum {compute_tensor_checksum(tensor)}"
     return shape + " on the meta device" * tensor.is_meta
