@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -27,11 +26,12 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.position import read_state_entry
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
-from hf_decentral.errors import CheckpointError, SettingsError, join_worker_messages
+from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.handlers.base import describe_workers
 from hf_decentral.log import print_status
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
+from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)
 
@@ -73,7 +73,9 @@ def resolve_checkpoint(
     directory.restore_backups(rank, plugin.handler.gather, folder_name=named.name if named else None)
     if latest:
         resume_from = _has_checkpoint_to_resume(plugin, Path(output_dir)) or not auto
-    _check_workers_agree_on_resuming(plugin.handler.gather(bool(resume_from)))
+    _check_workers_agree_on_resuming(
+        plugin, str((named or Path(output_dir)).absolute()) if resume_from else ""
+    )
     if not resume_from:
         return None
     folder = named or _require_latest_checkpoint(plugin, Path(output_dir))
@@ -149,15 +151,24 @@ def _warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path, is_pl
         )
 
 
-def _check_workers_agree_on_resuming(resumes_by_worker: Sequence[bool]) -> None:
-    """Raise if only some workers resume from a checkpoint."""
-    if any(resumes_by_worker) and not all(resumes_by_worker):
-        workers = ", ".join(str(worker) for worker, own in enumerate(resumes_by_worker) if own)
+def _name_findings(plugin: DecentralizedPlugin, findings: list[str]) -> str:
+    """Return a phrase such as "step 2 on alpha; step 4 on beta" for the ranks' findings. Collective."""
+    machines = plugin.handler.gather(get_machine())
+    return "; ".join(
+        f"{found} on {name_ranks((k for k, own in enumerate(findings) if own == found), machines)}"
+        for found in dict.fromkeys(filter(None, findings))
+    )
+
+
+def _check_workers_agree_on_resuming(plugin: DecentralizedPlugin, folder: str) -> None:
+    """Raise if only some workers have a folder to resume from. Collective."""
+    if any(folders := plugin.handler.gather(folder)) and not all(folders):
         raise CheckpointError(
-            f"workers {workers} resume from a checkpoint, and the others would start a new run",
+            f"some workers resume from {_name_findings(plugin, folders)}, and the others start a new run",
             "all workers resume from the same step",
+            "for a new run, delete the old output_dir on that machine too, or give another one; to resume, "
             f"put {RESUME_VARIABLE}=auto before the command, which sends the latest checkpoint to the "
-            "machines that lack it; or start a new run in another output_dir",
+            "machines that lack it",
         )
 
 
@@ -167,7 +178,7 @@ def _check_same_checkpoint_step(plugin: DecentralizedPlugin, folder: Path) -> No
     own = f"no {TRAINER_STATE_NAME}" if step is None else f"step {step}"
     if len(set(steps := plugin.handler.gather(own))) > 1:
         raise CheckpointError(
-            f"the workers found different checkpoints ({join_worker_messages(dict(enumerate(steps)))})",
+            f"the workers found different checkpoints ({_name_findings(plugin, steps)})",
             "all workers resume from the same step",
             f"name the same checkpoint everywhere, or put {RESUME_VARIABLE}=auto before the command",
         )
@@ -182,10 +193,10 @@ def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool
         if latest
         else (0, True, "")
     )
-    _, ordinary, newest = max(map(tuple, plugin.handler.gather(own)))
+    _, ordinary, newest, machine = max(map(tuple, plugin.handler.gather((*own, get_machine()[0]))))
     if not ordinary:
         raise CheckpointError(
-            f"the newest checkpoint, {newest!r}, is of a run with a lighthouse",
+            f"the newest checkpoint, {newest!r}, is of a run with a lighthouse, and is on {machine}",
             f"without one, a run resumes from the checkpoints directly in {str(output)!r}",
             "continue with --lighthouse, or give the path of a checkpoint as resume_from_checkpoint",
         )

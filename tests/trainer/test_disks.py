@@ -58,7 +58,7 @@ def resume_and_rotation(rank, mode):
     dist.barrier()
     with pytest.raises(CheckpointError):  # different ones, and not because each is its disk's last
         trained(mode, f"{mode}/checkpoint-{3 if rank == 0 else 2}", **how)
-    with pytest.raises(CheckpointError, match="Workers 2 resume"):
+    with pytest.raises(CheckpointError, match="checkpoint-2 on worker 2 on "):
         trained(mode, f"{mode}/checkpoint-2" if rank == 2 else None, **how)
     # As a script that calls get_last_checkpoint() on each host; that is taken for True.
     assert same(trained(mode, f"{mode}/{max(os.listdir(mode))}", **how), whole)
