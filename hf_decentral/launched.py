@@ -30,6 +30,7 @@ class LaunchInfo:
         round_trip: the seconds of the longest round trip from the first machine; 0 if it was not measured.
         loss: the fraction of packets that the test of a distant link lost; otherwise 0.
         connections: the number of TCP connections over which a worker spreads a large message.
+        other_files: a phrase for the files among the arguments that differ from the first machine's, or "".
     """
 
     names: list[str] = field(default_factory=list)
@@ -43,6 +44,7 @@ class LaunchInfo:
     round_trip: float = 0.0
     loss: float = 0.0
     connections: int = 1
+    other_files: str = ""
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable from which :func:`read_launch_info` reads this description."""

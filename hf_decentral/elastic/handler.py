@@ -49,6 +49,9 @@ class HostDataCheck(Protocol):
     def encode_fingerprints(self) -> str:
         """Return the fingerprints of this host's data, for its status."""
 
+    def encode_modules(self) -> str:
+        """Return the checksums of this host's local modules, for its status."""
+
     def compare_joiners(self, plan: NextGroupPlan) -> bool:
         """Return whether a joiner has other data than the donor, and warn if so."""
 
@@ -182,6 +185,7 @@ class ElasticHandler(SyncHandler):
                 self.elastic, texts, state, self.tally, size, self.data.compare_joiners
             )
             self._membership.status.data = fingerprints
+            self._membership.status.code = self.data.encode_modules()
             self._membership.on_lost_majority = self._interrupt_wait_to_save
         self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()

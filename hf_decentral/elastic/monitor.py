@@ -83,7 +83,7 @@ class QuorumMonitor:
                 self.status.stalled = now - self.active_at > self._config.comm_timeout
                 self.joins.publish_failed_join_counts()
                 self._reachability.publish_connection_results()
-                status = asdict(self.status)
+                status = asdict(self.status) | ({} if self.status.request else {"code": ""})
             statuses = quorum.parse_statuses(self._client.exchange_statuses(status))
             self._reachability.update_connection_tests(statuses)
             with self._lock:

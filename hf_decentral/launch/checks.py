@@ -100,18 +100,27 @@ def describe_tolerated_differences(
         for name, version in ours.libraries.items()
         if theirs.libraries.get(name, version) != version
     ]
+    kinds = (
+        ("versions", versions, "installs the same versions"),
+        ("data", list_other_files(first, other), "copies the working folder"),
+    )
+    return "\n".join(
+        f"Warning: machine {other} has {escape_control_characters(', '.join(found))}. With --ssh, --setup "
+        f"{cure}. If the difference is meant, give --allow-different {subject}."
+        for subject, found, cure in kinds
+        if found and subject not in announcement.allowed
+    )
+
+
+def list_other_files(first: MachineInfo, other: MachineInfo) -> list[str]:
+    """Return a phrase for each data file among the arguments that differs on a machine, or is missing."""
+    ours, theirs = first.program, other.program
     # A folder, such as the output's, often exists on one machine only.
-    data = [
+    return [
         f"{'another' if name in theirs.data else 'no'} file {name}"
         for name, digest in ours.data.items()
         if ours.arguments == theirs.arguments and digest not in (FOLDER, theirs.data.get(name))
     ]
-    return "\n".join(
-        f"Warning: machine {other} has {escape_control_characters(', '.join(found))}. If that is meant, "
-        f"give --allow-different {subject}."
-        for subject, found in (("versions", versions), ("data", data))
-        if found and subject not in announcement.allowed
-    )
 
 
 def find_balance_flag_errors(balance: str, machines: Sequence[MachineInfo]) -> Iterator[SettingsError]:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 import os
+import textwrap
 from collections.abc import Sequence
 
-from hf_decentral.launch import nccl
+from hf_decentral.launch import checks, nccl
 from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
 from hf_decentral.launch.bandwidth import DISTANT_SECONDS
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
@@ -86,6 +87,7 @@ def describe_launch(
     links = list(state.links[state.checks[0].id].get(offer.sender, {}).values())
     is_distant_pair = len(links) == 1 and links[0].round_trip_seconds > DISTANT_SECONDS
     senders = 1 if offer.elastic else min(machine.processes for machine in ordered)  # which share a link
+    files = escape_control_characters(", ".join(checks.list_other_files(ordered[0], me)))
     return LaunchInfo(
         names=[host if hosts.count(host) == 1 else f"{host}#{rank}" for rank, host in enumerate(hosts)],
         workers=[machine.processes for machine in ordered],
@@ -98,4 +100,5 @@ def describe_launch(
         round_trip=max((link.round_trip_seconds for link in links), default=0.0),
         loss=max((link.loss for link in links), default=0.0),
         connections=math.ceil(max((link.connections for link in links), default=1) / senders),
+        other_files=files and textwrap.shorten(f"{hosts[me.rank]} has {files}", 500),  # a glob can name many
     )

@@ -26,6 +26,7 @@ from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.handlers.base import SyncConfig, describe_workers
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import JOIN_TIMEOUT
+from hf_decentral.plugin.code_check import CodeCheck
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.figures import RunSummary
@@ -84,11 +85,13 @@ class ElasticDataCheck(DataCheck):
     Attributes:
         found: all differences so far. They are ``differences``, which rule out balancing, only if the run
             began with one: all hosts must decide alike, and a run cannot change its reader half way.
+        code: the comparison of their local modules.
     """
 
     def __init__(self, slots: int) -> None:
         super().__init__()
         self.found: list[str] = []
+        self.code = CodeCheck(warn=announce)
         self._is_alone = slots == 1
         self._loaders: Sequence[Any] = ()
 
@@ -110,9 +113,16 @@ class ElasticDataCheck(DataCheck):
             self._fingerprints = compute_fingerprints(datasets, [own.collate_fn for own in dealt])
         return json.dumps(self._fingerprints)
 
+    def encode_modules(self) -> str:
+        """Return the checksums of this host's local modules, for its status."""
+        return self.code.encode()
+
     def compare_joiners(self, plan: NextGroupPlan) -> bool:
-        """Return whether a joiner has other data than the donor, and warn if so."""
+        """Return whether a joiner has other data than the donor, and warn of that and of other code."""
         data, name, info = json.loads(plan.donor.data), describe_host(plan.donor.slot), read_launch_info()
+        for host in plan.joiners:
+            if plan.donor.code and host.code:
+                self.code.compare(plan.donor.code, host.code, name, describe_host(host.slot))
         texts = [
             text
             for host in plan.joiners
@@ -147,6 +157,7 @@ class ElasticRunReport(RunReport):
     def __init__(self, handler: ElasticHandler, settings: Settings, *args: Any, **kwargs: Any) -> None:
         super().__init__(handler, settings, *args, **kwargs)
         self.data = handler.data = ElasticDataCheck(settings.slots or 1)
+        self._code = self.data.code
 
     def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
         if read_launch_info().attached:

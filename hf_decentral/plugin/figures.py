@@ -55,6 +55,7 @@ class RunSummary:
     equal_reason: str = ""
     loads: Mapping[int, float] = field(default_factory=dict)
     data_differences: Sequence[str] = ()
+    file_differences: Sequence[str] = ()
     follows_speeds: bool = False
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
@@ -171,6 +172,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "link": _describe_link_bandwidth(summary.link),
         "slowest": _describe_slowest_host(summary, known),
         "shares": _describe_batch_shares(summary, known),
+        "files": "; ".join(summary.file_differences),
         "data": "; ".join(summary.data_differences),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),

@@ -46,6 +46,7 @@ from hf_decentral.workers.progress import transfer_totals
 from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
+    from hf_decentral.plugin.code_check import CodeCheck
     from hf_decentral.plugin.figures import RunSummary
 
 logger = logging.getLogger(__name__)
@@ -90,6 +91,7 @@ class RunReport:
         self._result: tuple[Figures, str] | None = None
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
+        self._code: CodeCheck | None = None
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Start counting steps; the first call also announces the run and measures bandwidth. Collective.
@@ -178,6 +180,11 @@ class RunReport:
             print_status(line + f" Optimizer: {self.optimizer}." * bool(self.optimizer))
         if self._rank == 0 and self.remark:
             print_status(self.remark)
+        if len(set(places)) > 1 and self._code is None:
+            from hf_decentral.plugin.code_check import CodeCheck
+
+            self._code = CodeCheck(places)
+            self._code.compare_ranks(self._rank, handler.gather)
         self._start_traffic_accounting(
             handler, device, hosts, everybody, count_traffic=workers > 1 and not sharding
         )
@@ -318,6 +325,8 @@ class RunReport:
         return figures
 
     def _publish_totals(self, stage: str) -> None:
+        if self._code:  # first, since rank 0 waits only for the totals
+            self._code.poll(self._rank, self._store)
         self._store.set(f"{self._round}/{stage}/{self._rank}", json.dumps(asdict(self._tally.get_totals())))
 
     def _summarize(self, stage: str) -> RunSummary:
@@ -327,6 +336,7 @@ class RunReport:
         times = tally.clock.read_job_times() if tally.clock and is_timed else None
         run = replace(self._collect_summary(stage), times=times)
         run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
+        run = replace(run, file_differences=self._code.differences if self._code else ())
         run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
         return self._add_batch_shares_to_summary(run)
 
@@ -335,6 +345,8 @@ class RunReport:
 
         own, tally = self._tally.get_totals(), self._tally
         everybody = {0: own} | self._read_totals_of_other_ranks(stage)
+        if self._code:
+            self._code.poll(0, self._store)
         if stage == "end":
             self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})

@@ -22,6 +22,7 @@ os._exit(0)
 # The example, slowed down more with each step until the test has seen enough: 40 steps last 100 s.
 PACED = """
 import itertools, os, runpy, time
+import recipe
 from torch.optim.optimizer import register_optimizer_step_post_hook
 steps = itertools.count(1)
 def pace(*_):
@@ -37,18 +38,25 @@ def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp
     with Machines(tmp_path, 3) as machines:
         machines.write("train.py", EXAMPLE.read_text())
         machines.write("paced.py", PACED)
+        machines.write("recipe.py", "ALPHA = 16")
+        machines.write("notes.txt", "1")
+        (machines.folders[2] / "recipe.py").write_text("ALPHA = 64")
         flags = "--max_steps 40 --per_device_train_batch_size 2 --logging_steps 1 --disable_tqdm true"
+        flags += " --run_name notes.txt"
         first, victim, last = machines.launch_all(f"--elastic --set comm_timeout=20 paced.py {flags}")
         for launcher in (first, victim, last):
             launcher.expect("'loss'")
         machines.kill(1)
         first.expect("lost machine beta")
         first.expect("To bring it back")
+        (machines.folders[1] / "notes.txt").write_text("2")
         returned = machines.launch(1, first.join_line())
         returned.expect("machine beta joined with the state of machine")
         machines.write("hurry", "")
         assert [launcher.end() for launcher in (first, returned, last)] == [0, 0, 0], first.output
         machines.wait_until_empty()
+    assert first.output.index("in the module recipe") < first.output.index("{'loss'")
+    first.expect("  files .*gamma.* in the module recipe.*; beta has another file notes.txt")
     assert "in int4" in first.output and first.output.count("{'loss'") == 40
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
