@@ -138,8 +138,7 @@ class FirstLauncher(MachineLauncher):
         rendezvous.wait_for_connection_tests(session, offer, check, self._options, self._signals)
         for machine in check.machines[1:]:
             if warnings := checks.describe_tolerated_differences(offer, check.machines[0], machine):
-                could_set_up = bool(machine.ssh_index) and not self._options.setup
-                print_message(warnings + " Otherwise launch with --setup." * could_set_up)
+                print_message(warnings)
 
     def _serve_workers(self, listener: socket.socket, address: str) -> None:
         """Start the server at which the workers of all machines meet."""
