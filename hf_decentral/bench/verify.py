@@ -135,8 +135,10 @@ def _measure_fsdp_all_reduce_error(worker_context: WorkerContext) -> float:
     for parameter in model.parameters():
         dist.broadcast(parameter.detach(), src=0)
     reference = deepcopy(model).bfloat16()
+    # From torch 2.15 on the default reduces in float32, whose buffer becomes the gradient and is not freed.
+    policy = MixedPrecisionPolicy(torch.bfloat16, reduce_dtype=torch.bfloat16)
     for module in (*model, model):
-        fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        fully_shard(module, mesh=mesh["shard"], mp_policy=policy)
     handler = QuantizedAllReduce("int8", mesh=mesh["dp"])
     handler.attach(model)
     for x in torch.randn(_STEPS, 32, _WIDTH, device=worker_context.device, dtype=torch.bfloat16):

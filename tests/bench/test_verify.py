@@ -17,6 +17,7 @@ from hf_decentral.codecs import quantizer
 from hf_decentral.transport.mailbox import Mailbox
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
+from tests.transport.test_cuda_fsdp import release_hook_buffers
 
 
 def verified(rank):
@@ -50,6 +51,7 @@ def verify_fsdp_on_streams(world):
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
         with (
             patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams),
+            release_hook_buffers(),
             patch("hf_decentral.bench.verify._STEPS", 2),  # the stand-in traces every operation
             patch.object(torch.cuda, "_sleep", lambda cycles: delayed.append(gpu.current is not gpu.main)),
         ):

@@ -7,20 +7,27 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 from hf_decentral import QuantizedAllReduce
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, stand_in_gpu
 
 
+def release_hook_buffers():
+    """Make FSDP2 free the hook's buffer early, as torch 2.13 does. torch 2.16 holds it through backward."""
+    state = _fsdp_param_group.AllReduceState
+    return patch.object(_fsdp_param_group, "AllReduceState", lambda buffer, event: state(None, event))
+
+
 def early_frees():
     mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
     model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(3)))
     for module in (*model, model):
-        fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16))
     coded = QuantizedAllReduce("int4", mesh=mesh["replicate"])
     coded.attach(model)
-    with stand_in_gpu() as gpu:
+    with stand_in_gpu() as gpu, release_hook_buffers():
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
         with patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams):
             # FSDP2's stream takes the next module's buffer without waiting for the main one.
