@@ -37,7 +37,7 @@ PATCHES = {
         Patch("transport.interception", "ProcessGroup.allreduce", "torch has a hook for all collectives"),
         Patch("transport.small_collectives", "all_gather_object broadcast_object_list", _LATENCY),
         Patch("allreduce.ddp_messages", "Reducer._update_process_group", _LATENCY),
-        Patch("run.process_groups", "ProcessGroup.barrier", "NCCL's barrier uses the local rank's GPU"),
+        Patch("run.process_groups", "ProcessGroup.barrier", "torch 2.15 is the oldest supported"),
         Patch("run.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL),
         Patch("run.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
         Patch("run", "distributed_c10d._update_default_pg", _SCRIPTS),

@@ -30,12 +30,16 @@ _GLOO_SOURCE = re.compile(r"^(?:Got the following error when running the callbac
 _GLOO_GUESS = re.compile(r"\. This is typically caused by .*$")
 # Most of gloo's errors name their source file; the words serve for those that do not, or that we quoted.
 _CONNECTION_ERROR = re.compile(
-    r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed|nccl (?:error|communicator)"
+    r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed"
+    r"|nccl (?:(?:last )?error|communicator|operation timed)"
     r"|operation timed out!|connection (?:closed|reset) by peer|timeout caused pair closure"
     r"|timed out waiting \d+ms|socket (?:unexpectedly )?closed|pair is not connected",
     re.I,
 )
-_LOCAL_ERROR = re.compile("ncclInvalid|ncclUnhandledCudaError|out of memory")
+# From torch 2.15 on, NCCL's errors have a description in place of their name.
+_LOCAL_ERROR = re.compile(
+    r"ncclInvalid|ncclUnhandledCudaError|out of memory|unhandled cuda error|invalid \w+ \(run with NCCL_DEBUG"
+)
 
 
 def is_connection_error(error: Exception) -> bool:

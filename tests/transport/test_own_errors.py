@@ -9,6 +9,8 @@ from hf_decentral.transport import ProcessTransport
 from hf_decentral.transport.lost import is_connection_error
 from tests.processes import run
 
+HINT = "(run with NCCL_DEBUG=WARN for details)"
+
 
 def _fail(rank):
     transport = ProcessTransport(20)
@@ -24,6 +26,10 @@ def test_a_call_that_the_backend_rejects_blames_nobody():
     assert run(2, _fail) == [([False, False], [0, 1])] * 2
 
 
+def make_nccl_error(text):
+    return RuntimeError(f"{text} \nNCCL Last Error: ")
+
+
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
@@ -32,6 +38,12 @@ def test_a_call_that_the_backend_rejects_blames_nobody():
         (RuntimeError("Application timeout caused pair closure"), True),
         (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp\nncclRemoteError"), True),
         (dist.DistBackendError("NCCL error in: ProcessGroupNCCL.cpp\nncclInvalidUsage"), False),
+        (RuntimeError("NCCL operation timed out"), True),  # from torch 2.15 on
+        (make_nccl_error("NCCL Async Error: remote process exited or there was a network error"), True),
+        (make_nccl_error(f"NCCL Send failed: unhandled system error {HINT}"), True),
+        (make_nccl_error(f"Failed to initialize NCCL communicator: invalid usage {HINT}"), False),
+        (make_nccl_error(f"NCCL Send failed: invalid argument {HINT}"), False),
+        (make_nccl_error(f"NCCL Send failed: unhandled cuda error {HINT}"), False),
         (RuntimeError("ProcessGroupGloo::allreduce: unsupported layout"), False),
         (RuntimeError("Input tensor data type is not supported for NCCL process group"), False),
         (NotImplementedError("in user code: log('NCCL error')"), False),
