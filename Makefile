@@ -1,7 +1,7 @@
 # make demo   a small GPT-2 on a slow network, the same time for All-Reduce, bf16, 4 bits and gossip: table and plot
 # make test   everything that is checked before a change lands
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
-# make versions   the Trainer's and the plugin's tests on the oldest and newest transformers and accelerate
+# make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
 
@@ -37,8 +37,8 @@ pytest: install
 	$(BIN)/python -m pytest -n $(LANES) --dist worksteal --durations 30 $(ARGS)
 
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
-RANGES = $(shell grep -oE '"(accelerate|transformers)>=[^"]+"' pyproject.toml)
-TESTS ?= tests/trainer tests/plugin
+RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)
+TESTS ?= tests/trainer tests/plugin tests/transport tests/test_patch_list.py tests/test_old_states.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
 newest: WANTED = $(RANGES)
@@ -46,7 +46,7 @@ newest: WANTED = $(RANGES)
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest
 
-# Each has an environment that also sees .venv, so pip installs only what differs, and no second torch.
+# Each has an environment that also sees .venv, so pip installs only what differs. That includes torch: several GB.
 oldest newest: install
 	$(BIN)/python -m venv --without-pip build/$@
 	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE))')" > "$$(build/$@/bin/python $(SITE))/base.pth"
