@@ -24,7 +24,9 @@ def early_frees():
     mesh = init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
     model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(3)))
     for module in (*model, model):
-        fully_shard(module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16))
+        fully_shard(
+            module, mesh=mesh["shard"], mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.bfloat16)
+        )
     coded = QuantizedAllReduce("int4", mesh=mesh["replicate"])
     coded.attach(model)
     with stand_in_gpu() as gpu, release_hook_buffers():
