@@ -21,6 +21,7 @@ from hf_decentral.patch_list import PATCHES, check_patched_names
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.test_house import INSIDE, TEXTS, places
+from tests.versions import IS_OLD
 
 ROWS = [(owner, row, name) for owner, rows in PATCHES.items() for row in rows for name in row.names.split()]
 BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(wrap_method|_wrap)\([\w.]+), name,")
@@ -30,7 +31,7 @@ PATCHING = re.compile(r"\b(setattr|wrap_method|_wrap|temporarily_set_attributes|
 def test_every_name_and_home_exists():
     for owner, row, name in ROWS:
         assert find_spec(f"hf_decentral.{row.home}") and row.if_missing in ("warn", "raise", "ignore")
-        if not find_spec(re.split("[.:]", owner)[0]):
+        if not find_spec(re.split("[.:]", owner)[0]) or (IS_OLD and row.if_missing == "ignore"):
             continue
         assert resolve_name(f"{owner}.{name}" if ":" in owner else f"{owner}:{name}")
 
