@@ -17,8 +17,10 @@ from typing import Any
 from tests.virtual_gpu import events
 from tests.virtual_gpu.build import TORCH, build_extension
 
-CARD = SimpleNamespace(name="Virtual GPU", major=8, minor=0, total_memory=24 << 30, multi_processor_count=108)
+CARD = SimpleNamespace(name="Virtual GPU", total_memory=24 << 30, multi_processor_count=108)
+CARD.major, CARD.minor = map(int, os.environ.get("VIRTUAL_GPU_CAPABILITY", "8.0").split("."))
 MAX_GPUS = 8
+_step_peaks: list[int] = []  # since the script last reset the peak; the device's own is reset in each step
 note = events.note  # device.cpp calls note() and connect()
 
 
@@ -32,6 +34,7 @@ class TorchFinder:
         execute = spec.loader.exec_module
 
         def execute_with_gpus(module: ModuleType) -> None:
+            sys.modules["bitsandbytes"] = None  # type: ignore[assignment]  # peft would load its CUDA library
             library = str(build_extension())
             ctypes.CDLL(str(TORCH / "lib" / "libtorch_python.so"))
             ctypes.CDLL(library)
@@ -56,7 +59,8 @@ def connect(store: Any, rank: int, size: int, timeout: timedelta, index: int, se
     import torch.distributed as dist
 
     store = dist.PrefixStore(f"communicator{serial}", store)
-    store.set(f"gpu{rank}", f"{socket.gethostname()}/{os.environ.get('GROUP_RANK')} {list_gpus()[index]}")
+    node = None if "NCCL_HOSTID" in os.environ else os.environ.get("GROUP_RANK")  # hosts of one machine
+    store.set(f"gpu{rank}", f"{socket.gethostname()}/{node} {list_gpus()[index]}")
     group = dist.ProcessGroupGloo(store, rank, size, timeout)
     gpus = {store.get(f"gpu{member}") for member in range(size)}
     if len(gpus) < size:
@@ -85,7 +89,8 @@ def _patch_cuda(torch: Any, native: Any) -> None:
             return torch.Event("cuda", enable_timing=enable_timing)
 
     def get_memory_stats(device: object = None) -> dict[str, object]:
-        figures = dict(zip(("current", "peak"), native.memory(False), strict=True))
+        live, peak = native.memory(False)
+        figures = {"current": live, "peak": max([peak, *_step_peaks])}
         return {f"{kind}_bytes": {"all": figures} for kind in ("allocated", "reserved", "active")}
 
     for module in (cuda, cuda.memory, cuda.random, cuda.streams, cuda.graphs):
@@ -117,7 +122,7 @@ def _patch_bindings(torch: Any, native: Any) -> None:
         _cuda_setStream=lambda **ids: generic.set_stream(torch.Stream(**ids)),
         _cuda_synchronize=generic.synchronize,
         _cuda_emptyCache=lambda: None,
-        _cuda_resetPeakMemoryStats=lambda i: native.memory(True),
+        _cuda_resetPeakMemoryStats=lambda i: (_step_peaks.clear(), native.memory(True)),
         _cuda_sleep=lambda cycles: None,
         _accelerator_isAllocatorInitialized=lambda: False,
     )
@@ -160,5 +165,10 @@ def _record_steps(torch: Any, native: Any) -> None:
             events.end_step(*native.memory(True))
             events.write_log(Path(folder))
 
-    register_optimizer_step_post_hook(lambda *_: events.end_step(*native.memory(True)))
+    def end_step(*_: object) -> None:
+        live, peak = native.memory(True)
+        _step_peaks.append(peak)
+        events.end_step(live, peak)
+
+    register_optimizer_step_post_hook(end_step)
     atexit.register(finish)
