@@ -119,3 +119,25 @@ def test_a_second_pass_needs_free_memory(python):
 def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
     ended = run_on_two_gpus(python, "memory.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path):
+    file = tmp_path / "report.json"
+    ended = subprocess.run(
+        [python, HERE / "doctor.py", "doctor", "--two-gpus", "--model", "gpt2-nano", "--json", file],
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "2,3", "DECENTRAL_ALGORITHM": "ignored"},
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    block = ended.stdout
+    assert ended.returncode == 1 and "6 of 8 runs passed" in block, block + ended.stderr
+    assert block.startswith("```text\nhf-decentral ") and block.endswith("```\n")
+    assert "1| RuntimeError: the planted cause" in block and "FAILED: no result within 1 s" in block
+    assert "in train_with_faults" in block.partition("Last output of tunnel-lora-plain")[2]
+    assert MARK not in file.read_text()
+    runs = json.loads(file.read_text())["runs"]
+    whole, resumed = (runs[name]["figures"] for name in ("direct-full-int4", "tunnel-full-resumed"))
+    assert (whole["steps"], resumed["steps"], resumed["checksum"]) == (12, 6, whole["checksum"])
+    assert "nccl" in whole["backend"] and "staged_gloo" in resumed["backend"]
+    assert whole["distance"] > 0 and whole["peak_mib"] > 1.2  # 16 bytes for each of 80,000 parameters
