@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -62,7 +63,8 @@ def _kill_worker(worker: subprocess.Popen[bytes]) -> None:
 
 def _read_end(log: Path) -> list[str]:
     """Return the last lines of a log, after the last run's earlier messages, which may name the cause."""
-    lines = log.read_text("utf-8", "replace").rpartition(RUN_MARK)[2].splitlines()
+    text = log.read_text("utf-8", "replace").rpartition(RUN_MARK)[2]
+    lines = re.sub(r"\[rank\d\]: ?", "", text).splitlines()  # torch's prefix would hide the indentation
     messages = [line for line in lines[:-_LAST_LINES] if line and not line.startswith((" ", "frame #"))]
     return messages[-_LAST_LINES:] + lines[-_LAST_LINES:]
 

@@ -9,14 +9,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from hf_decentral.codecs.formats import GRADIENT_ONLY
 from hf_decentral.launch.nccl import find_nccl_version
 from hf_decentral.launch.versions import get_library_versions, get_package_versions
 
 STEPS = 12
 RUN_MARK = "Starting the run "  # in a worker's log
+_COARSEST = GRADIENT_ONLY[-1]
 # The largest distance from the reference's weights, as a share of how far those have moved. On virtual
 # GPUs the full job has 0 in plain and resumed, 0.13 in int4, 0.59 in subbit(2) and 0.51 in gossip.
-_TOLERANCES = {"stock": 0.0, "plain": 0.02, "int4": 0.5, "subbit": 1.0, "gossip": 0.9, "resumed": 0.02}
+_TOLERANCES = {"stock": 0.0, "plain": 0.02, "int4": 0.5, _COARSEST: 1.0, "gossip": 0.9, "resumed": 0.02}
 _COLUMNS = {"loss": ".4f", "distance": ".2g", "step_ms": ".0f", "peak_mib": ".1f", "sent_mib": ".2f"}
 
 
@@ -42,7 +44,7 @@ class Run(NamedTuple):
         return folder / f"{self.name}.{rank}.json"
 
 
-_JOBS, _METHODS = ("full", "lora"), ("plain", "int4", "subbit", "gossip")
+_JOBS, _METHODS = ("full", "lora"), ("plain", "int4", _COARSEST, "gossip")
 RUNS = (
     *(Run("direct", job, method) for method in ("stock", *_METHODS) for job in _JOBS),
     Run("direct", "full", "killed"),
