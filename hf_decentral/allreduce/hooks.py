@@ -368,6 +368,6 @@ def _read_fsdp_gradient_shapes(caller: FrameType, prefixes: Mapping[int, str]) -
     except (KeyError, AttributeError) as error:
         raise LaunchError(
             f"FSDP2 of torch {torch.__version__} does not show which gradients it reduces ({error!r})",
-            "expected torch 2.9 to 2.14, and the modules that the model had when it was attached",
+            "expected torch 2.9 to 2.16, and the modules that the model had when it was attached",
             "install one of these versions, or choose averaging='plain'",
         ) from error

@@ -32,7 +32,9 @@ def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -
         "TORCHELASTIC_RESTART_COUNT": 0,
         "TORCHELASTIC_MAX_RESTARTS": 0,
         "TORCHELASTIC_USE_AGENT_STORE": True,  # or rank 0 would open a store on all interfaces
-        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
+        # Not torchrun's 1: from torch 2.15 on, it lets a failed collective return before the worker ends,
+        # and a step from incomplete gradients would be saved.
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 3),
     }
     first = sum(workers[:machine])
     own = [{"LOCAL_RANK": k, "RANK": first + k, "ROLE_RANK": first + k} for k in range(workers[machine])]
@@ -57,9 +59,13 @@ def make_default_variables(me: MachineInfo) -> dict[str, str]:
 
 def make_watchdog_variables(seconds: float) -> dict[str, str]:
     """Return the variables, unless set, that keep a worker alive so long after an NCCL error, to save."""
-    limit = math.ceil(min(max(seconds, 480), 1e6))  # torch's default; it counts milliseconds in 32 bits
-    # The watchdog aborts after four times the first. Its monitor aborts if it sleeps longer than the second.
-    defaults = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": limit * 250, "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": limit}
+    limit = math.ceil(min(max(seconds, 480), 5e5))  # torch's default; it counts milliseconds in 32 bits
+    # The watchdog aborts after the first, or four times that before torch 2.15.
+    # Its monitor aborts if it sleeps longer than the second.
+    defaults = {
+        "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": limit * 1000,
+        "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC": limit,
+    }
     return {name: os.environ.get(name) or str(value) for name, value in defaults.items()}
 
 

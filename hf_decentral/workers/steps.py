@@ -33,7 +33,7 @@ def find_optimizer_step_frame() -> FrameType:
     if not is_step and _get_module(frame).startswith("torch."):
         raise LaunchError(
             f"torch {torch.__version__} calls an optimizer's hooks from {code.co_name}()",
-            "expected the wrapper of step(), as in torch 2.9 to 2.14",
+            "expected the wrapper of step(), as in torch 2.9 to 2.16",
             "install one of these versions, and keep optimizer.step() out of torch.compile",
         )
     return frame

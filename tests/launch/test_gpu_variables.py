@@ -4,7 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from hf_decentral.launch.environment import make_default_variables, make_watchdog_variables
+from hf_decentral.launch.environment import (
+    make_default_variables,
+    make_rank_variables,
+    make_watchdog_variables,
+)
 
 
 @pytest.mark.parametrize(("driver", "expected"), [("535.54.03", "1"), ("560.28.03", None)])
@@ -21,9 +25,14 @@ def test_rtx_40_with_an_old_driver(monkeypatch, tmp_path, driver, expected):
     assert "NCCL_IB_DISABLE" not in make_default_variables(machine)
 
 
+def test_a_failed_nccl_collective_never_returns(monkeypatch):
+    monkeypatch.delenv(name := "TORCH_NCCL_ASYNC_ERROR_HANDLING", raising=False)
+    assert make_rank_variables([1, 1], 0, ("127.0.0.1", 1))[0][name] == "3"
+
+
 def test_nccls_watchdog_outlasts_the_wait_for_a_machine_and_the_save(monkeypatch):
     dump, heartbeat = "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"
-    assert make_watchdog_variables(600 + 600) == {dump: "300000", heartbeat: "1200"}
+    assert make_watchdog_variables(600 + 600) == {dump: "1200000", heartbeat: "1200"}
     assert 4 * int(make_watchdog_variables(float("inf"))[dump]) < 2**31
     monkeypatch.setenv(dump, "5")
     assert make_watchdog_variables(10) == {dump: "5", heartbeat: "480"}

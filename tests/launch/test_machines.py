@@ -270,7 +270,7 @@ def test_the_commands_of_a_dry_run_start_the_same_run(two):
     seen = json.loads((two.folders[1] / "worker1.json").read_text())
     assert (seen["arguments"], seen["GLOO_SOCKET_IFNAME"]) == (arguments, "eth0")
     (ours,) = make_rank_variables([1, 1], 1, (two.address(0), 29400))
-    assert ours == {name: seen[name] for name in ours}
+    assert ours == {name: seen[name] for name in ours} | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
     assert not {name for name in seen if name.endswith(("RANK", "WORLD_SIZE"))} - ours.keys()
 
 
