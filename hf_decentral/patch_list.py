@@ -81,9 +81,7 @@ PATCHES = {
         Patch("trainer", "set_initial_training_values _get_dataloader get_batch_samples", _UNEVEN, "raise"),
         Patch("trainer", "_get_num_items_in_batch _maybe_log_save_evaluate", _LATENCY, "raise"),
         Patch("trainer.evaluation", "_prepare_input", _LATENCY, "raise"),
-        Patch(
-            "trainer", "evaluate predict evaluation_loop prediction_step", _LATENCY, "raise"
-        ),
+        Patch("trainer", "evaluate predict evaluation_loop prediction_step", _LATENCY, "raise"),
         Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler save_model", _DISKS, "raise"),
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
         Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),

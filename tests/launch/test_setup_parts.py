@@ -76,7 +76,7 @@ def test_a_home_folder_is_refused(project, monkeypatch, home):
         ("2.13.0+cu126", "580.65.06, 8.9\n", "cu126"),
         ("2.13.0+cu126", "580.65.06, 12.0\n", ""),
         ("2.13.0", "580.65.06, 8.0\n580.65.06, 7.0\n", "cu126"),
-        ("2.13.0", "550.54, 8.6\n", "cu128"),
+        ("2.13.0", "550.54, 8.6\n", "cu126"),
         ("2.9.1", "570.1, 8.6\n", ""),
         ("2.13.0", None, "cpu"),
     ],
@@ -91,6 +91,11 @@ def test_the_build_suits_the_driver_and_all_gpus(version, gpus, first):
 def test_a_machine_on_which_no_build_runs_is_refused(gpus, cause):
     with pytest.raises(LaunchError, match=cause):
         choose_builds("far", "2.13.0", gpus)
+
+
+def test_a_torch_without_a_build_for_cuda_12_needs_a_new_driver():
+    with pytest.raises(LaunchError, match="driver 580 or newer for torch 2.16"):
+        choose_builds("far", "2.16.0", "570.1, 8.9")
 
 
 @pytest.mark.parametrize("editable", [False, True])

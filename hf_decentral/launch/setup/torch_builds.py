@@ -15,16 +15,17 @@ from hf_decentral.errors import LaunchError
 class _Needs(NamedTuple):
     driver: int
     oldest_gpu: float
-    newest_gpu: float = math.inf
+    newest_gpu: float
+    releases: range  # the minor versions of torch 2 that have this build
 
 
-# The preferred first. Not every torch has every build, so the installer takes the first that exists.
+# From PyTorch's RELEASE.md.
 _CUDA_BUILDS = {
-    "cu130": _Needs(580, 7.5),
-    "cu132": _Needs(580, 7.5),
-    "cu128": _Needs(525, 7.5),
-    "cu126": _Needs(525, 5.0, 9.0),
-    "cu129": _Needs(525, 7.5),
+    "cu130": _Needs(580, 7.5, math.inf, range(9, 15)),
+    "cu132": _Needs(580, 7.5, math.inf, range(12, 100)),
+    "cu134": _Needs(580, 7.5, math.inf, range(15, 100)),
+    "cu128": _Needs(525, 7.5, math.inf, range(9, 12)),
+    "cu126": _Needs(525, 5.0, 9.0, range(9, 15)),
 }
 DEFAULT, CPU = "", "cpu"
 
@@ -52,7 +53,8 @@ def choose_builds(machine: str, torch_version: str, gpus: str | None) -> list[st
             "start that container with its GPUs, or put CUDA_VISIBLE_DEVICES= before the command",
         )
     driver, cards = int(drivers[0]), sorted({float(own) for own in re.findall(r", *(\d+\.\d+)", gpus)})
-    builds = {DEFAULT: _CUDA_BUILDS["cu130" if version.release >= (2, 11) else "cu128"], **_CUDA_BUILDS}
+    builds = {DEFAULT: _CUDA_BUILDS["cu130" if version.minor >= 11 else "cu128"]}  # CUDA 13 or 12
+    builds |= {name: needs for name, needs in _CUDA_BUILDS.items() if version.minor in needs.releases}
     drivers_needed = {
         name: needs.driver
         for name, needs in builds.items()
@@ -63,10 +65,10 @@ def choose_builds(machine: str, torch_version: str, gpus: str | None) -> list[st
     capabilities = ", ".join(map(str, cards)) or "unknown"
     raise LaunchError(
         f"machine {machine} has driver {driver} and compute capability {capabilities}",
-        f"expected driver {min(drivers_needed.values())} or newer"
+        f"expected driver {min(drivers_needed.values())} or newer for torch {version.public}"
         if drivers_needed
-        else "no build of torch runs on these GPUs",
-        "rent another machine; a container cannot change its driver",
+        else f"no build of torch {version.public} runs on these GPUs",
+        "rent another machine; up to 2.14, torch runs from driver 525 and compute capability 5.0 on",
     )
 
 
