@@ -164,7 +164,7 @@ class FirstLauncher(MachineLauncher):
             raise
 
     def _offer_setup_after_failures(self, session: LauncherSession) -> None:
-        """Say once what a machine with a failed worker lacks. A thread asks it, since the run may go on."""
+        """Say once what a machine with a failed worker lacks. A thread asks it, as the run may continue."""
 
         def offer(target: SshTarget) -> None:
             if missing := describe_what_is_missing(self._options, [target]):

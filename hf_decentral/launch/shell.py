@@ -13,10 +13,16 @@ IMAGE_PYTHONS = ("/opt/conda/bin/python", "/venv/main/bin/python")
 
 # A command of ssh skips most of .bashrc, where providers set HF_HOME and activate conda. So ask a
 # terminal's shell. sed stops at the mark, since a program that .bashrc has started may hold the pipe.
+# TMUX keeps .bashrc from starting tmux.
 READ_LOGIN_VARIABLES = r"""
 case $SHELL in *csh) flags=-c ;; *) flags=-lc ;; esac
 ask='exec "$SHELL" -i -c "echo; env; echo hf-decentral-end"'
-variables=$(timeout -s KILL 10 "$SHELL" $flags "$ask" 2>/dev/null </dev/null | sed /^hf-decentral-end/q)
+variables=$(TMUX=none timeout -s KILL 10 "$SHELL" $flags "$ask" 2>/dev/null </dev/null |
+    timeout 10 sed /^hf-decentral-end/q)
+case $variables in
+    *hf-decentral-end) ;;
+    *) echo "Warning: the shell did not finish its start-up files, so their HF_HOME is not used." ;;
+esac
 set -f; IFS='
 '
 for line in $variables; do
@@ -41,11 +47,13 @@ try() {{
     "$p" -c "import hf_decentral, psutil, typer" >/dev/null 2>&1 </dev/null &&
         run "$p" -m hf_decentral.cli "$@"
 }}
-try "${{XDG_CACHE_HOME:-$HOME/.cache}}/hf-decentral/environments/{key}/python" "$@"
+cache=${{XDG_CACHE_HOME:-$HOME/.cache}}/hf-decentral
+try "$cache/environments/{key}/python" "$@"
 if [ "$named" ]; then try "$(PATH=$login_path:$PATH; command -v "$named")" "$@"; exit {no_package}; fi
 try {own} "$@"
 command -v hf-decentral >/dev/null && run hf-decentral "$@"
-for python in .venv/bin/python python3 "$(PATH=$login_path; command -v python3)" {images}; do
+activated=$(PATH=$login_path; command -v python3)
+for python in .venv/bin/python python3 "$cache/latest-python" "$activated" {images}; do
     try "$python" "$@"
 done
 exit {no_package}

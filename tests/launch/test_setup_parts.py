@@ -16,6 +16,7 @@ from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.script import find_script
 from hf_decentral.launch.setup.folder import WorkingFolder
 from hf_decentral.launch.setup.packages import InstalledPackages
+from hf_decentral.launch.setup.plan import SetupPlan
 from hf_decentral.launch.setup.torch_builds import choose_builds
 from tests.launch.images import write_wheel
 
@@ -62,6 +63,13 @@ def test_flags_add_and_exclude_paths(project):
             WorkingFolder([path])
 
 
+@pytest.mark.parametrize("rule", ["data/a.txt", "./data/", "**/data"])
+def test_an_excluded_file_stays_also_if_it_is_included_or_linked(project, rule):
+    folder = WorkingFolder(["data/*"], [rule, "dtaa"])
+    assert list(folder.stamps) == ["train.py"] and folder.unused_excludes == {"dtaa"}
+    assert list(map(folder.leaves_out, ["./train.py", "runs/last", "../large"])) == [False, True, True]
+
+
 @pytest.mark.parametrize("home", [".", "data"])
 def test_a_home_folder_is_refused(project, monkeypatch, home):
     monkeypatch.setenv("HOME", os.path.abspath(home))
@@ -102,6 +110,7 @@ def test_a_torch_without_a_build_for_cuda_12_needs_a_new_driver():
 def test_a_local_package_is_sent_as_it_is_installed(tmp_path, monkeypatch, editable):
     (tmp_path / "clone/mine").mkdir(parents=True)
     (tmp_path / "clone/mine/__init__.py").write_text("edited")
+    (tmp_path / "clone/mine/deploy").write_text(KEY)
     files = {"mine.pth": f"{tmp_path}/clone"} if editable else {"mine/__init__.py": "installed"}
     origin = {"url": (tmp_path / "clone").as_uri(), "dir_info": {"editable": editable}}
     files["mine-1.dist-info/direct_url.json"] = json.dumps(origin)
@@ -110,6 +119,23 @@ def test_a_local_package_is_sent_as_it_is_installed(tmp_path, monkeypatch, edita
     wheel = zipfile.ZipFile(io.BytesIO(InstalledPackages().wheels["mine"][1]))
     assert [name for name in wheel.namelist() if "dist-info" not in name] == ["mine/__init__.py"]
     assert wheel.read("mine/__init__.py") == (b"edited" if editable else b"installed")
+
+
+def test_an_environment_is_checked_again_on_other_gpus():
+    def needs_check(checked, uses_gpus):
+        survey = {"chosen": {}, "gpus": "550.1, 8.6", "checked": {"gpus": checked}}
+        return SetupPlan(None, {}, {}, survey, survey["chosen"], []).needs_environment(uses_gpus)
+
+    assert needs_check(None, True) and needs_check("580.1, 8.6", True)
+    assert not needs_check("550.1, 8.6", True) and not needs_check("580.1, 8.6", False)
+
+
+def test_a_bashrc_that_exits_is_named(tmp_path):
+    (tmp_path / ".bashrc").write_text("exit")
+    variables = {"HOME": tmp_path, "SHELL": shutil.which("bash"), "PATH": os.defpath}
+    assert b"HF_HOME is not used" in subprocess.check_output(
+        ["sh", "-c", shell.READ_LOGIN_VARIABLES], env=variables, start_new_session=True
+    )
 
 
 @pytest.mark.parametrize("elastic", [False, True])

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import fnmatch
 import glob
 import os
 import re
 from collections import defaultdict
 from collections.abc import Sequence
-from fnmatch import fnmatchcase
 from pathlib import Path
 
 from hf_decentral.errors import SettingsError
@@ -26,11 +26,12 @@ class WorkingFolder:
 
     Args:
         include: paths or patterns to copy although a rule leaves them out. The rules apply again inside.
-        exclude: paths or patterns to leave out; one without a slash matches at any depth.
+        exclude: paths or patterns to leave out; one without a slash matches at any depth. They win.
 
     Attributes:
         stamps: the size and time of each file and empty folder, by relative path.
         left_out: the other paths, by reason.
+        unused_excludes: the patterns that have matched nothing.
 
     Raises:
         SettingsError: it is a home folder, or ``include`` names nothing in it.
@@ -45,17 +46,24 @@ class WorkingFolder:
                 "move the script and its data into a folder of their own, and launch from there",
             )
         self._included = {path for pattern in include for path in _expand(pattern)}
-        self._excluded = [os.path.relpath(pattern) for pattern in exclude if pattern]
+        self._excluded = {rule: os.path.relpath(rule.removeprefix("**/") or os.curdir) for rule in exclude}
+        self.unused_excludes = set(exclude)
         self.stamps: dict[str, list[int]] = {}
         self.left_out: defaultdict[str, list[str]] = defaultdict(list)
         for path in sorted({*os.listdir(), *self._included}):
             self._visit(path, (self._root,))
 
+    def leaves_out(self, path: str) -> bool:
+        """Return whether nothing of a file or folder is copied."""
+        name = os.path.relpath(path)
+        return name not in self.stamps and not any(own.startswith(f"{name}/") for own in self.stamps)
+
     def _visit(self, path: str, parents: tuple[Path, ...]) -> None:
         if os.path.basename(path) == "__pycache__":
             return
         try:
-            reason = "" if path in self._included else self._find_reason(path)
+            reason = "--exclude" * self._is_excluded(path)
+            reason = reason or ("" if path in self._included else self._find_reason(path))
             names = [] if reason or not os.path.isdir(path) else sorted(os.listdir(path))
         except OSError:
             reason, names = "unreadable", []
@@ -69,11 +77,22 @@ class WorkingFolder:
         else:
             self.stamps[path] = read_stamp(path)
 
+    def _is_excluded(self, path: str) -> bool:
+        """Return whether a pattern matches a path, what it points to, or a folder above either."""
+        if not self._excluded:
+            return False
+        ways = {Path(path), Path(os.path.relpath(os.path.realpath(path)))}
+        steps = (step for way in ways for step in (way, *way.parents) if step.name)
+        names = {name for step in steps for name in (str(step), step.name)}
+        used = {
+            given for given, rule in self._excluded.items() if rule in names or fnmatch.filter(names, rule)
+        }
+        self.unused_excludes -= used
+        return bool(used)
+
     def _find_reason(self, path: str) -> str:
         """Return why a path stays here, or ""."""
         name = os.path.basename(path)
-        if any(own == rule or fnmatchcase(own, rule) for rule in self._excluded for own in (path, name)):
-            return "--exclude"
         if name.startswith("."):
             return "dot files"
         if os.path.islink(path):
@@ -87,9 +106,14 @@ class WorkingFolder:
             return _classify_folder(name, set(os.listdir(path)))
         if not os.path.isfile(path):
             return "pipes, sockets and devices"
-        with open(path, "rb") as file:
-            content = file.read() if os.path.getsize(path) <= _LARGEST_KEY else b""
-        return "private keys" if name.endswith(_KEY_SUFFIXES) or _KEY.search(content) else ""
+        return "private keys" * is_private_key(path)
+
+
+def is_private_key(path: str | Path) -> bool:
+    """Return whether a file holds a private key, whatever its name."""
+    with open(path, "rb") as file:
+        content = file.read() if os.path.getsize(path) <= _LARGEST_KEY else b""
+    return str(path).endswith(_KEY_SUFFIXES) or bool(_KEY.search(content))
 
 
 def _classify_folder(name: str, content: set[str]) -> str:

@@ -51,14 +51,21 @@ class MachineSetup:
                 )
         if parts := [f"{format_names(paths)} ({reason})" for reason, paths in self._folder.left_out.items()]:
             print_message(f"Left out: {'; '.join(parts)}. --include PATH adds one.")
+        if unused := sorted(self._folder.unused_excludes):
+            print_message(f"Warning: --exclude {format_names(unused)} matches nothing that would be copied.")
         named = filter(os.path.exists, [program.script, *program.files, *program.data])
-        if outside := [path for path in named if not Path(os.path.abspath(path)).is_relative_to(Path.cwd())]:
-            print_message(f"Not copied, since they are outside this folder: {format_names(outside)}.")
+        if uncopied := [path for path in named if self._folder.leaves_out(path)]:
+            print_message(
+                f"The command names {format_names(uncopied)}, which is not copied. If the script reads it, "
+                "the other machines need the same."
+            )
 
     def carry_out(self, uses_gpus: bool) -> bool:
         """Check all plans and carry them out; return whether a machine lacked its folder or packages."""
         plans = self.wait_for_plans()
-        orders = [self._make_order(plan, uses_gpus) if plan.needs_environment else None for plan in plans]
+        orders = [
+            self._make_order(plan, uses_gpus) if plan.needs_environment(uses_gpus) else None for plan in plans
+        ]
         for plan in plans:
             if plan.needs_copy:
                 copying.check_copy(plan, self._options.max_copy_mb)
@@ -66,12 +73,12 @@ class MachineSetup:
             [self._pool.submit(_set_up, *own) for own in zip(plans, orders, strict=True)]
         ):
             job.result()
-        return any(plan.needs_environment or not plan.disk["has_folder"] for plan in plans)
+        return any(orders) or not all(plan.disk["has_folder"] for plan in plans)
 
     def _make_order(self, plan: SetupPlan, uses_gpus: bool) -> Order:
         target, home = plan.connection.target, self._home
+        gpus = plan.survey["gpus"] if uses_gpus else None
         try:
-            gpus = plan.survey["gpus"] if uses_gpus else None
             builds = torch_builds.choose_builds(str(target), metadata.version("torch"), gpus)
         except LaunchError:
             if not plan.base:  # its own torch may run, as with NVIDIA's libraries for older drivers
@@ -84,7 +91,7 @@ class MachineSetup:
             base=plan.base,
             pythons=self._choose_pythons(plan),
             torch_builds=torch_builds.list_install_arguments(builds, pins),
-            device="cuda" if uses_gpus else "cpu",
+            gpus=gpus,
             wheels={
                 name: [file, base64.b64encode(data).decode()] for name, (file, data) in home.wheels.items()
             },

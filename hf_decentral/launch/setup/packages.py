@@ -18,7 +18,7 @@ from hf_decentral.launch.versions import PACKAGE, get_library_versions, get_pack
 
 TORCH_FAMILY = ("torch", "torchvision", "torchaudio")
 """The packages that must be of one build."""
-_PART_OF_A_BUILD = re.compile(r"nvidia-(?!ml-py).*|cuda-.*|(pytorch-)?triton(-rocm|-xpu)?")
+_PART_OF_A_BUILD = re.compile(r"nvidia-.*|cuda-.*|(pytorch-)?triton(-rocm|-xpu)?")
 _INSTALLERS = re.compile(r"pip|uv|conda(-.*)?|libmambapy|menuinst")
 _DEBIAN_PACKAGES = "/usr/lib/python3/dist-packages"
 
@@ -43,10 +43,11 @@ class InstalledPackages:
         # Most of the operating system's own packages are on no index.
         own = [name for name, found in self._found.items() if str(found.locate_file("")) != _DEBIAN_PACKAGES]
         names = self._required | self._add_dependencies(own)
+        names -= set(filter(_PART_OF_A_BUILD.fullmatch, self._add_dependencies(["torch"])))
         self.packages = [
             self._describe(name)
             for name in sorted(names, key=lambda name: (name not in main, name))
-            if not (_PART_OF_A_BUILD.fullmatch(name) or _INSTALLERS.fullmatch(name))
+            if not _INSTALLERS.fullmatch(name)
         ]
 
     def _add_dependencies(self, names: Iterable[str]) -> set[str]:

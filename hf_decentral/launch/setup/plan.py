@@ -60,10 +60,10 @@ class SetupPlan:
         """Whether a file or the folder itself is missing."""
         return bool(self.files) or not self.disk["has_folder"]
 
-    @property
-    def needs_environment(self) -> bool:
-        """Whether an environment must be built, completed, or checked for the first time."""
-        return bool(self.missing) or self.base is not self.survey["chosen"]
+    def needs_environment(self, uses_gpus: bool) -> bool:
+        """Return whether an environment must be built, completed, or checked on these GPUs."""
+        is_unchecked = uses_gpus and self.survey["checked"].get("gpus") != self.survey["gpus"]
+        return is_unchecked or bool(self.missing) or self.base is not self.survey["chosen"]
 
     def describe_largest_paths(self) -> str:
         """Return the largest of the top-level paths to copy, with their sizes."""

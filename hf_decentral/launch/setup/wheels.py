@@ -12,6 +12,7 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import Any
 
+from hf_decentral.launch.setup.folder import is_private_key
 from hf_decentral.launch.setup.remote.environment import DIGEST_FILE
 from hf_decentral.launch.setup.remote.files import read_stamp
 from hf_decentral.launch.versions import compute_text_checksum
@@ -37,10 +38,16 @@ def _list_files(package: metadata.Distribution) -> dict[str, Path]:
         folders = [Path(line) for name in links for line in files.pop(name).read_text().splitlines()]
         for source in _find_sources(package, folders):
             inside = {str(path.relative_to(source.parent)): path for path in (source, *source.rglob("*"))}
-            files |= {name: path for name, path in inside.items() if "/." not in name}
+            files |= {
+                name: path for name, path in inside.items() if "/." not in name and _may_leave(path, source)
+            }
     return {
         name: path for name, path in files.items() if path.is_file() and not _BY_THE_INSTALLER.fullmatch(name)
     }
+
+
+def _may_leave(path: Path, source: Path) -> bool:
+    return path.is_file() and path.resolve().is_relative_to(source.resolve()) and not is_private_key(path)
 
 
 def _find_sources(package: metadata.Distribution, folders: list[Path]) -> list[Path]:

@@ -4,6 +4,7 @@ Each set of versions has a folder, ``environments/KEY``:
 
     venv/           the private environment, unless one of the machine's fits
     skipped.json    the optional packages that could not be installed, with the reasons
+    checked.json    the driver and GPUs on which a kernel has run
     python          starts the chosen Python. It is written last, so it marks a complete environment
 """
 
@@ -85,6 +86,7 @@ def survey_machine(key: str, pythons: list[str]) -> dict[str, Any]:
         # Drivers before 510 cannot report the compute capability.
         "gpus": gpus.result() or read_output("nvidia-smi", "--query-gpu=driver_version", query[1]),
         "skipped": read_record(_get_folder(key) / "skipped.json") if chosen else {},
+        "checked": read_record(_get_folder(key) / "checked.json"),
         "private": str(_get_folder(key) / "venv/bin/python"),
     }
 
@@ -96,6 +98,7 @@ class Order(NamedTuple):
         base: the machine's Python that has the right torch, if any.
         pythons: the paths or versions from which a new environment may be made, the best first.
         torch_builds: uv's arguments for each build of torch that suits the GPUs, the best first.
+        gpus: as :func:`survey_machine` has found them; None if the run uses CPUs.
         wheels: the file name and the content in base64, by package.
     """
 
@@ -104,7 +107,7 @@ class Order(NamedTuple):
     base: dict[str, Any]
     pythons: list[str]
     torch_builds: list[list[str]]
-    device: str
+    gpus: str | None
     wheels: dict[str, list[str]]
 
 
@@ -114,13 +117,17 @@ def prepare_environment(**fields: Any) -> dict[str, str]:
     folder = _get_folder(order.key)
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock, tempfile.TemporaryDirectory(dir=folder) as scratch:
+        report("Preparing the environment")
         fcntl.flock(lock, fcntl.LOCK_EX)  # machines may share a home folder
         builder = _Builder(order, folder, Path(scratch))
         python = builder.prepare()
         (folder / "skipped.json").write_text(json.dumps(builder.skipped))
+        (folder / "checked.json").write_text(json.dumps({"gpus": order.gpus}))
+        program, tools = shlex.quote(str(python)), shlex.quote(str(python.parent))
         starter = Path(scratch, "python")
-        starter.write_text(f'#!/bin/sh\nexec {shlex.quote(str(python))} "$@"\n')
+        starter.write_text(f'#!/bin/sh\nPATH={tools}:$PATH exec {program} "$@"\n')
         starter.chmod(0o755)
+        shutil.copy(starter, get_cache_folder() / "latest-python")  # for a launch without --setup
         starter.replace(folder / "python")
     return builder.skipped
 
@@ -138,6 +145,7 @@ class _Builder:
         self._wheels = {name: scratch / file for name, (file, _) in order.wheels.items()}
         for name, path in self._wheels.items():
             path.write_bytes(base64.b64decode(order.wheels[name][1]))
+        self._device = "cpu" if order.gpus is None else "cuda"
         self.skipped: dict[str, str] = {}
 
     @cached_property
@@ -147,12 +155,12 @@ class _Builder:
     def prepare(self) -> Path:
         chosen, base = _describe_python(self._folder / "python"), self._order.base
         lacks_torch = "torch" in [own.name for own in list_missing(self._packages, chosen, {})]
-        if chosen.get("path") == str(self._python) and not lacks_torch:
+        if chosen.get("path") == str(self._python) and not lacks_torch and self._still_runs():
             self.skipped = read_record(self._folder / "skipped.json")
             self._install_missing()
             return self._python
         (self._folder / "python").unlink(missing_ok=True)
-        if base and (problem := run_step(base["path"], "-c", _KERNEL, self._order.device)):
+        if base and (problem := run_step(base["path"], "-c", _KERNEL, self._device)):
             report(f"The torch of {base['path']} does not run ({problem}). Installing another.")
             base = {}
         if base and not list_missing(self._packages, base, {}) and not run_step(base["path"], "-c", _IMPORTS):
@@ -171,6 +179,10 @@ class _Builder:
             shutil.rmtree(self._venv, ignore_errors=True)  # uv keeps its downloads for the next attempt
             raise
         return self._python
+
+    def _still_runs(self) -> bool:
+        is_checked = self._order.gpus in (None, read_record(self._folder / "checked.json").get("gpus"))
+        return is_checked or not run_step(self._python, "-c", _KERNEL, self._device)
 
     def _build(self, base: dict[str, Any]) -> str:
         """Build the environment, which also sees the packages of ``base``; return why it does not work."""
@@ -209,9 +221,9 @@ class _Builder:
                 "expected the first machine's version, built for that machine's driver and GPUs",
                 f"{INDEX_ADVICE}; with an old driver, install an older torch on the first machine",
             )
-        if problem := run_step(self._python, "-c", _KERNEL, self._order.device):
+        if problem := run_step(self._python, "-c", _KERNEL, self._device):
             raise SetupFailure(
-                f"torch cannot compute on the device {self._order.device!r} ({problem})",
+                f"torch cannot compute on the device {self._device!r} ({problem})",
                 "expected a driver and a GPU that its build supports",
                 "rent another machine, or install a torch that works there and name it with --remote-python",
             )
@@ -222,7 +234,7 @@ class _Builder:
             raise SetupFailure(
                 f"a package could not be installed ({problem})",
                 "expected a package index with the first machine's versions",
-                INDEX_ADVICE,
+                f"{INDEX_ADVICE}; if only conda has that version, install pip's on the first machine",
             )
         self._install_what_is_available([own for own in missing if not own.is_required])
 
