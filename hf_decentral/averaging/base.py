@@ -54,13 +54,14 @@ class State(dict[str, Any]):
 
     The items are saved in checkpoints. They must not be written while an exchange is in flight, so that a
     round can be restarted safely. ``scratch`` holds temporary buffers, and is not saved. The engine updates
-    ``local`` before each round.
+    ``local`` before each round, and sets ``is_offloaded`` if the items should stay in pinned memory.
     """
 
     def __init__(self, items: dict[str, Any] | None = None) -> None:
         super().__init__(items or {})
         self.scratch: dict[str, Any] = {}
         self.local = LocalStepInfo()
+        self.is_offloaded = False
 
 
 class ResumeOnMainThread:
@@ -158,6 +159,7 @@ class Averaging:
     # Called as `restart(x, state)` where `model.load_state_dict` has replaced the parameters, possibly on
     # this worker only. Needed by a method that would take the jump for training progress.
     restart: Callable[[Tensor, State], None] | None = None
+    offloads: bool = False  # it keeps two vectors for each round, and follows `State.is_offloaded`
 
     @property
     def works_with_parameter_rules(self) -> bool:

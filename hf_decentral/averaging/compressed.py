@@ -27,6 +27,7 @@ from hf_decentral.averaging.vectors import check_fraction_in_range, get_scratch_
 from hf_decentral.codecs.base import Codec, Span, iter_cache_sized_slices, zero_non_finite_
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
+from hf_decentral.transport.pinned import PinnedTensor
 from hf_decentral.transport.wire import Send
 
 _LARGE_NUMEL = 1 << 20
@@ -79,7 +80,7 @@ def choco(codec: Codec, gamma: float) -> Averaging:
     ``q = C(x - known);  gap_i += sum_j w_ij q_j - q_i;  known += q;  x += gamma gap``
 
     ``known`` is what this round's neighbours have received so far. It works with any codec, and keeps two
-    parameter-sized vectors for each round of the topology's period.
+    parameter-sized vectors for each round of the topology's period. A GPU leaves them in pinned memory.
 
     Args:
         gamma: consensus step size; 1 for exact codecs. Coarser ones diverge unless it is smaller.
@@ -92,8 +93,12 @@ def choco(codec: Codec, gamma: float) -> Averaging:
             if not round.is_idle and f"known {round.fingerprint}" not in state:
                 state[f"known {round.fingerprint}"] = x.to(get_state_dtype(x), copy=True)
                 state[f"gap {round.fingerprint}"] = torch.zeros_like(state[f"known {round.fingerprint}"])
+        if state.is_offloaded:
+            _offload_vectors(state)
 
     def exchange(x: Tensor, round: Round, state: State) -> Exchange:
+        if state.is_offloaded:
+            return (yield from _run_offloaded_choco_round(x, round, state, gamma))
         fitted = cast(Codec, state.scratch["codec"])
         known, gap = state[f"known {round.fingerprint}"], state[f"gap {round.fingerprint}"]
         messages, moved = get_message_buffers(x, fitted, state)
@@ -107,7 +112,47 @@ def choco(codec: Codec, gamma: float) -> Averaging:
         state["sent"] = state.get("sent", 0) + 1
         return x
 
-    return Averaging(exchange, prepare, background=True, repeats=True, message=count_message_bytes)
+    return Averaging(
+        exchange, prepare, background=True, repeats=True, message=count_message_bytes, offloads=True
+    )
+
+
+def _offload_vectors(state: State) -> None:
+    """Move CHOCO's vectors to pinned memory, and add a spare pair."""
+    for name, item in state.items():
+        if isinstance(item, Tensor):
+            state[name] = PinnedTensor(item.shape, item)
+            state[name].write(item)
+            if "spares" not in state.scratch:
+                state.scratch["spares"] = [PinnedTensor(item.shape, item) for _ in range(2)]
+
+
+def _run_offloaded_choco_round(x: Tensor, round: Round, state: State, gamma: float) -> Exchange:
+    """Run a round of :func:`choco`, with the same arithmetic, for one worker whose state is in pinned memory.
+
+    All copies cross the bus in the background. The round may still be dropped then, so its new vectors go to
+    the spare pair, which changes places with the old one when the round is applied.
+    """
+    scratch, codec, dtype = state.scratch, cast(Codec, state.scratch["codec"]), get_state_dtype(x)
+    known, gap = f"known {round.fingerprint}", f"gap {round.fingerprint}"
+    if "average" not in scratch:
+        scratch["average"] = torch.empty_like(x)
+    messages, average = _get_messages(x, codec, state), scratch["average"]
+    new_known, new_gap = scratch["spares"]
+    vector = state[known].read_into(torch.empty_like(x, dtype=dtype))
+    moved = torch.sub(x, vector, out=average if x.dtype == dtype else None)
+    compress_rows_into_messages(codec, moved, messages, state)
+    yield Send(round, messages, into=moved, codec=codec)
+    codec.add_(moved[0], messages[0], -1.0)
+    codec.add_(vector[0], messages[0], 1.0)
+    new_known.write(vector)
+    new_gap.write(state[gap].read_into(vector).add_(moved))
+    torch.add(x, vector, alpha=gamma, out=average)
+    del vector, moved  # the next bucket reuses their memory
+    yield ResumeOnMainThread()
+    scratch["spares"] = state[known], state[gap]
+    state.update({known: new_known, gap: new_gap, "sent": state.get("sent", 0) + 1})
+    return x.copy_(average)
 
 
 def count_message_bytes(x: Tensor, state: State) -> int:
@@ -155,6 +200,10 @@ def get_message_buffers(x: Tensor, codec: Codec, state: State) -> tuple[Tensor, 
     """Return two reusable buffers with a row for each local worker: bytes for the compressed messages, and a
     float tensor of the shape of ``x``.
     """
+    return _get_messages(x, codec, state), get_scratch_buffer(state, "moved", x)
+
+
+def _get_messages(x: Tensor, codec: Codec, state: State) -> Tensor:
     if "code" not in state.scratch:
         state.scratch["code"] = x.new_zeros((len(x), codec.size(x.shape[1])), dtype=torch.uint8)
-    return state.scratch["code"], get_scratch_buffer(state, "moved", x)
+    return cast(Tensor, state.scratch["code"])

@@ -50,8 +50,11 @@ class Blockwise(Codec):
             buffer[: span.stop - span.start].copy_(x[span])
             buffer[span.stop - span.start :].zero_()
             blocks = self._zero_non_finite(buffer).view(-1, BLOCK)
-            magnitudes = self._get_scratch("magnitudes", blocks.numel(), x, torch.float32).view_as(blocks)
-            torch.amax(torch.abs(blocks, out=magnitudes), 1, out=scales)
+            if x.device.type == "cuda":  # needs no second buffer, but is slow on a CPU
+                torch.linalg.vector_norm(blocks, torch.inf, dim=1, out=scales)
+            else:
+                magnitudes = self._get_scratch("magnitudes", blocks.numel(), x, torch.float32).view_as(blocks)
+                torch.amax(torch.abs(blocks, out=magnitudes), 1, out=scales)
             scales.div_(self._top).clamp_(min=_MIN_SCALE)
             self._round_to_integers(blocks.div_(scales.unsqueeze(1)), tick)
             # Signed, since torch converts to unsigned integers several times more slowly.
@@ -69,7 +72,7 @@ class Blockwise(Codec):
         """Add ``weight`` times the dequantized message to ``out``."""
         for span in iter_cache_sized_slices(out):
             scales, words = self._split_message(code, out.numel(), span)
-            blocks = self._get_scratch("out", len(scales) * BLOCK, out, out.dtype).view(-1, BLOCK)
+            blocks = self._get_scratch("x", len(scales) * BLOCK, out, out.dtype).view(-1, BLOCK)
             if self._bits == 8:
                 blocks.copy_(words.view(torch.int8))
             else:

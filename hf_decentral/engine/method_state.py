@@ -13,10 +13,13 @@ from torch import Tensor
 
 from hf_decentral.averaging import State
 from hf_decentral.averaging.base import GossipPlan, make_complex_parameters_error
+from hf_decentral.averaging.vectors import get_state_dtype
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.errors import checkpoint_mismatch_error
+from hf_decentral.log import format_with_unit
 from hf_decentral.topology.traffic import count_mean_model_copies_sent
+from hf_decentral.transport.pinned import PinnedTensor, has_free_host_memory
 from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)
@@ -36,6 +39,8 @@ class PerBucketAveragingStates:
         self._workers = workers
         self.states: list[State] = []
         self._missing = False
+        # Asked once for a size: torch caches pinned memory, so that of a dropped state still looks used.
+        self._can_offload = cache(_check_memory_for_offloading)
 
     @property
     def is_missing_from_checkpoint(self) -> bool:
@@ -76,6 +81,7 @@ class PerBucketAveragingStates:
             raise checkpoint_mismatch_error(f"{len(self.states)} buckets", f"{len(buckets)}")
         if not loaded:
             self.states = [State() for _ in buckets]
+        self._choose_offloaded_states(plans, buckets)
         for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
             if plan.method.prepare is None:
                 continue
@@ -100,6 +106,18 @@ class PerBucketAveragingStates:
                     [pair for pair in pairs if pair[0].rule == rule],
                 )
 
+    def _choose_offloaded_states(self, plans: Sequence[GossipPlan], buckets: ParameterBuckets) -> None:
+        """Mark the states that a GPU leaves in pinned memory. Those of a simulation stay on the GPU."""
+        chosen, nbytes = [], 0
+        for plan, bucket, state in zip(plans, buckets, self.states, strict=True):
+            if plan.method.offloads and bucket.x.device.type == "cuda" and len(self._workers) == 1:
+                chosen.append(state)
+                # A pair for each round, its copy for a checkpoint, and the spare pair.
+                vectors = 4 * count_stateful_rounds(plan) + 2
+                nbytes += vectors * bucket.x.numel() * get_state_dtype(bucket.x).itemsize
+        for state in chosen:
+            state.is_offloaded = self._can_offload(nbytes)
+
     def reset(self, buckets: ParameterBuckets) -> None:
         """Recreate each bucket's averaging state; call it after the workers' weights were made equal."""
         self.clear()
@@ -107,7 +125,10 @@ class PerBucketAveragingStates:
 
     def state_dict(self) -> list[dict[str, Any]]:
         """Return the averaging method's state of each parameter bucket, for a checkpoint."""
-        return [dict(state) for state in self.states]
+        return [
+            {name: x.copy_to_cpu() if isinstance(x, PinnedTensor) else x for name, x in state.items()}
+            for state in self.states
+        ]
 
     def load_state_dict(self, states: list[dict[str, Any]] | None) -> None:
         """Restore each parameter bucket's averaging state from a checkpoint; pass None if the checkpoint has
@@ -118,6 +139,21 @@ class PerBucketAveragingStates:
             State({name: item.clone() if isinstance(item, Tensor) else item for name, item in items.items()})
             for items in states
         ]
+
+
+def count_stateful_rounds(plan: GossipPlan) -> int:
+    """Return for how many rounds a method such as CHOCO keeps state; 0 if the rounds do not repeat."""
+    return len({own.fingerprint for own in plan.topology.list_repeating_rounds() or () if not own.is_idle})
+
+
+def _check_memory_for_offloading(nbytes: int) -> bool:
+    if not (fits := has_free_host_memory(nbytes)):
+        logger.warning(
+            "Compressed gossip keeps its copies of the weights on the GPU, since this machine does not have "
+            "%s of free memory for each process. If they do not fit there, use averaging 'int8'.",
+            format_with_unit(nbytes, "B"),
+        )
+    return fits
 
 
 def _warn_if_compression_sends_more(plan: GossipPlan, buckets: Sequence[tuple[Bucket, State]]) -> None:

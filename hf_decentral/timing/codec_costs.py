@@ -110,6 +110,7 @@ class _CodecMicrobenchmark:
 
     def __init__(self, name: str, x: Tensor) -> None:
         self._x, self._state, self._method = x, State(), averaging.build(name)
+        self._state.is_offloaded = x.device.type == "cuda"
         if self._method.prepare is not None:
             self._method.prepare(x, [_PAIR], [(0, (x.shape[1],))], self._state)
         self.payload = 1.0

@@ -14,20 +14,19 @@ from torch.testing import assert_close
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
-from hf_decentral.allreduce import residuals
 from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.reduction import OffloadingReducer, QuantizedReducer
 from hf_decentral.codecs import tiles
 from hf_decentral.codecs.formats import build_format
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
-from hf_decentral.transport import collectives
+from hf_decentral.transport import collectives, pinned
 from tests.virtual_gpu.install import CARD
 
 RANK = int(os.environ["RANK"])
 GPU = torch.device("cuda", RANK)
 
 
-@patch.object(residuals, "_PAGE", 10_000)
+@patch.object(pinned, "_PAGE", 10_000)
 def simulate(code: str, hosts: int, offloads: bool) -> list[object]:
     """Return the means and residuals of some steps, with a resume and an overflow."""
     torch.manual_seed(0)
@@ -75,7 +74,7 @@ def choose_in_a_full_container(folder: Path) -> str:
     (folder / "memory.max").write_text("1001000\n" if RANK else "max\n")
     (folder / "memory.stat").write_text("anon 1000000\nfile 0\n")
     model, reducer = DistributedDataParallel(nn.Linear(64, 64).to(GPU)), QuantizedAllReduce("auto")
-    with patch.object(residuals, "_CGROUP", folder):
+    with patch.object(pinned, "_CGROUP", folder):
         reducer.attach(model)
     reducer.load_state_dict({})
     reducer._mean.get_conditions = lambda: RunConditions(1.0)

@@ -121,6 +121,11 @@ def test_residuals_and_queued_chunks_take_little_gpu_memory(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_offloaded_gossip_takes_little_gpu_memory_and_changes_no_bit(python):
+    ended = run_on_two_gpus(python, "gossip_memory.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path):
     file = tmp_path / "report.json"
     ended = subprocess.run(
