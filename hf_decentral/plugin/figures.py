@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
+from typing import TYPE_CHECKING
 
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
@@ -12,6 +13,9 @@ from hf_decentral.launched import read_launch_info
 from hf_decentral.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.plugin.gain import advise_on_full_link, describe_gain, describe_parts, explain_small_gain
 from hf_decentral.transport.link_test import LinkBandwidth
+
+if TYPE_CHECKING:
+    from hf_decentral.plugin.gossip_advice import SmallerFormat
 
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
@@ -40,6 +44,7 @@ class RunSummary:
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
+        smaller_format: the format to suggest if the run gossips and waits for its link.
     """
 
     unit: str
@@ -60,6 +65,7 @@ class RunSummary:
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
     times: JobTimes | None = None
+    smaller_format: SmallerFormat | None = None
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -146,7 +152,9 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     times = JobTimes.add_up(*usual)
     line = f"{PREFIX} for the same global batch, a step is {describe_gain(times, len(usual))}"
     advice = explain_small_gain(times, _list_waits(summary, len(usual)))
-    return f"{line}: {advice}." if advice else f"{line}."
+    line += f": {advice}." if advice else "."
+    saving = _describe_smaller_format(summary)
+    return f"{line} Gossip waits for the link: {saving}." if saving else line
 
 
 def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
@@ -177,6 +185,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
         "advice": advice,
+        "faster": _describe_smaller_format(summary),
     }
     return "\n".join([f"{PREFIX} {head}.", *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
@@ -274,14 +283,32 @@ def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
     return f"a step of DDP would take {low if low == high else f'{low} to {high}'} on this link"
 
 
+def _describe_smaller_format(summary: RunSummary) -> str:
+    smaller, link, times, own = summary.smaller_format, summary.link, summary.times, summary.totals[0]
+    if smaller is None or link is None or link.is_lower_bound or times is None:
+        return ""
+    # The totals include the waits of evaluations, and the job's times those of the first step.
+    waits = own[0].waited_seconds or 0.0, times.spent["waiting"] + times.spent["collectives"]
+    step = own[0].compute_seconds + min(waits) / (own[0].steps - 1)
+    busy = max(own[0].compute_seconds, *_get_compute_seconds(summary).values())
+    sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in own if t.steps > 1)
+    return smaller.describe_saving(busy, step - busy, sent, link.bits_per_second / 8)
+
+
+def _get_compute_seconds(summary: RunSummary) -> dict[int, float]:
+    return {unit: equal * summary.loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()}
+
+
 def _list_waits(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
     """Return how long the slowest host and the link can have held up so many steps, each with its advice."""
     waits, own = [], summary.totals[0]
     if summary.link is not None:
         sent = sum(t.sent_bytes - t.averaged_bytes for t in own)
         seconds = 8 * sent / (own[0].steps - 1) / summary.link.bits_per_second
-        waits.append((steps * seconds, advise_on_full_link(sent < sum(t.ddp_bytes for t in own) / 3)))
-    computing = {unit: equal * summary.loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()}
+        is_compressed = sent < sum(t.ddp_bytes for t in own) / 3
+        keeps_topology = is_compressed or bool(_describe_smaller_format(summary))
+        waits.append((steps * seconds, advise_on_full_link(keeps_topology)))
+    computing = _get_compute_seconds(summary)
     slowest = max(computing, key=computing.__getitem__)
     if summary.equal_reason:
         cure = f"and the shares are equal because {summary.equal_reason}"

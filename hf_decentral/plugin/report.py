@@ -48,6 +48,7 @@ from hf_decentral.wrappers import unwrap_compiled
 if TYPE_CHECKING:
     from hf_decentral.plugin.code_check import CodeCheck
     from hf_decentral.plugin.figures import RunSummary
+    from hf_decentral.plugin.gossip_advice import SmallerFormat
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
@@ -92,6 +93,7 @@ class RunReport:
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
         self._code: CodeCheck | None = None
+        self._smaller: SmallerFormat | None = None
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Start counting steps; the first call also announces the run and measures bandwidth. Collective.
@@ -157,6 +159,11 @@ class RunReport:
         before, self._format = self._format, "".join(tally.chosen_formats)
         has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
         clock.end_step((1 / sum(sizes) if any(sizes) else workers) / own, sizes, has_chosen)
+        if has_chosen and self._settings.strategy.uses_gossip:
+            with _suppress_errors():
+                from hf_decentral.plugin.gossip_advice import find_smaller_format
+
+                self._smaller = find_smaller_format(handler)
         if not self._has_compared and self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
             self._has_compared = True
             with _suppress_errors():
@@ -334,7 +341,7 @@ class RunReport:
         tally = self._tally
         is_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and is_timed else None
-        run = replace(self._collect_summary(stage), times=times)
+        run = replace(self._collect_summary(stage), times=times, smaller_format=self._smaller)
         run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
         run = replace(run, file_differences=self._code.differences if self._code else ())
         run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))

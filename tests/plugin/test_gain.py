@@ -10,6 +10,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.handlers import job_clock
 from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.plugin.gossip_advice import find_smaller_format
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step
 from tests.plugin.test_report import Loop, listen
@@ -84,7 +85,9 @@ def _train_with_a_lighthouse(rank, store):
         work.spend(1)
         take_step(plugin, model, optimizer, batches)
     plugin.report.finish()
-    return [record.getMessage() for record in log.buffer]
+    said = [record.getMessage() for record in log.buffer]
+    assert plugin.report._smaller is None and find_smaller_format(plugin.handler).name == "bf16"
+    return said
 
 
 @pytest.mark.processes
