@@ -48,6 +48,7 @@ from transformers import (
     set_seed,
 )
 
+from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.config.flag_values import parse_per_worker_values, parse_speeds
 from hf_decentral.errors import exit_without_traceback, out_of_range_error
 from hf_decentral.files import write_json
@@ -167,7 +168,7 @@ def train_with_trainer(
     with tempfile.TemporaryDirectory() as folder:
         common = {
             "output_dir": folder, "max_steps": args.steps, "per_device_train_batch_size": args.batch_size,
-            "optim": args.optim.replace("adamw", "adamw_torch"), "learning_rate": args.learning_rate,
+            "optim": args.optim.replace("adamw", "adamw_torch_fused"), "learning_rate": args.learning_rate,
             "lr_scheduler_type": "cosine" if args.decay else "constant", "max_grad_norm": float(args.decay),
             "warmup_steps": args.decay * args.steps // 10, "train_sampling_strategy": "sequential",
             "report_to": "none", "disable_tqdm": True, "save_strategy": "no", "logging_strategy": "no",
@@ -183,6 +184,8 @@ def train_with_trainer(
             "hosts": ",".join("1" * dist.get_world_size()), "embedding_scale": args.embedding_scale,
         }  # fmt: skip
         trainer = (make_sft_trainer if args.sft else make_trainer)(model, rows, common | ours)
+        if topology in ("stock", "allreduce"):
+            tune_ddp(trainer.accelerator)
         trainer.add_callback(host)
         trainer.train()
 

@@ -42,6 +42,7 @@ from transformers import (
 )
 
 from hf_decentral.allreduce.choice import TIMED_STEPS
+from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.bench.launch import exit_on_signals, run_workers
 from hf_decentral.codecs.formats import list_choices
 from hf_decentral.errors import LaunchError, exit_without_traceback, out_of_range_error
@@ -64,7 +65,7 @@ class Arguments:
     steps: int = field(default=12, metadata={"help": "steps in a block"})
     warmup: int = field(default=3, metadata={"help": "first steps of a block, which are not counted"})
     model: str | None = field(default=None, metadata={"help": "a pretrained model instead of a small GPT-2"})
-    optim: str = "adamw_torch"
+    optim: str = "adamw_torch_fused"
     n_layer: int = 4
     n_embd: int = 256
     block_size: int = 64
@@ -125,6 +126,8 @@ def time_block(variant: str, args: Arguments, data: list[dict[str, Any]], folder
             **common, topology=topology, averaging=averaging or "plain", hosts=hosts
         )
         trainer = DecentralizedTrainer(model, ours, train_dataset=data, callbacks=[timer])
+    if topology in ("stock", "allreduce"):
+        tune_ddp(trainer.accelerator)
     trainer.train()
     return float(max(messages.gather(median(timer.seconds[choosing + args.warmup :]))))
 

@@ -17,6 +17,7 @@ import logging
 import math
 import sys
 from dataclasses import dataclass
+from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -27,13 +28,11 @@ from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 
 from hf_decentral import files
-from hf_decentral.checkpoint.directory import (
-    TRAINER_PREFIX,
-    CheckpointDir,
-)
+from hf_decentral.bench.baseline import tune_ddp
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
-from hf_decentral.experiments import identity
+from hf_decentral.experiments import identity, kept_flags
 from hf_decentral.experiments.preparing import wait_for_data_preparation
 from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 from hf_decentral.experiments.trainer_log import MetricsLogCallback
@@ -49,8 +48,10 @@ from hf_decentral.text import (
     load_pairs,
     load_seq2seq_model_and_tokenizer,
     meteor,
+    paper_protocol,
     tokenize_pairs,
 )
+from hf_decentral.text.batches import MixedLengthBatchSampler
 from hf_decentral.text.metrics import find_wordnet, get_meteor_unavailable_warning
 from hf_decentral.text.models import get_task_prefix, read_attention_ffn_dropout
 from hf_decentral.text.pairs import normalize_to_one_line
@@ -109,6 +110,13 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     max_tokens: int = mode_option(
         "max_tokens", "Tokens of a step over all workers: longer side, with padding."
     )
+    mixed_lengths: bool = option("In a step, each worker draws its own sentence length.", True)
+    fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
+    paper_protocol: bool = option(
+        "As the paper: validate on every 100th training pair (or --validation_file), with label smoothing; "
+        "search with GNMT's length penalty, up to the source's length plus 50; add tokenized BLEU.",
+        False,
+    )
     length_penalty: float = option("Length penalty of beam search; above 0 favours long translations.", 0.6)
     average_last: int = option("Average the weights of the last N checkpoints before translating.", 0)
     wordnet: str | None = option("Folder or zip of WordNet, for METEOR; default: where nltk looks.")
@@ -138,14 +146,15 @@ class Loader(DataLoader[Any]):
 
 
 class TranslationTrainer(DecentralizedSeq2SeqTrainer):
-    """A Trainer that batches by token count, and validates without label smoothing."""
+    """A Trainer that batches by token count, and by default validates without label smoothing."""
 
     def build_sampler(self) -> TokenBudgetBatchSampler:
         """Return the sampler of this worker's batches."""
         s = self.args
         tokens = s.max_tokens // (s.world_size * s.gradient_accumulation_steps)
         sides = get_token_counts(self.train_dataset)
-        return TokenBudgetBatchSampler(
+        kind = MixedLengthBatchSampler if s.mixed_lengths else TokenBudgetBatchSampler
+        return kind(
             sides, max(1, tokens), worker=s.process_index, workers=s.world_size, seed=s.data_seed or s.seed
         )
 
@@ -168,11 +177,21 @@ class TranslationTrainer(DecentralizedSeq2SeqTrainer):
         return super().create_scheduler(num_training_steps, optimizer)
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        smoother, self.label_smoother = self.label_smoother, None
+        smoother = self.label_smoother
+        self.label_smoother = smoother if self.args.paper_protocol else None
         try:
             return super().evaluation_loop(*args, **kwargs)
         finally:
             self.label_smoother = smoother
+
+    def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
+        s, eos = self.args, self.processing_class.eos_token_id
+        if s.paper_protocol and s.predict_with_generate:
+            kwargs["max_length"] = s.generation_max_length
+            kwargs |= paper_protocol.build_search_arguments(
+                inputs["attention_mask"], eos, s.generation_num_beams, s.length_penalty
+            )
+        return super().prediction_step(model, inputs, *args, **kwargs)
 
     def count_target_tokens(self) -> int:
         """Return the target tokens that all workers have trained on since step 0. Collective."""
@@ -210,6 +229,8 @@ def check_scoring(s: Settings) -> None:
     warning = get_meteor_unavailable_warning(s.wordnet)
     if warning and s.process_index == 0:  # the worker that scores
         logging.warning(warning)
+    if s.paper_protocol and not find_spec("sacremoses") and s.process_index == 0:
+        logging.warning("Tokenized BLEU will be left out. To get it, run `pip install sacremoses` now.")
 
 
 def read_pairs(s: Settings) -> dict[str, Any]:
@@ -225,6 +246,8 @@ def read_pairs(s: Settings) -> dict[str, Any]:
             "expected pairs to train on",
             "give --train_file, or score a --model with --eval_only",
         )
+    if s.paper_protocol and not s.validation_file:
+        pairs = paper_protocol.hold_out_training_pairs(pairs)
     splits = dict(pairs)
     for name, most in (("validation", s.max_eval_samples), ("test", s.max_predict_samples)):
         split = pairs.get(name, pairs.get("validation"))
@@ -241,15 +264,18 @@ def read_pairs(s: Settings) -> dict[str, Any]:
     return splits
 
 
+def find_resumed_checkpoint(s: Settings) -> Path | None:
+    """Return the checkpoint from which the run resumes, if any."""
+    resumed = s.resume_from_checkpoint
+    if resumed and resumed in RESUME_LATEST:
+        return CheckpointDir(s.output_dir, TRAINER_PREFIX).find_latest()
+    return Path(resumed) if resumed else None
+
+
 def choose_inner_dropout(s: Settings) -> float | None:
     """Return the flag, or else the resumed run's value: older checkpoints were trained with 0."""
-    resumed = s.resume_from_checkpoint
-    if s.inner_dropout is not None or not resumed:
-        return s.inner_dropout
-    if resumed not in RESUME_LATEST:
-        return read_attention_ffn_dropout(Path(resumed))
-    latest = CheckpointDir(s.output_dir, TRAINER_PREFIX).find_latest()
-    return read_attention_ffn_dropout(latest) if latest else None
+    resumed = find_resumed_checkpoint(s)
+    return read_attention_ffn_dropout(resumed) if resumed and s.inner_dropout is None else s.inner_dropout
 
 
 def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
@@ -283,6 +309,17 @@ def load_model_and_data(s: Settings) -> tuple[Any, Any, dict[str, Any]]:
     return model, tokenizer, {name: (pairs[name], encoded[name]) for name in pairs}
 
 
+def tune_all_reduce(trainer: TranslationTrainer) -> None:
+    """Give All-Reduce its fastest settings, except where flags ask for others."""
+    s = trainer.args
+    find_unused = s.ddp_find_unused_parameters
+    if find_unused is None and s.model and trainer.model.config.model_type != "t5":
+        find_unused = trainer.accelerator.ddp_handler.find_unused_parameters  # it may skip layers or experts
+    tune_ddp(trainer.accelerator, bool(find_unused), bool(s.ddp_broadcast_buffers))
+    if s.fused and s.optim in ("adam", "adamw") and not s.optim_args:
+        s.optim_args = "fused=True"
+
+
 def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], MetricsLogCallback]:
     """Return the Trainer, the splits, and the callback that logs and times the steps."""
     with wait_for_data_preparation(resolve_training_settings(s).comm_timeout):  # hosts may finish hours apart
@@ -303,6 +340,9 @@ def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], Metr
     # These models' own loss is the mean over a batch's tokens, whatever count they are given. With a count,
     # the stock Trainer would multiply it by the number of workers.
     trainer.model_accepts_loss_kwargs = False
+    if not trainer.plugin.gossips:
+        tune_all_reduce(trainer)
+    trainer.add_callback(kept_flags.KeptFlags)
     timer = MetricsLogCallback(trainer.plugin)
     trainer.add_callback(timer)
     return trainer, data, timer
@@ -332,6 +372,10 @@ def compute_scores(s: Settings, predictions: list[str], references: list[str]) -
     """Return BLEU and, if WordNet is installed, METEOR."""
     scored = bleu(predictions, references, target_lang=s.target_lang)
     scores: dict[str, Any] = {"bleu": scored.score, "bleu_signature": scored.signature, "meteor": None}
+    if s.paper_protocol and find_spec("sacremoses"):
+        scores["tokenized_bleu"] = paper_protocol.compute_tokenized_bleu(
+            predictions, references, s.target_lang
+        )
     if find_wordnet(s.wordnet) is None:
         print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")
     else:
@@ -404,7 +448,7 @@ def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: Metri
             (folder / name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
         about |= compute_scores(s, predictions, references)
     files.write_json(folder / "summary.json", files.to_jsonable(about))
-    shown = ("bleu", "bleu_signature", "meteor", "val_loss", "tokens", "step_seconds")
+    shown = ("bleu", "bleu_signature", "tokenized_bleu", "meteor", "val_loss", "tokens", "step_seconds")
     print("\n".join(f"{name}: {about[name]}" for name in shown if name in about))
 
 
@@ -418,6 +462,8 @@ def main(arguments: list[str]) -> None:
     if s.process_index > 0:  # all read the same pairs: only one logs them
         logging.getLogger("hf_decentral.text").setLevel(logging.ERROR)
         datasets.disable_progress_bars()
+    resumed = find_resumed_checkpoint(s)
+    kept_flags.restore_kept_flags(s, resumed / "trainer_state.json" if resumed else None)
     if s.prepare_only:
         *_, data = load_model_and_data(s)
         print(

@@ -30,20 +30,15 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.config.settings import SettingFlags, get_settings_from_flags
 from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error, unknown_name_error
-from hf_decentral.experiments import identity
+from hf_decentral.experiments import identity, kept_flags, run_folder
 from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_methods_vs_baseline
 from hf_decentral.experiments.preparing import wait_for_data_preparation
 from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 from hf_decentral.experiments.results import read_run
-from hf_decentral.experiments.run_folder import (
-    RunFolder,
-    can_resume,
-    get_host_output_folder,
-    get_hyperparameters,
-    mark_unfinished,
-)
+from hf_decentral.experiments.run_folder import RunFolder, can_resume, get_hyperparameters, mark_unfinished
 from hf_decentral.experiments.run_length import TrainingDuration
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import should_use_cpu
@@ -61,12 +56,14 @@ class Settings(SettingFlags):  # type: ignore[misc]
     text_column: str = option("Column, or JSON key, that holds the text.", "text")
     streaming: bool = option("Tokenize while training, and keep no tokens on disk.", False)
     validation_fraction: float = option("Share held out where the dataset has no validation split.", 0.05)
+    paper_protocol: bool = option("Draw validation documents and contexts' offsets at random.", False)
     tokenizer: str = option("Hub name or folder, or bpe:SIZE to train one on the text.", "bpe:2048")
     cache_dir: str | None = option("Where tokens are kept; default: in the Hugging Face cache.")
     average_every: int = option("With gossip, steps between exact means of all workers; 0: none.", 0)
     optim: str | None = option(
         "adamw, adam, sgd, muon, accumadamw, ...; default: adamw; with gossip accumadamw or the algorithm's."
     )
+    fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
     n_layer: int = option("Number of layers.", 4)
     n_head: int = option("Number of attention heads.", 4)
     n_embd: int = option("Hidden size.", 128)
@@ -184,7 +181,7 @@ def load_data(s: Settings) -> TextData:
     """Download and tokenize the text, unless the cache has it."""
     return load_text(
         s.dataset, s.tokenizer, text_column=s.text_column, validation_fraction=s.validation_fraction,
-        streaming=s.streaming, cache_dir=s.cache_dir,
+        streaming=s.streaming, cache_dir=s.cache_dir, paper_protocol=s.paper_protocol,
     )  # fmt: skip
 
 
@@ -236,7 +233,7 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
             raise out_of_range_error(
                 "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
             )
-        s.output_dir = get_host_output_folder(s.output_dir, plugin.settings.slot)
+        s.output_dir = run_folder.get_host_output_folder(s.output_dir, plugin.settings.slot)
         s.resume, s.auto_resume = False, True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
     accelerator = Accelerator(
@@ -265,6 +262,7 @@ def build_run(s: Settings) -> Run:
     accelerator.gradient_accumulation_steps = s.gradient_accumulation_steps
     s.optim = s.optim or (plugin.default_optimizer if plugin.gossips else "adamw")
     s.resume = s.resume or (s.auto_resume and can_resume(plugin, s.output_dir))
+    kept_flags.restore_kept_flags(s, Path(s.output_dir, "settings.json") if s.resume else None)
     folder = RunFolder(plugin, s.output_dir, asdict(s), resume=s.resume, fixed=FIXED)
     set_seed(s.seed)
     part = {"worker": accelerator.process_index, "workers": accelerator.num_processes}
@@ -281,6 +279,10 @@ def build_run(s: Settings) -> Run:
             "data": identity.describe_pretraining_data(data),
         }
     rates = {"lr": s.lr, "weight_decay": s.weight_decay, "embedding_scale": s.embedding_scale}
+    if not plugin.gossips and not plugin.settings.lighthouse:
+        tune_ddp(accelerator)
+    if s.fused and not plugin.gossips and s.optim in ("adam", "adamw"):
+        rates["fused"] = True
     betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
     optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas)  # (*)
     warmup, min_lr = min(s.warmup_steps, s.max_steps // 2), s.lr / 10 if s.min_lr is None else s.min_lr

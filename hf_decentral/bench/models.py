@@ -272,7 +272,7 @@ class BenchmarkTrainingRun:
         def make_optimizer(params: Any) -> torch.optim.Optimizer:
             if settings.memory:
                 return torch.optim.SGD(params, lr=0.0, foreach=True)
-            return torch.optim.AdamW(params, lr=1e-4)
+            return torch.optim.AdamW(params, lr=1e-4, fused=True)
 
         self._settings, self._world = settings, world
         self._model = build_model(settings).to(world.device)

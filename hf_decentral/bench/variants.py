@@ -78,7 +78,11 @@ class VariantBuilderInputs:
 
         size = None if bucket_mb in ("", DEFAULT_BUCKET) else float(bucket_mb.removesuffix("mb"))
         with manage_ddp():  # the workers' models are equal, and a broadcast can take minutes on a slow link
-            return DistributedDataParallel(self.model, bucket_cap_mb=size, init_sync=False)
+            wrapped = DistributedDataParallel(
+                self.model, bucket_cap_mb=size, init_sync=False, gradient_as_bucket_view=True
+            )
+        wrapped.broadcast_buffers = False  # as an argument it is deprecated
+        return wrapped
 
 
 def _build_ddp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:

@@ -40,6 +40,9 @@ class TrainingVariant:
         return not self.flags.get("eval_only")
 
 
+ALONE = "alone"
+"""The variant in which one worker takes the whole global batch."""
+
 VARIANTS = {
     "allreduce": TrainingVariant("All-Reduce", "allreduce"),
     "allreduce+bf16": TrainingVariant("DDP bf16 hook", "allreduce", "bf16"),
@@ -49,6 +52,7 @@ VARIANTS = {
     },
     "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
+    ALONE: TrainingVariant("one machine", "allreduce"),
     "untouched": TrainingVariant("untouched", "allreduce", flags={"eval_only": True}),
 }
 
@@ -107,7 +111,9 @@ TASKS = {
                 gossip_flags={"horizon": "steps"},  # the published horizon suits long runs
             ),
             "small": ModelSizePreset("gpt2_10m.yaml", needs_data=True),
-            "long": ModelSizePreset("gpt2_long.yaml", ("allreduce", "aer"), needs_data=True),
+            "long": ModelSizePreset(
+                "gpt2_long.yaml", ("allreduce", "allreduce+bf16", "aer", ALONE), needs_data=True
+            ),
             "paper": ModelSizePreset("gpt2_small_paper.yaml", workers=16, hosts=4),
         },
     ),

@@ -187,6 +187,9 @@ def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
             )
         if ours != theirs:
             warnings.append(f"{start} {part} ({ours} against {theirs})")
+    for flag in ("paper_protocol", "mixed_lengths"):
+        if bool(run.get(flag)) != bool(baseline.get(flag)):
+            warnings.append(f"{start} data (only one has --{flag})")
     return warnings
 
 

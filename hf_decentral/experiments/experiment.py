@@ -16,6 +16,7 @@ from hf_decentral.experiments.catalog import Flags
 from hf_decentral.timing.units import parse_bit_rate
 
 EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
+GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
 # Flags of the scripts that the experiment sets, and what to use instead.
 _RESERVED = {
@@ -75,6 +76,10 @@ class Experiment:
         if parse_bit_rate(self.link) and self.hosts > 1:
             raise out_of_range_error(
                 "--link", self.link, "no emulated link between real hosts", "add --hosts 1"
+            )
+        if catalog.ALONE in self.variants and self.hosts > 1:
+            raise out_of_range_error(
+                "--hosts", self.hosts, "1 for the variant 'alone'", "leave that variant out"
             )
         if self.workers % self.hosts:
             expected = f"a multiple of --hosts {self.hosts}"
@@ -177,7 +182,19 @@ class Experiment:
                 **(self.size_preset.gossip_flags if accumulates else {}),
                 **flags,
             }
+        if name == catalog.ALONE and self.task == "gpt2":  # translation's max_tokens is global already
+            flags |= self._scale_batch_for_one_worker(flags)
         return {**flags, "topology": variant.topology, "averaging": variant.averaging}
+
+    def _scale_batch_for_one_worker(self, flags: Flags) -> Flags:
+        """Return the flag with which one worker of GPT-2 takes the contexts of all, if it needs one."""
+        values = {**self.recipe_values, **(self.recipe_values.get("allreduce") or {}), **flags}
+        if values.get("global_batch_size") and not values.get("gradient_accumulation_steps"):
+            return {}
+        size = str(values.get("batch_size") or GPT2_BATCH_SIZE)
+        if not size.isdecimal():
+            raise out_of_range_error("--batch_size", size, "a whole number", "correct the flag or the recipe")
+        return {"batch_size": int(size) * self.workers}
 
     def build_script_command(self, job: TrainingJob) -> list[str]:
         """Return the script and its arguments, to be appended to a launcher's command."""

@@ -8,13 +8,13 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hf_decentral.bench import launch
 from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from hf_decentral.errors import LaunchError
-from hf_decentral.experiments.catalog import find_bundled_file
+from hf_decentral.experiments.catalog import ALONE, find_bundled_file
 
 _FIRST_PORT = 29500
 _LOG_LINES = 12
@@ -102,6 +102,11 @@ class LocalLauncher:
     gpus: bool = False
     emulated: NamespaceHosts | None = None
     save_on_signal: bool = True
+    single_thread: bool = False
+
+    def adapt_to_variant(self, name: str) -> LocalLauncher:
+        """Return a variant's launcher. A worker that trains alone gets one thread, as one of several does."""
+        return replace(self, workers=1, emulated=None, single_thread=True) if name == ALONE else self
 
     @property
     def hardware_description(self) -> str:
@@ -117,6 +122,8 @@ class LocalLauncher:
         prefix = [*_build_env_unset_command(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
         if not self.save_on_signal:
             prefix.append("HF_DECENTRAL_SAVE_ON_SIGNAL=0")
+        if self.single_thread:
+            prefix.append("OMP_NUM_THREADS=1")
         if not self.gpus:
             prefix.append("CUDA_VISIBLE_DEVICES=")
         if self.emulated is not None:

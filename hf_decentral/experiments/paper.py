@@ -89,16 +89,25 @@ def match_published_results(methods: Sequence[MethodRuns]) -> list[tuple[MethodR
     """Pair each result published in the paper with our method of the same topology and optimizer, if any.
 
     A published training time is included only if our run has the paper's model size and number of steps.
+    The published BLEU is tokenized, so it stands beside that score if the run has it.
     """
+    workers = max(method.runs[0].get("workers") or 1 for method in methods)
     return [
-        (method, figure)
+        (method, figure._replace(metric=_choose_metric(method, figure.metric)))
         for figure in PUBLISHED[methods[0].runs[0].task].figures
         for method in methods
         if (run := method.runs[0]).was_trained
+        and (workers == 1 or run.get("workers") != 1)  # one machine is not the paper's All-Reduce
         and run.topology_and_averaging == figure.topology
         and _get_optimizer_family(str(run.get("optim"))) == _get_optimizer_family(figure.optim)
         and (figure.metric != "seconds" or _matches_paper_model_and_steps(run))
     ]
+
+
+def _choose_metric(method: MethodRuns, published: str) -> str:
+    return (
+        "tokenized_bleu" if published == "bleu" and method.mean("tokenized_bleu") is not None else published
+    )
 
 
 def _matches_paper_model_and_steps(run: FinishedRun) -> bool:
@@ -126,6 +135,8 @@ def list_differences_from_paper(run: FinishedRun) -> list[str]:
         epochs = run.get("num_train_epochs")
         if run.get("max_steps") > 0 or epochs != _TRANSLATION_EPOCHS:
             found.append(f"length: {run.get('steps')} steps (paper: {_TRANSLATION_EPOCHS} epochs)")
+    if not run.get("paper_protocol"):
+        found.append("paper_protocol: off (see the script's --help)")
     tokens = run.get("tokens") / max(1, run.get("steps"))
     if not math.isclose(tokens, published.step_tokens, rel_tol=0.02):
         found.append(f"tokens per step: {tokens:,.0f} (paper: {published.step_tokens:,})")

@@ -65,7 +65,8 @@ class ReproduceSettings:
         size = catalog.TASKS[self.task].sizes[self.size]
         hosts = self.hosts or size.hosts
         workers = self.workers or hosts * size.workers // size.hosts
-        variants = parse_name_list("--variants", self.variants or "all", size.variants)
+        defaults = [name for name in size.variants if hosts == 1 or name != catalog.ALONE]
+        variants = parse_name_list("--variants", self.variants or "all", defaults)
         for name in variants:
             _check_variant_name(name, workers)
         return Experiment(

@@ -38,6 +38,8 @@ class RunFolderState:
         self.job = job
         self._task = experiment.task
         self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)
+        # The bundled recipes gained this flag; the scripts resume an older run without it.
+        self._added_flags = {"paper_protocol"} - set(job.flags) if experiment.recipe is None else set()
         values = {**experiment.recipe_values, **job.flags}
         self.settings = {name: str(value) for name, value in values.items()}
         for name in _INPUT_FLAGS:
@@ -71,6 +73,7 @@ class RunFolderState:
             f"{name} was {before.get(name, 'not set')} and is {self.settings.get(name, 'not set')}"
             for name in {**before, **self.settings}
             if before.get(name) != self.settings.get(name)
+            and (name in before or name not in self._added_flags)
         ]
 
     def check_settings(self) -> None:

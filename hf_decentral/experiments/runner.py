@@ -84,7 +84,8 @@ class ExperimentRunner:
             for state in self._list_pending_runs(
                 launcher.hardware_description, self._must_estimate_transfer_times(launcher)
             ):
-                self._print(shlex.join(launcher.build_command(self._build_script_command(state))))
+                own = launcher.adapt_to_variant(state.job.variant)
+                self._print(shlex.join(own.build_command(self._build_script_command(state))))
 
     def _print(self, text: str) -> None:
         self.console.out(text, highlight=False)
@@ -177,6 +178,7 @@ class ExperimentRunner:
 
     def _launch_training_run(self, run_state: RunFolderState, launcher: LocalLauncher) -> None:
         self._prepare_run_folder(run_state)
+        launcher = launcher.adapt_to_variant(run_state.job.variant)
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
         with _show_progress(self.console, run_state):
             launcher.run(self._build_script_command(run_state), run_state.job.folder / LOG)

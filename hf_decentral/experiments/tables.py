@@ -28,6 +28,7 @@ class TableRowFormat(NamedTuple):
 ROWS = {
     "bleu": TableRowFormat("BLEU", ".2f", averaged=True),
     "bleu_p_value": TableRowFormat("  p against the baseline", ".3f"),
+    "tokenized_bleu": TableRowFormat("tokenized BLEU", ".2f", averaged=True),
     "meteor": TableRowFormat("METEOR", ".4f", averaged=True),
     "meteor_p_value": TableRowFormat("  p against the baseline", ".3f"),
     TIME_TO_LOSS: TableRowFormat("seconds to the baseline's loss", ",.1f", averaged=True),
@@ -47,7 +48,15 @@ ROWS = {
     "tokens": TableRowFormat("tokens", ",.0f", averaged=True),
     "seed": TableRowFormat("seeds"),
 }
-_WITHOUT_TRAINING = ("bleu", "bleu_p_value", "meteor", "meteor_p_value", "val_loss", "steps")
+_WITHOUT_TRAINING = (
+    "bleu",
+    "bleu_p_value",
+    "tokenized_bleu",
+    "meteor",
+    "meteor_p_value",
+    "val_loss",
+    "steps",
+)
 _TIMES = ("seconds", "step_seconds")
 
 

@@ -85,8 +85,10 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
             self._order = self._shuffle_sequence_order()
         first, end = _get_batch_index_range(self.taken * self.workers + self.worker, self.batch_size)
         self.taken += 1
-        rows = self.contexts[self._order[first:end]]
-        return torch.from_numpy(rows.astype(np.int64))
+        return torch.from_numpy(self._read_contexts(self._order[first:end]).astype(np.int64))
+
+    def _read_contexts(self, drawn: IntArray) -> Tokens:
+        return self.contexts[drawn]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the epoch, and the number of sequences that all workers together have consumed in it."""
@@ -102,6 +104,19 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         step = self.workers * self.batch_size
         self.taken = min(self.per_epoch, -(-int(state["contexts"]) // step))
         self._order = self._shuffle_sequence_order()
+
+
+class RandomOffsetBatches(PackedSequenceBatches):
+    """Batches whose contexts start at any token, drawn with replacement."""
+
+    def _shuffle_sequence_order(self) -> IntArray:
+        count, block_size = self.contexts.shape
+        return np.random.default_rng((self.seed, self.epoch)).integers(
+            (count - 1) * block_size + 1, size=count
+        )
+
+    def _read_contexts(self, drawn: IntArray) -> Tokens:
+        return self.contexts.reshape(-1)[drawn[:, None] + np.arange(self.contexts.shape[1])]
 
 
 class StreamBatches(Iterator[torch.Tensor]):
@@ -291,9 +306,19 @@ class TokenBudgetBatchSampler(Sampler[list[int]]):
         drawn = generator.permutation(count) if self.shuffle else np.arange(count)
         # A stable sort keeps rows of equal length in their shuffled order.
         order = drawn[np.argsort(-self._lengths[drawn], kind="stable")]
-        steps = generator.permutation(self._steps) if self.shuffle else self._steps
+        steps = self._shuffle_steps(generator) if self.shuffle else self._steps
         for start, end in steps.tolist():
             yield self._rows[order[start + self.worker : end : self.workers]].tolist()
+
+    def _shuffle_steps(self, shared: np.random.Generator) -> IntArray:
+        return shared.permutation(self._steps)
+
+
+class MixedLengthBatchSampler(TokenBudgetBatchSampler):
+    """The same batches, in an order of each worker's own: a step mixes lengths, as in arXiv 2410.11998."""
+
+    def _shuffle_steps(self, shared: np.random.Generator) -> IntArray:
+        return shared.spawn(self.workers)[self.worker].permutation(self._steps)
 
 
 def _split_rows_into_global_batches(descending_lengths: IntArray, max_tokens: int, workers: int) -> IntArray:

@@ -10,10 +10,13 @@ no --dataset           the small text that ships with the package (not under cop
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from hf_decentral.errors import DataError
 from hf_decentral.text import decoding, folders, hub, readers
@@ -41,6 +44,7 @@ DOCUMENT_CHARACTERS = 8_000
 LINE_BYTES = 1_000_000
 # Files up to this size are checked for text before the splits are chosen; larger ones when they are read.
 _SMALL_BYTES = 1_024
+_SPLIT_SEED = 2357  # with which the authors of arXiv 2410.11998 split OpenWebText
 
 
 @dataclass(frozen=True)
@@ -70,6 +74,20 @@ class Corpus:
             return self.held_out()
         period = self._get_validation_stride(fraction)
         return itertools.islice(self.documents(0), period // 2, None, period)
+
+    def hold_out_random_documents(self, fraction: float) -> Corpus:
+        """Return a corpus that validates on what ``datasets.train_test_split`` draws, if it has no split."""
+        if self.held_out is not None or (size := self.size or sum(1 for _ in self.documents(0))) < 2:
+            return self
+        held = np.zeros(size, dtype=bool)
+        held[np.random.default_rng(_SPLIT_SEED).permutation(size)[: math.ceil(fraction * size)]] = True
+        return Corpus(
+            self.name,
+            f"{self.fingerprint} random {fraction}",
+            lambda skip: itertools.islice(itertools.compress(self.documents(0), ~held), skip, None),
+            lambda: itertools.compress(self.documents(0), held),
+            size - int(held.sum()),
+        )
 
     def _get_validation_stride(self, validation_fraction: float) -> int:
         return 0 if self.held_out is not None else max(2, round(1 / validation_fraction))

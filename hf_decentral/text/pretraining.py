@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
@@ -11,6 +12,7 @@ from hf_decentral.text import packing
 from hf_decentral.text import tokenizer as tokenizers
 from hf_decentral.text.batches import (
     PackedSequenceBatches,
+    RandomOffsetBatches,
     StreamBatches,
     make_validation_batches,
     read_validation_tokens,
@@ -18,6 +20,8 @@ from hf_decentral.text.batches import (
 from hf_decentral.text.corpus import Corpus, open_corpus
 
 __all__ = ["TextData", "load_text", "open_corpus"]
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -28,6 +32,7 @@ class TextData:
     tokenizer: Any
     fraction: float  # of the documents held out for validation, where the dataset has no split for it
     packed: packing.PackedTokens | None  # all tokens, mapped from the cache; None: the text is streamed
+    random_offsets: bool = False
 
     def make_train_batches(
         self, block_size: int, batch_size: int | Fraction, *, worker: int = 0, workers: int = 1, seed: int = 0
@@ -39,9 +44,8 @@ class TextData:
             DataError: there is too little text for one global batch.
         """
         if self.packed is not None:
-            return PackedSequenceBatches(
-                self.packed.train, block_size, batch_size, worker=worker, workers=workers, seed=seed
-            )
+            kind = RandomOffsetBatches if self.random_offsets else PackedSequenceBatches
+            return kind(self.packed.train, block_size, batch_size, worker=worker, workers=workers, seed=seed)
         return StreamBatches(
             self.corpus, self.tokenizer, self.fraction, (batch_size, block_size), worker, workers
         )
@@ -72,6 +76,7 @@ def load_text(
     validation_fraction: float = 0.05,
     streaming: bool = False,
     cache_dir: str | None = None,
+    paper_protocol: bool = False,
 ) -> TextData:
     """Find a dataset, load or train its tokenizer, and tokenize it (once: the result is cached).
 
@@ -82,6 +87,7 @@ def load_text(
         validation_fraction: share of the documents to hold out where the dataset has no split for it.
         streaming: tokenize while training, and keep nothing on disk.
         cache_dir: where to keep tokenizers and tokens; the default is in the Hugging Face cache.
+        paper_protocol: hold out random documents, and start contexts at random offsets.
 
     Raises:
         DataError: the text or the tokenizer cannot be loaded.
@@ -92,10 +98,14 @@ def load_text(
             "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
         )
     corpus = open_corpus(dataset, text_column, streaming=streaming)
+    if paper_protocol and streaming:
+        logger.warning("a stream is read in order, so --paper_protocol has no effect with --streaming")
+    elif paper_protocol:
+        corpus = corpus.hold_out_random_documents(validation_fraction)
     loaded = tokenizers.load_tokenizer(tokenizer, corpus, validation_fraction, cache_dir)
     packed = (
         None
         if streaming
         else packing.tokenize_and_cache_corpus(corpus, loaded, validation_fraction, cache_dir)
     )
-    return TextData(corpus, loaded, validation_fraction, packed)
+    return TextData(corpus, loaded, validation_fraction, packed, paper_protocol)

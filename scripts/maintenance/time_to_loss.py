@@ -25,6 +25,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import pictures
 from hf_decentral.allreduce.look_ahead import LookAhead
+from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.bench.launch import LoopbackHosts, exit_on_signals, run_workers
 from hf_decentral.bench.namespaces import NamespaceHosts
 from hf_decentral.codecs.formats import FORMATS
@@ -91,7 +92,6 @@ def train(args: argparse.Namespace, variant: str) -> None:
         "lr_scheduler_type": "constant_with_warmup",
         "per_device_train_batch_size": args.batch // (1 if is_alone else 2), "use_cpu": True,
         "save_strategy": "no", "logging_strategy": "no", "report_to": "none", "disable_tqdm": True,
-        "ddp_find_unused_parameters": False,
     }  # fmt: skip
     data = StackDataset(**task.rows)
     if is_alone:
@@ -101,6 +101,7 @@ def train(args: argparse.Namespace, variant: str) -> None:
     else:
         ours = DecentralizedTrainingArguments(**common, topology="allreduce", averaging=variant)
         trainer = DecentralizedTrainer(task.model, ours, train_dataset=data)
+        tune_ddp(trainer.accelerator)
     trainer.add_callback(
         recorder := LossRecorder(task, 0.0 if variant == ALONE else read_curve(args, ALONE)["loss"][-1])
     )

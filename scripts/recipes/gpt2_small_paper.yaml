@@ -11,6 +11,7 @@
 dataset: openwebtext
 tokenizer: gpt2
 validation_fraction: 0.0005
+paper_protocol: true   # random validation documents and offsets
 
 n_layer: 12
 n_head: 12

@@ -1,5 +1,5 @@
 # The paper's WMT14 English-German run (arXiv 2410.11998), with the settings of the authors' published configs.
-# docs/reproducing.md lists what still differs; BLEU is comparable between our runs, not with the paper's.
+# docs/reproducing.md lists what still differs; the paper's BLEU is the tokenized one.
 #
 #   python scripts/finetune_translation.py --recipe scripts/recipes/transformer_base_paper.yaml --prepare_only
 #   accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/finetune_translation.py \
@@ -14,6 +14,7 @@ size: base
 vocabulary_size: 37120
 max_source_length: 156
 max_target_length: 156
+paper_protocol: true   # the authors' validation split, beam search and tokenized BLEU
 
 optim: accumadam
 accum: 4

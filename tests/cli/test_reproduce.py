@@ -189,3 +189,32 @@ def test_a_failure_does_not_quote_an_earlier_attempt():
     with pytest.raises(LaunchError, match="new cause") as caught:
         launchers.run_data_preparation(["-c", "raise SystemExit('new cause')"], log)
     assert "old cause" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("flags", "size"), [("", 32), ("--batch_size 3", 12), ("--batch_size 3 --global_batch_size 24", 3)]
+)
+def test_one_machine_takes_the_global_batch(flags, size):
+    _, hook, _, alone = commands(f"gpt2 --size long --data mine -- {flags}")
+    assert "--averaging=bf16" in hook and "--num_processes" not in alone
+    assert {f"--batch_size={size}", "OMP_NUM_THREADS=1"} <= set(alone)
+
+
+def test_one_machine_is_no_variant_between_real_hosts():
+    assert len(commands("gpt2 --size long --data mine --hosts 2")) == 3
+    with pytest.raises(DecentralizedError, match="'alone'"):
+        reproduce("gpt2 --hosts 2 --variants allreduce,alone")
+
+
+def test_a_paper_run_from_before_the_protocol_is_resumed():
+    same = "gpt2 --size paper --variants aer --output-dir out"
+    reproduce(same)
+    record, checkpoint = Path("out/aer/job.json"), Path("out/aer/checkpoints/step_00000005")
+    older = json.loads(record.read_text())
+    del older["paper_protocol"]
+    record.write_text(json.dumps(older))
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "decentral.json").write_text("{}")
+    with pytest.raises(CheckpointError, match="paper_protocol was not set"):
+        reproduce(f"{same} -- --paper_protocol true")
+    assert "--resume" in reproduce(same)

@@ -1,0 +1,78 @@
+"""The baseline's settings, and runs from before them."""
+
+import json
+import shutil
+
+import pytest
+from accelerate.state import AcceleratorState, GradientState
+
+from hf_decentral.experiments.experiment import GPT2_BATCH_SIZE
+from hf_decentral.experiments.recipe import parse_flags_and_recipe
+from tests.scripts import launches, test_translation
+
+
+@pytest.fixture(autouse=True)
+def reset_accelerate():
+    AcceleratorState._reset_state(reset_partial_state=True)
+    yield
+    AcceleratorState._reset_state(reset_partial_state=True)
+    GradientState._reset_state()
+
+
+def check_tuned(accelerator, optimizer):
+    assert accelerator.ddp_handler.to_kwargs() == {
+        "gradient_as_bucket_view": True,
+        "broadcast_buffers": False,
+    }
+    assert all(group["fused"] for group in optimizer.param_groups)
+
+
+def read_summary(folder):
+    return json.loads((folder / "summary.json").read_text())
+
+
+def test_gpt2_s_baseline_is_tuned(tmp_path):
+    gpt2 = launches.script()
+    flags = [*launches.SMALL, "--topology=allreduce", "--paper_protocol", f"--output_dir={tmp_path}"]
+    run = gpt2.build_run(parse_flags_and_recipe(gpt2.Settings, flags))
+    check_tuned(run.accelerator, run.optimizer)
+    assert type(run.batches).__name__ == "RandomOffsetBatches"
+    assert gpt2.Settings().batch_size == GPT2_BATCH_SIZE
+
+
+def test_translation_s_baseline_is_tuned_and_scored_as_in_the_paper(tmp_path):
+    script = launches.script("finetune_translation")
+    flags = [*test_translation.SMALL, "--topology=allreduce", "--optim=adam", f"--output_dir={tmp_path}"]
+    flags += ["--paper_protocol", "--max_samples=200", "--max_predict_samples=2", "--max_steps=1"]
+    trainer, data, timer = script.build_trainer(parse_flags_and_recipe(script.Settings, flags))
+    trainer.train()
+    check_tuned(trainer.accelerator, trainer.optimizer)
+    script.save_results(trainer, data, timer)
+    summary = read_summary(tmp_path)
+    assert "198 train, 2 validation" in summary["identity"]["data"] and summary["tokenized_bleu"] >= 0
+
+
+@pytest.mark.processes
+def test_an_older_gpt2_run_resumes_as_it_began(tmp_path):
+    out, flags = tmp_path / "out", ["--topology=allreduce", "--max_steps=3", "--save_every=2"]
+    whole = launches.run([launches.PYTHON], out, *flags, "--fused=false")
+    older = {
+        name: value for name, value in whole["settings"].items() if name not in ("fused", "paper_protocol")
+    }
+    (out / "settings.json").write_text(json.dumps(older))
+    again = launches.run([launches.PYTHON], out, *flags, "--paper_protocol", "--resume")
+    assert again["val_loss"] == whole["val_loss"] and not again["settings"]["fused"]
+    assert "resumes with --paper_protocol false" in out.with_suffix(".log").read_text()
+
+
+@pytest.mark.processes
+def test_an_older_translation_run_resumes_as_it_began(tmp_path):
+    out, flags = tmp_path / "out", ["--save_strategy=steps", "--save_steps=3", "--max_predict_samples=1"]
+    whole = test_translation.translated([launches.PYTHON], out, *flags, "--mixed_lengths=false")
+    shutil.rmtree(out / "checkpoint-6")
+    record = out / "checkpoint-3" / "trainer_state.json"
+    state = json.loads(record.read_text())
+    del state["stateful_callbacks"]["KeptFlags"]
+    record.write_text(json.dumps(state))
+    flags += ["--paper_protocol", "--resume_from_checkpoint=True"]
+    assert test_translation.translated([launches.PYTHON], out, *flags)["val_loss"] == whole["val_loss"]
