@@ -64,6 +64,7 @@ PATCHES = {
         Patch("plugin", "end_training wait_for_everyone join_uneven_inputs", _PLUGINS),
         Patch("plugin", "save_state load_state get_state_dict save_model", _DISKS),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
+        Patch("trainer.search", "clear", "a search calls it on all ranks"),
         Patch("balance.balancer", "_do_sync", _UNEVEN),
         Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),
     ],
@@ -86,6 +87,7 @@ PATCHES = {
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
         Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
         Patch("trainer.checkpoints", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
+        Patch("trainer.search", "_report_to_hp_search", "all ranks prune a trial"),
         Patch("trainer.elastic", "get_train_dataloader training_step is_world_process_zero", _PLUGINS),
     ],
     "transformers.trainer": [
@@ -97,6 +99,7 @@ PATCHES = {
         Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
     ],
     "transformers.trainer:CallbackHandler": [
+        Patch("trainer.search", "on_train_end", "all ranks prune a trial"),
         Patch("trainer.lockstep", "call_event", "all ranks follow a callback's decision"),
         Patch("trainer", "on_epoch_begin on_step_begin on_pre_optimizer_step on_step_end", _PLUGINS),
     ],

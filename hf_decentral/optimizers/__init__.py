@@ -2,3 +2,5 @@
 
 HORIZONS = ("windows", "steps")
 """What the betas of AccumAdam may count."""
+DECOUPLED = "decoupled_weight_decay"
+"""The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""

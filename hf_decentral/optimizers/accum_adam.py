@@ -25,7 +25,7 @@ from torch.optim.optimizer import (
 )
 
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
-from hf_decentral.optimizers import HORIZONS
+from hf_decentral.optimizers import DECOUPLED, HORIZONS
 
 
 class AccumAdam(Optimizer):
@@ -37,7 +37,7 @@ class AccumAdam(Optimizer):
         lr: learning rate.
         betas: decay of the first and second moment, each in [0, 1).
         eps: added to the root of the second moment.
-        weight_decay: L2 penalty, added to the gradient.
+        weight_decay: L2 penalty, added to the gradient, unless a param group sets ``decoupled_weight_decay``.
         accum: steps in a window, at least 1. With 1 this is ``torch.optim.Adam``.
         horizon: the unit in which the moments decay. With ``"windows"``, as published, they decay once per
             window and so average over ``accum`` times as many steps as in Adam.
@@ -97,7 +97,7 @@ class AccumAdam(Optimizer):
                 parameters = [tensor.parameter for tensor in tensors]
                 foreach = _default_to_fused_or_foreach(parameters, differentiable=False, use_fused=False)[1]
             for step, together in _increment_steps_and_group_params(tensors, foreach):
-                rule = _StepCoefficients.for_step(step, group, self._decoupled)
+                rule = _StepCoefficients.for_step(step, group, self._decoupled or group.get(DECOUPLED, False))
                 if foreach:
                     _multi_tensor_step(rule, *map(list, zip(*together, strict=True)))
                 else:
@@ -147,6 +147,15 @@ class AccumAdamW(AccumAdam):
         foreach: bool | None = None,
     ) -> None:
         super().__init__(params, lr, betas, eps, weight_decay, accum=accum, horizon=horizon, foreach=foreach)
+
+
+class TrainerAccumAdam(AccumAdam):
+    """AccumAdam with decoupled weight decay. Unlike ``AccumAdamW``, it keeps a loaded state's L2 penalty."""
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a group of parameters, by default with decoupled weight decay."""
+        param_group.setdefault(DECOUPLED, True)
+        super().add_param_group(param_group)
 
 
 class _ParameterState(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hf_decentral.codecs.formats import AUTO_CHOICES, AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
-from hf_decentral.config.strategy import SyncStrategy
+from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.handlers.base import describe_workers
 from hf_decentral.log import PREFIX
 
@@ -23,12 +23,18 @@ def describe_run(settings: Settings, workers: int, processes: int, hosts: int, s
     how = describe_strategy(settings.strategy, hosts > 1)
     if sharding:
         how = f"are synchronized by {sharding} alone, with no quantization or gossip"
-    return format_start_line(f"{who} on {hosts} host{'s' * (hosts != 1)} {how}", settings)
+    return format_start_line(
+        f"{who} on {hosts} host{'s' * (hosts != 1)} {how}", settings, hosts > 1 and not sharding
+    )
 
 
-def format_start_line(sentence: str, settings: Settings) -> str:
+def format_start_line(sentence: str, settings: Settings, could_compress: bool = False) -> str:
     """Return ``sentence`` as a run's first log line, with the package name and non-default settings added."""
     changed = ", ".join(_list_non_default_settings(settings))
+    is_named = settings.topology == ALLREDUCE and settings.is_explicitly_set("topology")
+    is_plain_by_default = settings.averaging == PLAIN and not settings.is_explicitly_set("averaging")
+    if could_compress and is_named and is_plain_by_default:
+        sentence += ". --topology allreduce alone turns compression off; add --averaging auto to compress"
     return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
 
 

@@ -19,7 +19,7 @@ from hf_decentral.config.settings import SettingFlags, Settings, get_settings_fr
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.log import warn_once
-from hf_decentral.optimizers import table
+from hf_decentral.optimizers import DECOUPLED, table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
@@ -106,12 +106,17 @@ def set_optim_from_algorithm(args: Any) -> None:
     message = (
         f"algorithm={run.algorithm} trains with --optim {name}; any name but {args.optim} overrides that."
     )
-    adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
-    changed = [flag for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag)]
+    changed = format_changed_adam_flags(args)
     if changed and "betas" not in table.get_optimizer_argument_names(name):
-        message += f" It ignores --{', --'.join(changed)}; the algorithm's own are arguments of --averaging."
+        message += f" It ignores {changed}; the algorithm's own are arguments of --averaging."
     warn_once(message)
     args.optim = args._adopted_optim = name
+
+
+def format_changed_adam_flags(args: Any) -> str:
+    """Return those of Adam's flags that do not have their default values."""
+    adam = ("adam_beta1", "adam_beta2", "adam_epsilon")
+    return ", ".join(f"--{flag}" for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag))
 
 
 def warn_if_optim_unused(args: Any, script_optimizer: Any) -> None:
@@ -155,19 +160,33 @@ def is_our_optimizer(optim: Any) -> bool:
 def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
     """Return the class and constructor arguments of the hf_decentral optimizer that ``--optim`` names.
 
-    Values in ``--optim_args`` override the other training arguments.
+    Values in ``--optim_args`` override the other training arguments, but not the Trainer's decay groups.
     """
     name, run = parse_optimizer_name(args.optim), resolve_training_settings(args)
     row, known = table.get_optimizer_entry(name), table.get_optimizer_argument_names(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
+    adam = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
     if not row.factory_taking_whole_model:
-        values |= {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
+        values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
         values |= {setting: getattr(run, setting) for setting in table.WINDOW}
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= _parse_optim_args(args.optim_args)
+    kind = row.make
+    if name == "accumadam" and values.pop(DECOUPLED, True):
+        from hf_decentral.optimizers.accum_adam import TrainerAccumAdam
+
+        kind = TrainerAccumAdam
     table.check_settings(name, values)
+
+    def build_from_model(model: Any, **settings: Any) -> Any:
+        optimizer = table.build(name, model, **settings)
+        for group in optimizer.param_groups:
+            if "betas" in group:  # Muon leaves this one to AdamW
+                group.update(adam)
+        return optimizer
+
     # The Trainer treats this as a factory, and calls it with the model.
-    return partial(partial, table.build, name) if row.factory_taking_whole_model else row.make, values
+    return partial(partial, build_from_model) if row.factory_taking_whole_model else kind, values
 
 
 def _parse_optim_args(text: str | None) -> dict[str, Any]:

@@ -202,7 +202,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if arguments.is_our_optimizer(self.args.optim) and not (
             self.optimizer or self.optimizer_cls_and_kwargs
         ):
-            self.plugin.report.optimizer = arguments.parse_optimizer_name(self.args.optim)
+            from hf_decentral.trainer.optimizer import describe_optimizer
+
+            self.plugin.report.optimizer = describe_optimizer(self)
         if self.accelerator.device.type == "cuda" and not self._is_plain_ddp:
             from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 
@@ -363,7 +365,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         try:
-            with self._decentral_checkpoints.resume(resume_from_checkpoint) as checkpoint:
+            with (
+                self._share_trial(),
+                self._decentral_checkpoints.resume(resume_from_checkpoint) as checkpoint,
+            ):
                 self._reset_for_training(checkpoint, gather)
                 with self.plugin.translate_errors(), self._decentral_stops.watch(checkpoint, *args, **kwargs):
                     result = super().train(checkpoint, *args, **kwargs)
@@ -372,6 +377,13 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self.plugin.report.discard_statistics()
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
+
+    def _share_trial(self) -> AbstractContextManager[None]:
+        if self.hp_search_backend != "optuna" or self.plugin.processes == 1:
+            return nullcontext()
+        from hf_decentral.trainer.search import share_trial
+
+        return share_trial(self)
 
     def _reset_for_training(self, checkpoint: str | None, gather: Gather) -> None:
         revertible = (
@@ -408,7 +420,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            self._decentral_checkpoints.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
+            from hf_decentral.trainer.optimizer import keep_saved_decay
+
+            with keep_saved_decay(self.optimizer, Path(checkpoint)):
+                self._decentral_checkpoints.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:

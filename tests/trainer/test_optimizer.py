@@ -1,0 +1,125 @@
+"""The Trainer's optimizer arguments mean what they mean with stock AdamW, or the start line names them."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
+from hf_decentral.plugin.start_line import describe_run
+from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.trainer.optimizer import describe_optimizer, keep_saved_decay
+from tests.processes import run
+from tests.trainer import runs
+
+CHANGED = {"weight_decay": 0.3, "adam_beta1": 0.7, "adam_beta2": 0.8, "adam_epsilon": 1e-3}
+
+
+def train(trainer, checkpoint=None):
+    trainer.train(checkpoint)
+    return runs.weights(trainer.model)
+
+
+def test_every_adam_trains_as_stock_adamw(tmp_path):
+    changed = CHANGED | {"max_steps": 3, "warmup_steps": 1, "max_grad_norm": 0.5}
+    changed |= {"lr_scheduler_type": "cosine", "optim_target_modules": ["attn"]}
+    expected = train(runs.stock(tmp_path, **changed))
+    for name in ("accumadam", "accumadamw", "adam", "adamw", "dadam", "dadamw"):
+        ours = runs.trainer(tmp_path, optim=name, optim_args="accum=1" * ("accum" in name), **changed)
+        torch.testing.assert_close(train(ours), expected, msg=name)
+
+
+@pytest.mark.parametrize("name", ["muon", "dmuon"])
+def test_muon_passes_adams_arguments_to_its_adamw(tmp_path, name):
+    groups = runs.trainer(tmp_path, optim=name, **CHANGED).create_optimizer().param_groups
+    assert {(g["betas"], g["eps"]) for g in groups if g["rule"] == "adamw"} == {((0.7, 0.8), 1e-3)}
+    assert all(g["eps"] != 1e-3 for g in groups if g["rule"] == "muon")
+
+
+@pytest.mark.parametrize(
+    ("name", "more", "note"),
+    [
+        ("accumadam", "", "windows of 4 steps"),
+        ("adamw", "weight_decay=0.5", "--weight_decay overrides"),
+        ("dsgd", "", "ignores --adam_beta1, --adam_beta2, --adam_epsilon"),
+        ("dsgd", "momentum=0.9", "L2 penalty"),
+        ("muon", "", "hidden matrices ignore --adam_beta1"),
+        ("dmuon", "", "no vectors"),
+    ],
+)
+def test_another_meaning_is_named(tmp_path, name, more, note):
+    assert note in describe_optimizer(runs.trainer(tmp_path, optim=name, optim_args=more, **CHANGED))
+
+
+@pytest.mark.parametrize("decoupled", [False, True])
+@pytest.mark.parametrize("choice", [{"algorithm": "accumadam"}, {"optim": "dadam"}])
+def test_a_resumed_run_keeps_its_kind_of_decay(tmp_path, caplog, choice, decoupled):
+    """With an L2 penalty, the param groups have the released format."""
+    changed = CHANGED | choice | {"max_steps": 2, "save_strategy": "steps", "save_steps": 1}
+    expected = train(runs.trainer(tmp_path, optim_args=f"decoupled_weight_decay={decoupled}", **changed))
+    assert torch.equal(train(runs.trainer(tmp_path, **changed), str(tmp_path / "checkpoint-1")), expected)
+    assert ("is an L2 penalty. This run keeps" in caplog.text) != decoupled
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+@pytest.mark.parametrize("decoupled", [False, True])
+def test_a_sharded_state_keeps_its_kind_of_decay(tmp_path, decoupled):
+    model, folder = torch.nn.Linear(2, 2), tmp_path / "optimizer_0"
+    saved = (TrainerAccumAdam if decoupled else AccumAdam)(model.parameters())
+    new = TrainerAccumAdam(model.parameters())
+    dcp.save(get_optimizer_state_dict(model, saved), checkpoint_id=folder, no_dist=True)
+    with keep_saved_decay(new, tmp_path):
+        state = get_optimizer_state_dict(model, new)
+        dcp.load(state, checkpoint_id=folder, no_dist=True)
+        set_optimizer_state_dict(model, new, state)
+    assert new.param_groups[0].get("decoupled_weight_decay", False) == decoupled
+
+
+@pytest.mark.parametrize(
+    ("averaging", "hosts", "hint"), [(None, 2, True), (None, 1, False), ("plain", 2, False)]
+)
+def test_allreduce_alone_names_the_flag_that_compresses(averaging, hosts, hint):
+    settings = resolve_settings({"topology": "allreduce", "averaging": averaging}, {})
+    assert ("add --averaging auto" in describe_run(settings, 2, 2, hosts)) == hint
+
+
+def search(rank, folder):
+    import optuna
+
+    class PruneSecond(optuna.pruners.BasePruner):
+        def prune(self, study, trial):
+            return trial.number == 1
+
+    evaluated = {"eval_strategy": "steps", "eval_steps": 1}
+    int4 = {"averaging": "int4", "hosts": "1,1"}
+    steps = []
+    for changed in ({"optim": "accumadam"} | evaluated, int4 | evaluated, {"optim": "adamw"}):
+        args = DecentralizedTrainingArguments(
+            **runs.settings(folder, max_steps=2, comm_timeout=20, **changed)
+        )
+        replicas, data = runs.Replicas(), {"train_dataset": runs.Rows(), "eval_dataset": runs.Rows(2)}
+        trainer = DecentralizedTrainer(
+            args=args, model_init=lambda: runs.shallow_model(), callbacks=[replicas], **data
+        )
+        trainer.hyperparameter_search(
+            lambda trial: {"learning_rate": trial.suggest_float("learning_rate", 1e-3, 1e-2)},
+            n_trials=3,
+            backend="optuna",
+            pruner=PruneSecond(),
+        )
+        trainer.accelerator.wait_for_everyone()
+        steps.append(len(replicas.seen))
+    return steps, trainer.plugin.report.optimizer, train(trainer)
+
+
+@pytest.mark.processes
+def test_all_workers_run_and_prune_the_trials_of_a_search(tmp_path):
+    pytest.importorskip("optuna")
+    first, second = run(2, search, tmp_path)
+    assert first[0] == second[0] == [5, 5, 6]
+    assert "--max_grad_norm clips" in first[1]
+    assert "turns gossip on; for All-Reduce, use --optim adamw_torch" in first[1]
+    assert torch.equal(first[2], second[2])
