@@ -105,7 +105,7 @@ def test_optim_reaches_a_script_that_parses_no_flags(tmp_path, monkeypatch, word
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(HARD_CODED)
     lines = told(accelerate("cpu_one_host.yaml"), *words.split())
-    assert lines == ["DecentralizedTrainer AccumAdam aer 3"] * 2
+    assert lines == ["DecentralizedTrainer TrainerAccumAdam aer 3"] * 2
 
 
 def test_help() -> None:
