@@ -174,7 +174,7 @@ class ElasticRunReport(RunReport):
         )
         if not read_launch_info().names:
             sentence += f". This is slot {run.slot} of the lighthouse at {run.lighthouse}"
-        return format_start_line(sentence, run)
+        return format_start_line(sentence, run, slots > 1)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
         # The handler measures the link, once the hosts have met.

@@ -61,6 +61,7 @@ def compare_with_resident_state(*case):
     assert_close(saved[1]["states"], resident_saved[1]["states"], rtol=0, atol=0, check_device=False)
     for got in (end, train(*case, resident_saved)[2]):
         assert_close(got, expected, rtol=0, atol=0, check_device=False)
+    print(f"{case}: {offloaded:.1f} extra copies on the GPU, and {resident:.1f} without offloading")
     return offloaded, resident
 
 
