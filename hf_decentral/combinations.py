@@ -22,23 +22,29 @@ _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no 
 
 REFUSED = {
     ELASTIC: {
-        "sharding": Conflict("one process exchanges a host's whole model"),
+        "sharding": Conflict("one process exchanges a machine's whole model"),
         "a loop that counts its own steps": Conflict(
-            "a host that joins must continue at the step of the others",
+            "a machine that joins must continue at the step of the others",
             "attach DecentralizedPlugin and loop over plugin.steps(...) or plugin.batches(...), as "
             f"{get_docs_page_path('fault_tolerance.md')} shows; Trainer scripts need no change",
             LaunchError,
         ),
-        "streamed data": Conflict("joining hosts need indexed rows", "load it without streaming", DataError),
-        "a training loader with other data": Conflict("each host reads its share of train_dataset"),
-        "a hyperparameter search": Conflict("all hosts train one model"),
-        "--load_best_model_at_end": Conflict("the best checkpoint may be on a host that was lost"),
-        "--auto_find_batch_size": Conflict("all hosts take the same steps"),
-        "--ignore_data_skip": Conflict("a host that joins continues at the others' position in the epoch"),
-        "a Topology object": Conflict("the topology is rebuilt by its name when a host leaves"),
-        "a changing topology": Conflict("all hosts keep one topology, given by name: no auto and no switch"),
-        "a topology of fixed size": Conflict("any number of hosts may be left", "use 'ring' or 'base_graph'"),
-        "push-sum or above(...)": Conflict("push-sum and consensus control need all hosts"),
+        "streamed data": Conflict(
+            "joining machines need indexed rows", "load it without streaming", DataError
+        ),
+        "a training loader with other data": Conflict("each machine reads its share of train_dataset"),
+        "a hyperparameter search": Conflict("all machines train one model"),
+        "--load_best_model_at_end": Conflict("the best checkpoint may be on a machine that was lost"),
+        "--auto_find_batch_size": Conflict("all machines take the same steps"),
+        "--ignore_data_skip": Conflict("a machine that joins continues at the others' position in the epoch"),
+        "a Topology object": Conflict("the topology is rebuilt by its name when a machine leaves"),
+        "a changing topology": Conflict(
+            "all machines keep one topology, given by name: no auto and no switch"
+        ),
+        "a topology of fixed size": Conflict(
+            "any number of machines may be left", "use 'ring' or 'base_graph'"
+        ),
+        "push-sum or above(...)": Conflict("push-sum and consensus control need all machines"),
         "other kinds of gossip": Conflict(
             "gossip survives with averaging 'plain' or 'bf16', order 'awc' and no further delay",
             "use those, or topology='allreduce' with any of its formats",
@@ -89,7 +95,7 @@ REFUSED = {
 FALLS_BACK = {
     BALANCE: {
         "sharding": "FSDP and other sharding need the same passes on all processes",
-        "elastic gossip": "with a lighthouse, gossiping hosts do not take their steps together",
+        "elastic gossip": "with a lighthouse, gossiping machines do not take their steps together",
         "topology=auto": "the topology auto measures and plans with equal batches",
         "--auto_find_batch_size": "auto_find_batch_size needs all workers to run out of memory together",
         "static_graph": "DDP's static_graph needs the same passes in every step",

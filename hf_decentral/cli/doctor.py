@@ -54,7 +54,13 @@ def _require_two_gpus() -> None:
 
 @dataclass(frozen=True)
 class DoctorCommand:
-    """Check this machine for problems and suggest fixes; exit with code 1 if a run would fail."""
+    """Check this machine for problems and suggest fixes; exit with code 1 if a run would fail.
+
+    With --two-gpus, a run passes if its loss falls, both workers end with equal weights, and its distance is
+    within the method's limit. The distance is how far the weights end from stock DDP's, as a share of how far
+    those moved; a resumed run is compared with the undisturbed one. The limits come from virtual GPUs.
+    A run that hangs is ended after a quarter of --minutes. DECENTRAL_ and ACCELERATE_ variables are ignored.
+    """
 
     config_file: Path | None = option("Launch file to check; default: Accelerate's default config.")
     json: Path | None = option("Write the result to this JSON file.")
