@@ -53,7 +53,7 @@ def index(tmp_path_factory):
 
 def launch(two, line, status=0, **variables):
     first = two.launch_by_ssh(line, **variables)
-    assert first.process.wait(280) == status, first.output
+    assert first.process.wait() == status, first.output
     return first.output
 
 

@@ -120,4 +120,4 @@ def test_an_elastic_run_ends_if_it_cannot_start_without_a_machine_that_has_given
         machines.rent()
         first = machines.launch_by_ssh("--tunnel --elastic slot.py")
         assert first.end() == 1 and "Restarting" in first.output, first.output
-        assert len(re.findall(r"copy .*prompt\.txt", first.output)) == 1
+        assert len(re.findall(r"copy 1 file .*prompt\.txt", first.output)) == 1

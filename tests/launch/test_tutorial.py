@@ -36,6 +36,7 @@ def test_lora_trains_through_a_cut_link_to_the_adapter_of_stock_ddp(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:
         machines.write("train.py", (ROOT / "scripts/examples/lora.py").read_text())
         machines.write("paced.py", PACED)
+        machines.write("recipe.py", "")
         machines.write("text.txt", " ".join(str(k * k % 13) for k in range(1024)))
         machines.rent()
         first = machines.launch_by_ssh(

@@ -265,9 +265,10 @@ def test_the_main_process_does_not_wait_for_workers_that_went_on(tmp_path, optio
 
 
 NOTEBOOK = """
-import socket
+import socket, sys
 import torch
 from accelerate import Accelerator, notebook_launcher
+sys.modules.pop("bitsandbytes", None)  # peft imports it if it is installed; see docs/troubleshooting.md
 
 def train():
     accelerator = Accelerator(cpu=True)

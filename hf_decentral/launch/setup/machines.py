@@ -137,7 +137,7 @@ def describe_what_is_missing(options: LaunchOptions, targets: Sequence[SshTarget
         return ""
     try:
         with closing(MachineSetup(options, targets)) as setup:
-            plans = setup.wait_for_plans()
+            plans = [plan.drop_equal_files() for plan in setup.wait_for_plans()]
     except DecentralizedError as error:
         return f"--setup copies files and installs packages, but cannot yet: {error}"
     return "\n".join(

@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from hf_decentral.launch import shell
@@ -15,7 +15,7 @@ from hf_decentral.launch.output import escape_control_characters, format_count
 from hf_decentral.launch.setup.connection import SetupConnection
 from hf_decentral.launch.setup.packages import TORCH_FAMILY, InstalledPackages
 from hf_decentral.launch.setup.remote.environment import Package, list_missing, survey_machine
-from hf_decentral.launch.setup.remote.files import compare_files
+from hf_decentral.launch.setup.remote.files import LARGEST_HASHED, compare_files, hash_files
 from hf_decentral.log import format_with_unit
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -64,6 +64,14 @@ class SetupPlan:
         """Return whether an environment must be built, completed, or checked on these GPUs."""
         is_unchecked = uses_gpus and self.survey["checked"].get("gpus") != self.survey["gpus"]
         return is_unchecked or bool(self.missing) or self.base is not self.survey["chosen"]
+
+    def drop_equal_files(self) -> SetupPlan:
+        """Return the plan without small files that differ only in their time, as after ``git clone``."""
+        small = [name for name, (size, _) in self.files.items() if size <= LARGEST_HASHED]
+        theirs = self.connection.call(hash_files, folder=self.connection.target.folder, names=small)
+        ours = hash_files(os.curdir, [name for name in small if name in theirs])
+        equal = {name for name, checksum in ours.items() if checksum == theirs[name]}
+        return replace(self, files={name: own for name, own in self.files.items() if name not in equal})
 
     def describe_largest_paths(self) -> str:
         """Return the largest of the top-level paths to copy, with their sizes."""

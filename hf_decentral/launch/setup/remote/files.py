@@ -18,6 +18,8 @@ from typing import Any
 
 from hf_decentral.launch.setup.remote.protocol import get_cache_folder, read_record
 
+LARGEST_HASHED = 1 << 24
+
 
 def read_stamp(path: str | Path) -> list[int]:
     """Return a file's size and modification time; zeros for a folder, and nothing if it is missing."""
@@ -50,6 +52,15 @@ def compare_files(folder: str, stamps: dict[str, list[int]]) -> dict[str, Any]:
         "is_writable": nearest.is_dir() and os.access(nearest, os.W_OK),
         "free_bytes": shutil.disk_usage(nearest).free,
     }
+
+
+def hash_files(folder: str, names: list[str]) -> dict[str, str]:
+    """Return the checksums of those files that can be read."""
+    checksums = {}
+    for name in names:
+        with suppress(OSError), open(os.path.join(folder, name), "rb") as file:
+            checksums[name] = hashlib.sha256(file.read(LARGEST_HASHED + 1)).hexdigest()
+    return checksums
 
 
 def finish_copy(folder: str, stamps: dict[str, list[int]], replaced: str) -> list[str]:
