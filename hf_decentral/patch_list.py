@@ -87,7 +87,7 @@ PATCHES = {
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
         Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
         Patch("trainer.checkpoints", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
-        Patch("trainer.search", "_report_to_hp_search", "all ranks prune a trial"),
+        Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
         Patch("trainer.elastic", "get_train_dataloader training_step is_world_process_zero", _PLUGINS),
     ],
     "transformers.trainer": [

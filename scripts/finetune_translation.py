@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import sys
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -24,6 +25,7 @@ from typing import Any
 
 import datasets
 import numpy as np
+from accelerate.utils import gather_object
 from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 
@@ -31,6 +33,7 @@ from hf_decentral import files
 from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import lacks_averaged_weights
+from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
 from hf_decentral.experiments import identity, kept_flags
 from hf_decentral.experiments.preparing import wait_for_data_preparation
@@ -125,7 +128,7 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     lr_scheduler_type: str = mode_option("lr_scheduler_type", "Schedule of the learning rate.")
     warmup_steps: float = mode_option("warmup_steps", "Steps (below 1: share of the run) of rising rate.")
     label_smoothing_factor: float = mode_option(
-        "label_smoothing_factor", "Label smoothing, in training only."
+        "label_smoothing_factor", "Label smoothing, in validation too with --paper_protocol."
     )
     adam_epsilon: float = mode_option("adam_epsilon", "Epsilon of Adam.")
     generation_num_beams: int = option("Number of beams in beam search.", 4)
@@ -262,6 +265,12 @@ def read_pairs(s: Settings) -> dict[str, Any]:
             "give --test_file or --validation_file",
         )
     return splits
+
+
+def adopt_resume_variable(s: Settings) -> None:
+    """Take the checkpoint that any machine's environment names, as the Trainer will. Collective."""
+    asked = gather_object([os.environ.get(RESUME_VARIABLE)])
+    s.resume_from_checkpoint = next(filter(None, asked), s.resume_from_checkpoint)
 
 
 def find_resumed_checkpoint(s: Settings) -> Path | None:
@@ -462,6 +471,7 @@ def main(arguments: list[str]) -> None:
     if s.process_index > 0:  # all read the same pairs: only one logs them
         logging.getLogger("hf_decentral.text").setLevel(logging.ERROR)
         datasets.disable_progress_bars()
+    adopt_resume_variable(s)
     resumed = find_resumed_checkpoint(s)
     kept_flags.restore_kept_flags(s, resumed / "trainer_state.json" if resumed else None)
     if s.prepare_only:

@@ -83,7 +83,7 @@ class Settings(SettingFlags):  # type: ignore[misc]
     min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
     warmup_steps: int = option("Steps in which the rate rises to --lr.", 20)
     embedding_scale: float | None = option("Embeddings' rate as a multiple of --lr; try the worker count.")
-    weight_decay: float = option("Decay of matrices; norms and biases have none.", 0.1)
+    weight_decay: float = option("Decay of matrices only; an L2 penalty under adam and accumadam.", 0.1)
     beta1: float = option("First beta of Adam.", 0.9)
     beta2: float = option("Second beta of Adam.", 0.98)
     clip: float = option("Largest norm of a worker's gradient; 0: unlimited.", 1.0)

@@ -190,6 +190,8 @@ def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
     for flag in ("paper_protocol", "mixed_lengths"):
         if bool(run.get(flag)) != bool(baseline.get(flag)):
             warnings.append(f"{start} data (only one has --{flag})")
+    if run.get("fused") and not baseline.get("fused"):
+        warnings.append(f"{start} tuning: the baseline ran without --fused, so run it again to compare times")
     return warnings
 
 

@@ -18,7 +18,7 @@ from hf_decentral.transport.processes import Place
 from hf_decentral.workers.machines import name_machines
 
 logger = logging.getLogger(__name__)
-_COMPARED_BY_VERSION = ("hf_decentral", "torch", "transformers", "accelerate")
+_COMPARED_BY_VERSION = ("hf_decentral", "torch")
 _INSTALLED = {"site-packages", "dist-packages"}
 _MOST_NAMES = 5
 

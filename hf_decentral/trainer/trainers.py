@@ -365,10 +365,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         try:
-            with (
-                self._share_trial(),
-                self._decentral_checkpoints.resume(resume_from_checkpoint) as checkpoint,
-            ):
+            with self._decentral_checkpoints.resume(resume_from_checkpoint) as checkpoint:
                 self._reset_for_training(checkpoint, gather)
                 with self.plugin.translate_errors(), self._decentral_stops.watch(checkpoint, *args, **kwargs):
                     result = super().train(checkpoint, *args, **kwargs)
@@ -378,12 +375,11 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
 
-    def _share_trial(self) -> AbstractContextManager[None]:
-        if self.hp_search_backend != "optuna" or self.plugin.processes == 1:
-            return nullcontext()
-        from hf_decentral.trainer.search import share_trial
+    def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
+        """Search as the Trainer does, with all workers ending each trial, and the search, together."""
+        from hf_decentral.trainer.search import run_search
 
-        return share_trial(self)
+        return run_search(self, super().hyperparameter_search, *args, **kwargs)
 
     def _reset_for_training(self, checkpoint: str | None, gather: Gather) -> None:
         revertible = (

@@ -66,7 +66,7 @@ def test_an_older_gpt2_run_resumes_as_it_began(tmp_path):
 
 
 @pytest.mark.processes
-def test_an_older_translation_run_resumes_as_it_began(tmp_path):
+def test_an_older_translation_run_resumes_as_it_began(tmp_path, monkeypatch):
     out, flags = tmp_path / "out", ["--save_strategy=steps", "--save_steps=3", "--max_predict_samples=1"]
     whole = test_translation.translated([launches.PYTHON], out, *flags, "--mixed_lengths=false")
     shutil.rmtree(out / "checkpoint-6")
@@ -76,3 +76,5 @@ def test_an_older_translation_run_resumes_as_it_began(tmp_path):
     record.write_text(json.dumps(state))
     flags += ["--paper_protocol", "--resume_from_checkpoint=True"]
     assert test_translation.translated([launches.PYTHON], out, *flags)["val_loss"] == whole["val_loss"]
+    monkeypatch.setenv("HF_DECENTRAL_RESUME", str(record.parent))
+    assert test_translation.translated([launches.PYTHON], out, *flags[:-1])["val_loss"] == whole["val_loss"]

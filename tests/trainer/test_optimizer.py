@@ -112,6 +112,9 @@ def search(rank, folder):
         )
         trainer.accelerator.wait_for_everyone()
         steps.append(len(replicas.seen))
+    grid = optuna.samplers.GridSampler({"seed": [1]})  # it ends the search early, as a timeout does
+    trainer.hyperparameter_search(lambda trial: {"seed": trial.suggest_int("seed", 1, 1)}, sampler=grid)
+    steps.append(len(replicas.seen))
     return steps, trainer.plugin.report.optimizer, train(trainer)
 
 
@@ -119,7 +122,7 @@ def search(rank, folder):
 def test_all_workers_run_and_prune_the_trials_of_a_search(tmp_path):
     pytest.importorskip("optuna")
     first, second = run(2, search, tmp_path)
-    assert first[0] == second[0] == [5, 5, 6]
+    assert first[0] == second[0] == [5, 5, 6, 8]
     assert "--max_grad_norm clips" in first[1]
     assert "turns gossip on; for All-Reduce, use --optim adamw_torch" in first[1]
     assert torch.equal(first[2], second[2])
