@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from torch._C._distributed_c10d import TCPStore
 
@@ -84,7 +84,7 @@ class _WorkerPair:
         listener = socket.create_server((LOOPBACK, 0))
         port = listener.getsockname()[1]
         with serve_tcp_store(listener, LOOPBACK), ExitStack() as stack:
-            self._store: Any = TCPStore(LOOPBACK, port)
+            self._store = cast(Any, TCPStore(LOOPBACK, port))
             self._store.append(FORWARD_REQUESTS, "")
             for rank, log in enumerate(self._logs):
                 environment = _make_environment(rank, self._runs[0].route, port)

@@ -111,12 +111,11 @@ class RandomOffsetBatches(PackedSequenceBatches):
 
     def _shuffle_sequence_order(self) -> IntArray:
         count, block_size = self.contexts.shape
-        return np.random.default_rng((self.seed, self.epoch)).integers(
-            (count - 1) * block_size + 1, size=count
-        )
+        generator = np.random.default_rng((self.seed, self.epoch))
+        return np.asarray(generator.integers((count - 1) * block_size + 1, size=count))
 
     def _read_contexts(self, drawn: IntArray) -> Tokens:
-        return self.contexts.reshape(-1)[drawn[:, None] + np.arange(self.contexts.shape[1])]
+        return np.asarray(self.contexts.reshape(-1)[drawn[:, None] + np.arange(self.contexts.shape[1])])
 
 
 class StreamBatches(Iterator[torch.Tensor]):

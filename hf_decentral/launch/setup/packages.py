@@ -43,7 +43,7 @@ class InstalledPackages:
         # Most of the operating system's own packages are on no index.
         own = [name for name, found in self._found.items() if str(found.locate_file("")) != _DEBIAN_PACKAGES]
         names = self._required | self._add_dependencies(own)
-        names -= set(filter(_PART_OF_A_BUILD.fullmatch, self._add_dependencies(["torch"])))
+        names -= {name for name in self._add_dependencies(["torch"]) if _PART_OF_A_BUILD.fullmatch(name)}
         self.packages = [
             self._describe(name)
             for name in sorted(names, key=lambda name: (name not in main, name))
