@@ -25,7 +25,6 @@ from typing import Any
 
 import datasets
 import numpy as np
-from accelerate.utils import gather_object
 from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 
@@ -61,6 +60,7 @@ from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_training_settings
 from hf_decentral.trainer.saving import RESUME_LATEST
+from hf_decentral.transport import messages
 
 # Defaults from scratch (the paper's), and with --model.
 DEFAULTS = {
@@ -269,7 +269,8 @@ def read_pairs(s: Settings) -> dict[str, Any]:
 
 def adopt_resume_variable(s: Settings) -> None:
     """Take the checkpoint that any machine's environment names, as the Trainer will. Collective."""
-    asked = gather_object([os.environ.get(RESUME_VARIABLE)])
+    own = os.environ.get(RESUME_VARIABLE)
+    asked = messages.gather(own) if s.world_size > 1 else [own]
     s.resume_from_checkpoint = next(filter(None, asked), s.resume_from_checkpoint)
 
 

@@ -7,16 +7,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import torch.distributed as dist
 from accelerate.utils import release_memory
 from transformers.hyperparameter_search import default_hp_search_backend
+from transformers.trainer_utils import default_hp_space_optuna
 
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.upstream import StockTrainer
-
-
-class _SearchEnded(Exception):
-    """Worker 0 has sent no further trial."""
 
 
 def run_search(trainer: Any, search: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -28,23 +24,34 @@ def run_search(trainer: Any, search: Callable[..., Any], *args: Any, **kwargs: A
         or (call.arguments["backend"] or default_hp_search_backend()) != "optuna"
     ):
         return search(*args, **kwargs)
-    train, trials = trainer.train, []
+    train, announced = trainer.train, set()
+    space = call.arguments["hp_space"] or default_hp_space_optuna
 
-    def train_trial(*, trial: Any, **others: Any) -> Any:
-        if trial is None:
-            raise _SearchEnded
-        trials.append(trial)
+    def gather(has_trial: bool) -> Any:
+        return trainer.plugin.handler.gather(has_trial)  # each trial has a new plugin
+
+    def train_trial(**arguments: Any) -> Any:
         with _share_trial(trainer):
-            return train(trial=trial, **others)
+            return train(**arguments)
 
-    try:
-        with temporarily_set_attributes(trainer, train=train_trial):
-            best = search(*args, **kwargs)
-    except _SearchEnded:
-        trainer.hp_search_backend = None
-        return None
-    if len(trials) < call.arguments["n_trials"]:  # after a timeout or a whole grid, the others still wait
-        dist.broadcast_object_list([None], src=0)
+    def announce_and_draw(trial: Any) -> Any:
+        values = space(trial)
+        if trial.number not in announced:
+            announced.add(trial.number)
+            gather(True)
+        return values
+
+    # Only worker 0 knows when a timeout or a whole grid ends the search, so it announces each trial.
+    with temporarily_set_attributes(trainer, train=train_trial):
+        if trainer.args.process_index > 0:
+            call.arguments["n_trials"] = 1
+            while gather(False)[0]:
+                search(*call.args[1:], **call.kwargs)
+            return None
+        call.arguments["hp_space"] = announce_and_draw
+        best = search(*call.args[1:], **call.kwargs)
+    trainer.hp_space = space
+    gather(False)
     return best
 
 
