@@ -54,6 +54,9 @@ PARAMETERS: dict[Callable[..., Any], list[str]] = {
     Trainer._save_checkpoint: ["self", "model", "trial"],
     Trainer._get_output_dir: ["self", "trial"],
     Trainer.train: ["self", "resume_from_checkpoint", "trial", "ignore_keys_for_eval"],
+    Trainer.hyperparameter_search: [
+        *("self", "hp_space", "compute_objective", "n_trials", "direction", "backend", "hp_name", "kwargs"),
+    ],
     Trainer._load_from_checkpoint: ["self", "resume_from_checkpoint", "model"],
     Trainer._load_optimizer_and_scheduler: ["self", "checkpoint"],
     Trainer._load_scaler: ["self", "checkpoint"],
@@ -172,7 +175,7 @@ def test_everything_that_is_overridden_is_listed_above() -> None:
 def test_the_trainer_calls_what_is_overridden() -> None:
     source = inspect.getsource(inspect.getmodule(Trainer))  # type: ignore[arg-type]
     for function in overridden(DecentralizedTrainerMixin, (Trainer,)):
-        if function.__name__ not in ("__init__", "train"):  # these a user calls
+        if function.__name__ not in ("__init__", "train", "hyperparameter_search"):  # these a user calls
             assert f"self.{function.__name__}(" in source, f"{named(function)} is no longer called"
 
 
