@@ -62,8 +62,10 @@ class WorkingFolder:
         if os.path.basename(path) == "__pycache__":
             return
         try:
-            reason = "--exclude" * self._is_excluded(path)
-            reason = reason or ("" if path in self._included else self._find_reason(path))
+            if self._is_excluded(path):
+                reason = "--exclude"
+            else:
+                reason = "" if path in self._included else self._find_reason(path)
             names = [] if reason or not os.path.isdir(path) else sorted(os.listdir(path))
         except OSError:
             reason, names = "unreadable", []
@@ -106,7 +108,7 @@ class WorkingFolder:
             return _classify_folder(name, set(os.listdir(path)))
         if not os.path.isfile(path):
             return "pipes, sockets and devices"
-        return "private keys" * is_private_key(path)
+        return "private keys" if is_private_key(path) else ""
 
 
 def is_private_key(path: str | Path) -> bool:

@@ -24,11 +24,10 @@ _MOST_NAMES = 12
 
 def format_names(names: Iterable[str]) -> str:
     """Return the first names as a shell would take them, and the number of the others."""
-    listed = [
-        escape_control_characters(shlex.quote(name)).replace("\n", r"\n") for name in dict.fromkeys(names)
-    ]
-    rest = len(listed) - _MOST_NAMES
-    return ", ".join(listed[:_MOST_NAMES]) + f" and {rest:,} more" * (rest > 0)
+    distinct = list(dict.fromkeys(names))
+    shown = escape_control_characters(", ".join(map(shlex.quote, distinct[:_MOST_NAMES])))
+    rest = len(distinct) - _MOST_NAMES
+    return shown.replace("\n", r"\n") + (f" and {rest:,} more" if rest > 0 else "")
 
 
 @dataclass(frozen=True)
