@@ -105,6 +105,7 @@ class _Link:
 
     def __init__(self, target: SshTarget) -> None:
         self.control, self.data = _Connection(target), [_Connection(target)]
+        self.wanted = 1  # data connections
         self.was_refused = self._is_closed = False
         self._opened = [self.control, *self.data]  # also those that still log in
 
@@ -113,7 +114,7 @@ class _Link:
 
     def grow(self, count: int) -> None:
         """Log in until there are ``count`` data connections, or one is refused."""
-        target = self.control.target.forbid_prompts()
+        self.wanted, target = count, self.control.target.forbid_prompts()
         while len(self.data) < count and not (self.was_refused or self._is_closed):
             # The first goes alone, since several failed logins can get this machine banned.
             size = 1 if len(self.data) == 1 else min(_LOGINS_AT_ONCE, count - len(self.data))
@@ -135,7 +136,7 @@ class _Link:
             connection.wait_until_ready()
             self.data.append(connection)
         except LaunchError:
-            self.was_refused = True
+            self.was_refused |= not self._is_closed  # closing ends the logins in progress too
         finally:
             timer.cancel()
 
@@ -179,7 +180,7 @@ class Tunnel:
                 _check_sshd(link.control)
                 # Where logins are limited, the launcher's own, which comes next, must not be refused.
                 if (former := self._links.get(index)) and not former.was_refused:
-                    link.grow(len(former.data))
+                    link.grow(former.wanted)
                 with self._lock:
                     self._links[index] = link
                     done = self._pool.map(partial(self._request, "forward", index=index), self._ports)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import signal
+from contextlib import suppress
 
+import psutil
 import pytest
 
 from hf_decentral.bench import sshd
@@ -63,12 +65,22 @@ def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_lo
         wait_until(lambda: [machines.processes(host) for host in range(3)] == left)
 
 
+def count_tunnel_connections(machines):
+    names = []
+    for pid in machines.processes(1):
+        with suppress(psutil.NoSuchProcess):
+            names.append(psutil.Process(pid).name())
+    return names.count("cat")
+
+
 def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports(tmp_path):
     with Machines(tmp_path, 2, "20mbit") as machines:
         machines.write("slot.py", SLOT.replace("os._exit(143)", "None"))  # a worker that does not end
         (server,) = machines.rent()
         first = machines.launch_by_ssh("--elastic --connections 3 --set comm_timeout=4 slot.py")
         first.expect("slot 1 of 2 runs")
+        # Logins go on while workers start. One that is cut holds no port, and is left to sshd.
+        wait_until(lambda: count_tunnel_connections(machines) == 1 + 3)
         assert_private(machines)
         earlier = set(machines.processes(1)) - {server.process.pid}
         # As when a router forgets its connections: neither side ever learns that they have ended.
@@ -79,6 +91,25 @@ def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports
         assert len(earlier & set(machines.processes(1))) <= 1  # the sshd of the launcher's own connection
         machines.write("finish", "")
         assert first.end() == 0 and first.output.count("slot 0 of 2 runs") == 1, first.output
+
+
+def test_a_machine_that_is_lost_during_the_logins_returns_with_all_its_connections(tmp_path):
+    hold, held = tmp_path / "hold", tmp_path / "held"
+    # The first two connections of the tunnel pass, and a further one hangs.
+    (tmp_path / "login.sh").write_text(
+        f"if [ -e {hold} ]; then rm {hold}; touch {held}; exec sleep 100; fi\n"
+        f'case "$SSH_ORIGINAL_COMMAND" in *attached*) [ -e {held} ] || touch {hold};; esac\n'
+        'eval "$SSH_ORIGINAL_COMMAND"\n'
+    )
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.write("slot.py", SLOT)
+        (server,) = machines.rent(f"ForceCommand sh {tmp_path}/login.sh")
+        first = machines.launch_by_ssh("--tunnel --elastic --connections 3 --set comm_timeout=4 slot.py")
+        first.expect("slot 1 of 2 runs")
+        wait_until(held.exists)
+        next(p for p in psutil.Process(server.process.pid).children(True) if p.name() == "cat").kill()
+        first.expect("slot 1 of 2 runs", times=2)
+        assert count_tunnel_connections(machines) == 1 + 3, first.output
 
 
 def test_an_outage_is_named_and_waited_for(tmp_path):
