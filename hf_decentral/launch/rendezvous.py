@@ -23,7 +23,7 @@ from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.store import CONNECT_SECONDS
 
 _UNREACHABLE_SECONDS = 6.0
-_CHECK_SECONDS = 20.0 + 2 * ALL_RETESTS_SECONDS
+_CHECK_SECONDS = 30.0 + ALL_RETESTS_SECONDS
 # The log of the store is the first thing that needs full packets.
 _SILENCE_ADVICE = f"look at its output. If it was running, large packets may be lost: {LOWER_MTU}"
 _DNS_ADVICE = (
