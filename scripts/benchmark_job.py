@@ -85,7 +85,8 @@ def write_data(folder: Path, job: str, steps: int) -> None:
 def run_job(pair: Pair, job: str, machines: int) -> Result:
     options, data = pair.options, pair.folder / job
     write_data(data, job, options.steps)
-    sleep, half = JOBS[job].sleep * (options.compute == "sleep"), -(-options.steps // 2)
+    sleep = JOBS[job].sleep * options.sleep_scale if options.compute == "sleep" else 0.0
+    half = -(-options.steps // 2)
     flags = f"""
         --dtype float32 --bf16 false --use_cpu --max_length {JOBS[job].tokens[options.compute]}
         --use_peft --lora_r {options.lora_rank} --lora_target_modules all-linear --learning_rate 5e-5
@@ -136,6 +137,7 @@ def main() -> None:
     )
     parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS))
     parser.add_argument("--compute", choices=MODELS, default="sleep")
+    parser.add_argument("--sleep_scale", type=float, default=1.0, help="multiplies the layers' sleep")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--link", default="100mbit")
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
@@ -150,6 +152,8 @@ def main() -> None:
         parser.error(f"{missing[0]} was not found: install nftables and OpenSSH")
     if options.steps < 2:
         parser.error(f"--steps is {options.steps}, and must be at least 2")
+    if not options.sleep_scale > 0:
+        parser.error(f"--sleep_scale is {options.sleep_scale}, and must be above 0")
     if not all(0 <= loss < 0.1 for loss in options.losses):
         parser.error(f"--losses is {options.losses}; expected shares below 0.1, such as 0.001 for 0.1 %")
     for kind in (AutoTokenizer, AutoModelForCausalLM):

@@ -16,6 +16,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import torch
@@ -48,8 +49,9 @@ KINDS: dict[str, tuple[Any, Any]] = {
 }
 
 
-def time_evaluations(rows: int, result: Path) -> None:
-    """Write the metrics and the seconds of each kind of evaluation."""
+def time_evaluations(options: argparse.Namespace) -> None:
+    """Write the metrics and the median seconds of each kind of evaluation."""
+    rows, result = options.rows, options.result
     torch.manual_seed(0)
     model = GPT2LMHeadModel(GPT2Config(vocab_size=VOCABULARY, bos_token_id=0, eos_token_id=0))
     model.loss_type = "ForCausalLM"
@@ -65,10 +67,14 @@ def time_evaluations(rows: int, result: Path) -> None:
     trainer.remove_callback(PrinterCallback)
     trainer.predict(data[:4])  # warms up and tests the link, as training would have
     found = {}
-    for kind, functions in KINDS.items():
-        trainer.compute_metrics, trainer.preprocess_logits_for_metrics = functions
-        began = time.perf_counter()
-        found[kind] = trainer.evaluate(data) | {"seconds": time.perf_counter() - began}
+    for kind in options.kinds:
+        trainer.compute_metrics, trainer.preprocess_logits_for_metrics = KINDS[kind]
+        seconds = []
+        for _ in range(options.repeats):
+            began = time.perf_counter()
+            found[kind] = trainer.evaluate(data)
+            seconds.append(time.perf_counter() - began)
+        found[kind]["seconds"] = median(seconds)
     if trainer.is_world_process_zero():
         result.write_text(json.dumps(found))
 
@@ -79,15 +85,17 @@ def main() -> None:
     parser.add_argument("--link", default="100mbit", help="rate of each host's link")
     parser.add_argument("--round-trip", type=float, default=0.05, help="in seconds")
     parser.add_argument("--rows", type=int, default=64, help=f"of {LENGTH} tokens")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
+    parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.result:
-        time_evaluations(options.rows, options.result)
+        time_evaluations(options)
         return
     os.environ["OMP_NUM_THREADS"] = "1"
     with tempfile.TemporaryDirectory() as folder:
         result = Path(folder, "result.json")
-        command = [sys.executable, __file__, f"--rows={options.rows}", f"--result={result}"]
+        command = [sys.executable, __file__, *sys.argv[1:], f"--result={result}"]
         subprocess.run(command, check=True)
         alone = json.loads(result.read_text())
         with subprocess.Popen([*command, f"--result={result}.neighbour"]):
@@ -98,7 +106,7 @@ def main() -> None:
             sent = hosts.read_sent_bytes(0)
         shared = json.loads(result.read_text())
     print("        one machine  beside another  two hosts  ratio  metrics differ by")
-    for kind in KINDS:
+    for kind in options.kinds:
         one, crowded, two = (run[kind]["seconds"] for run in (alone, beside, shared))
         gap = max(abs(alone[kind].get(k, 0) - shared[kind].get(k, 0)) for k in ("eval_loss", "eval_token"))
         print(f"{kind:8}{one:9.2f} s{crowded:14.2f} s{two:9.2f} s{two / one:7.2f}  {gap:.1e}")
