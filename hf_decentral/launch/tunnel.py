@@ -79,6 +79,13 @@ class _Connection:
                 self._aliases[port] = alias
         return self._aliases.get(port, 0)
 
+    def is_answering(self) -> bool:
+        """Wait for a round trip or for the end of the connection, and return whether it is still open."""
+        if self._run("_", "true").returncode:  # sshd may also just limit a connection's commands
+            with suppress(subprocess.TimeoutExpired):
+                self.client.wait(1.0)
+        return self.client.poll() is None
+
     def listens_beyond_loopback(self, port: int) -> bool:
         """Return whether sshd has bound a forwarded port to all interfaces, as ``GatewayPorts yes`` does."""
         sockets = self._run("_", f"grep -s ': 00*:{port:04X} ' /proc/net/tcp /proc/net/tcp6").stdout
@@ -136,7 +143,10 @@ class _Link:
             connection.wait_until_ready()
             self.data.append(connection)
         except LaunchError:
-            self.was_refused |= not self._is_closed  # closing ends the logins in progress too
+            if self.was_refused or self.control.is_answering():
+                self.was_refused = True
+            else:  # the machine is lost, and may allow all logins once it is back
+                self.close()
         finally:
             timer.cancel()
 

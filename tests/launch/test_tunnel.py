@@ -107,7 +107,9 @@ def test_a_machine_that_is_lost_during_the_logins_returns_with_all_its_connectio
         first = machines.launch_by_ssh("--tunnel --elastic --connections 3 --set comm_timeout=4 slot.py")
         first.expect("slot 1 of 2 runs")
         wait_until(held.exists)
-        next(p for p in psutil.Process(server.process.pid).children(True) if p.name() == "cat").kill()
+        for login in sorted(psutil.Process(server.process.pid).children(), key=psutil.Process.create_time):
+            with suppress(psutil.NoSuchProcess):
+                login.kill()  # as a reboot does
         first.expect("slot 1 of 2 runs", times=2)
         assert count_tunnel_connections(machines) == 1 + 3, first.output
 
