@@ -16,8 +16,8 @@ from hf_decentral.network import PACKET_BYTES
 DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""
 _RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
-# For all links together. Logins and TCP's start both take a number of round trips.
-_RETEST_ROUND_TRIPS, _MIN_RETESTS_SECONDS, ALL_RETESTS_SECONDS = 200, 10.0, 30.0
+_RETEST_ROUND_TRIPS = 200
+_MIN_RETESTS_SECONDS, MAX_RETESTS_SECONDS = 10.0, 30.0
 _SETTLE_SECONDS = 6.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
 _CLEAN_WINDOW, _LOSSY_WINDOW = 30, 8
@@ -30,6 +30,11 @@ def count_needed_connections(link: ConnectionTestResult) -> int:
     windows = packets / (_LOSSY_WINDOW if link.loss else _CLEAN_WINDOW)
     is_limited = link.round_trip_seconds > DISTANT_SECONDS and windows > (1 if link.loss else 2)
     return 1 << math.ceil(math.log2(windows)) if is_limited else 1
+
+
+def choose_retest_seconds(round_trip: float) -> float:
+    """Return the time for all links' tests. Logins and TCP's start both take a number of round trips."""
+    return min(max(_MIN_RETESTS_SECONDS, _RETEST_ROUND_TRIPS * round_trip), MAX_RETESTS_SECONDS)
 
 
 @dataclass(frozen=True)
@@ -48,8 +53,7 @@ class BandwidthTest:
     def run(self, machine: MachineInfo, link: ConnectionTestResult, is_start: bool) -> ConnectionTestResult:
         """Return a link with its rate and loss; at the start of the run, also with its connections."""
         target = ProbeTarget(machine.id, machine.address, machine.probe_port)
-        seconds = max(_MIN_RETESTS_SECONDS, _RETEST_ROUND_TRIPS * link.round_trip_seconds)
-        deadline = time.monotonic() + min(seconds, ALL_RETESTS_SECONDS) / self.others
+        deadline = time.monotonic() + choose_retest_seconds(link.round_trip_seconds) / self.others
         with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
             link = self._measure([target], link)
             while is_start and (count := self._choose_connections(link)) > link.connections:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from hf_decentral.errors import LaunchError, MismatchError, unpickle_error
 from hf_decentral.launch.addresses import REFUSED, Endpoint, find_reachable_endpoint, format_endpoints
-from hf_decentral.launch.bandwidth import ALL_RETESTS_SECONDS
+from hf_decentral.launch.bandwidth import MAX_RETESTS_SECONDS
 from hf_decentral.launch.checks import (
     LOWER_MTU,
     combine_errors,
@@ -23,7 +23,7 @@ from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.store import CONNECT_SECONDS
 
 _UNREACHABLE_SECONDS = 6.0
-_CHECK_SECONDS = 30.0 + ALL_RETESTS_SECONDS
+_CHECK_SECONDS = 30.0 + MAX_RETESTS_SECONDS
 # The log of the store is the first thing that needs full packets.
 _SILENCE_ADVICE = f"look at its output. If it was running, large packets may be lost: {LOWER_MTU}"
 _DNS_ADVICE = (

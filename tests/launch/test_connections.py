@@ -6,7 +6,7 @@ import re
 import pytest
 
 from hf_decentral.bench import sshd
-from hf_decentral.launch.bandwidth import count_needed_connections
+from hf_decentral.launch.bandwidth import choose_retest_seconds, count_needed_connections
 from hf_decentral.launch.messages import ConnectionTestResult
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
@@ -55,6 +55,10 @@ def exchange(machines, flags, **variables):
 )
 def test_only_long_links_get_more_connections(rate, round_trip, loss, expected):
     assert count_needed_connections(ConnectionTestResult("", "", round_trip, rate, loss=loss)) == expected
+
+
+def test_a_longer_link_is_tested_for_longer_up_to_a_limit():
+    assert list(map(choose_retest_seconds, (0.001, 0.05, 0.1, 0.2, 2.0))) == [10, 10, 20, 30, 30]
 
 
 @on_machines
