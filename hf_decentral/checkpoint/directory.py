@@ -149,8 +149,9 @@ class CheckpointDir:
         if limit is None:
             return
         paths = list(self.list_all_checkpoints().values() if candidates is None else candidates)
-        manifests = {path: read_manifest(path) for path in paths}
-        finite = [path for path, manifest in manifests.items() if manifest and manifest.get("finite", True)]
+        manifests = {path: read_manifest(path) for path in paths if is_checkpoint_complete(path)}
+        # A stock checkpoint does not say, and counts as finite.
+        finite = [path for path, manifest in manifests.items() if manifest.get("finite", True)]
         with_mean = [path for path in finite if REPLICAS not in manifests[path]]
         protected = {*paths[-1:], *finite[-1:], *with_mean[-1:], best}
         for path in [path for path in paths if path not in protected][: max(0, len(paths) - limit)]:

@@ -58,8 +58,11 @@ def read_resume_request(gather: Gather, output: Path, call: int, turn: int) -> R
     ]
     found = set().union(*gather(meant))
     last, _, name = max(found, default=(0, 0, ""))
-    recorded = call + last - turn
-    if last and (wanted > recorded == call if number else is_latest or last > 1):
+    recorded = call + last - turn  # the call that saved it, as this run of the script counts
+    was_stage_skipped = wanted > recorded == call  # the given number counts calls that this run skips
+    # A first call's checkpoint that is named without a number goes to the script's first call.
+    follows_record = was_stage_skipped if number else is_latest or last > 1
+    if last and follows_record:
         wanted = recorded
     if last > 1 and wanted == recorded:  # the folder's highest step may be an earlier call's
         path = str(output / name)

@@ -81,6 +81,7 @@ class TrainerCheckpoints:
         self._trainer = trainer
         self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
         self._errors: list[Exception] | None = None  # a list only during a save with a manifest
+        self._given_arguments: dict[str, Any] = {}  # the user's values of those that a save overrides
         self._is_saving = self.is_before_epoch_end = False
         self.is_whole_run = True
         self.awaited: calls.ResumeRequest | None = None
@@ -142,41 +143,40 @@ class TrainerCheckpoints:
         is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
         is_scheduled = reason in (SaveReason.SCHEDULE, SaveReason.POSTPONED)
         control_state = self.position._replace(is_scheduled=is_scheduled).add_to(trainer.control.state())
+        given = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
+        limit = args.save_total_limit if is_scheduled or not self._is_best_pending() else None
         with (
             self.around_save(),
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
             trainer.plugin.report.time_part("checkpoints"),
-            temporarily_set_attributes(args, save_only_model=is_model_only),
+            temporarily_set_attributes(self, _given_arguments=given),
+            temporarily_set_attributes(args, save_only_model=is_model_only, save_total_limit=limit),
             nullcontext() if is_scheduled else self._keep_best_checkpoint(),
         ):
             # A stock save would overwrite the checkpoint that this run has just resumed from.
             if self.is_stock and (reason is not SaveReason.POSTPONED or self._name_foreign_writer()):
-                self._write_trainer_files()
+                self._write_stock_and_rotate()
             else:
                 self._commit_and_rotate()
         self.saved_step = trainer.state.global_step
         return self.folder
 
-    @contextmanager
-    def _keep_best_checkpoint(self) -> Iterator[None]:
-        """Keep a save from changing ``best_model_checkpoint``, or deleting the one that is to become it.
-
-        If an epoch's evaluation follows its step's checkpoint, only the next save marks that as best.
-        """
-        state, args = self._trainer.state, self._trainer.args
-        best, write_state = state.best_model_checkpoint, state.save_to_json
+    def _is_best_pending(self) -> bool:
+        """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
+        state = self._trainer.state
         candidate = self.folder.with_name(f"{TRAINER_PREFIX}{state.best_global_step}")
-        is_pending = candidate.is_dir() and candidate.name != Path(best or "").name
+        return candidate.is_dir() and candidate.name != Path(state.best_model_checkpoint or "").name
+
+    def _keep_best_checkpoint(self) -> AbstractContextManager[None]:
+        """Return a context in which a save does not change ``best_model_checkpoint``."""
+        state = self._trainer.state
+        best, write_state = state.best_model_checkpoint, state.save_to_json
 
         def write_unchanged(json_path: str) -> None:
             state.best_model_checkpoint = best
             write_state(json_path)
 
-        with (
-            temporarily_set_attributes(state, save_to_json=write_unchanged, best_model_checkpoint=best),
-            temporarily_set_attributes(args, save_total_limit=None if is_pending else args.save_total_limit),
-        ):
-            yield
+        return temporarily_set_attributes(state, save_to_json=write_unchanged, best_model_checkpoint=best)
 
     def exclude_step_from_best(self, best: str | None) -> None:
         """Keep an unscheduled checkpoint from replacing ``best``, as if undisturbed. Collective."""
@@ -193,6 +193,17 @@ class TrainerCheckpoints:
         with temporarily_set_attributes(self, **as_called):
             self.save(self.reason)
 
+    def _write_stock_and_rotate(self) -> None:
+        args, step = self._trainer.args, self._trainer.state.global_step
+        if max(saving.list_checkpoints(self.folder.parent), default=0) <= step:
+            return self._write_trainer_files()
+        # With close file times, the stock rotation would keep the higher step and delete this checkpoint.
+        with temporarily_set_attributes(args, save_total_limit=None):
+            self._write_trainer_files()
+        with self.enable_writer_ranks():
+            if args.should_save:
+                self._rotate()
+
     def _commit_and_rotate(self) -> None:
         """Save with all ranks, and delete no checkpoint before this one is complete."""
         trainer, args = self._trainer, self._trainer.args
@@ -201,8 +212,11 @@ class TrainerCheckpoints:
         with temporarily_set_attributes(args, save_total_limit=None):
             writer = _commit(SaveGroup(args.process_index, gather, self.folder, write))
         if writer.is_writer:
-            best = trainer.state.best_model_checkpoint
-            saving.rotate_checkpoints(str(self.folder.parent), args.save_total_limit, best, self.folder)
+            self._rotate()
+
+    def _rotate(self) -> None:
+        limit, best = self._trainer.args.save_total_limit, self._trainer.state.best_model_checkpoint
+        saving.rotate_checkpoints(str(self.folder.parent), limit, best, self.folder)
 
     def _write_with_all_ranks(
         self, gather: disks.Gather, diverged: list[Any], writer: CheckpointWriter
@@ -258,7 +272,8 @@ class TrainerCheckpoints:
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
         """Write the model on every rank with ``args.should_save``, not only on the first host."""
         trainer, args = self._trainer, self._trainer.args
-        with ExitStack() as stack:
+        # The Trainer writes training_args.bin with the model.
+        with temporarily_set_attributes(args, **self._given_arguments), ExitStack() as stack:
             if args.should_save and not self._name_foreign_writer():
                 plain = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
                 stack.enter_context(saving.allow_save_pretrained_on_any_rank(plain))

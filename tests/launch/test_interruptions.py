@@ -55,8 +55,7 @@ def draw_case(seed):
     }
     modes = [{"averaging": "bf16"}, {"topology": "ring", "averaging": "plain"}]
     modes += [{"averaging": "int4"}] * (cause == "signal")  # a lost machine takes its residuals along
-    # Within one second the stock rotation goes by step, and would delete the second call's checkpoints.
-    modes += [{"averaging": "plain"}] * (outputs != ("out", "out") or not settings["save_total_limit"])
+    modes += [{"averaging": "plain"}]
     return Case(
         settings | draw.choice(modes),
         draw.choice(["step", "evaluation", "save", "last", "between"]),

@@ -8,6 +8,7 @@ import shutil
 import socket
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -165,6 +166,21 @@ def test_a_full_disk_on_one_worker_raises_on_all_and_the_former_checkpoint_stays
         assert "(worker 1: OSError: [Errno 28]" in text
     assert json.loads((tmp_path / "checkpoint-3" / "decentral.json").read_text())["workers"] == 2
     assert sorted(path.name for path in tmp_path.iterdir()) == ["checkpoint-3"]
+
+
+def _train_again_with_equal_file_times(rank: int, folder: str, averaging: str) -> None:
+    how = {"save_strategy": "steps", "save_total_limit": 1, "topology": "allreduce", "averaging": averaging}
+    with patch("os.path.getmtime", return_value=0.0):  # as on some network file systems
+        for steps in (3, 2):
+            trainer(folder, max_steps=steps, save_steps=1, optim="adamw_torch", **how).train()
+
+
+@pytest.mark.parametrize("averaging", ["plain", "bf16"])
+def test_the_limit_keeps_this_trainings_checkpoint_with_its_arguments(tmp_path: Path, averaging: str) -> None:
+    run(2, _train_again_with_equal_file_times, str(tmp_path), averaging)
+    (kept,) = tmp_path.glob("checkpoint-*/training_args.bin")
+    assert kept.parent.name == "checkpoint-2"
+    assert torch.load(kept, weights_only=False).save_total_limit == 1
 
 
 def _limited(rank: int, folder: str) -> Any:
