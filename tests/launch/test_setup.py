@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import subprocess
+from importlib.metadata import version
 
 import psutil
 import pytest
@@ -98,7 +99,7 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     (tmp_path / ".bashrc").write_text(
         "case $- in *i*) ;; *) return ;; esac\nexport XDG_CACHE_HOME=~/'big disk'\n"
     )
-    two.rent()
+    (server,) = two.rent()
     with (tmp_path / "ssh_config").open("a") as file:  # as providers and users write it
         file.write(f"RemoteCommand tmux\nControlMaster auto\nControlPersist 600\nControlPath {tmp_path}/m\n")
         file.write("ExitOnForwardFailure yes\nLocalForward 127.0.0.1:8888 127.0.0.1:8888\n")
@@ -131,6 +132,12 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     assert "copy 2 files" in output and "its own version of edited," in output and "copied: same" in output
     assert [path.read_text() for path in far.glob(".hf-decentral-replaced/*/*")] == ["2"]
     assert (far / "edited").read_text() == "1" and (far / "only there").exists() and (far / "same").exists()
+
+    (home / "logs/new").write_text("1")
+    mount = f"nsenter --mount --target={server.process.pid} mount -t tmpfs -o ro tmpfs"
+    subprocess.run([*shlex.split(mount), far / "logs"], check=True)
+    output = launch(two, "--setup --tunnel train.py", 2)
+    assert "Not all files could be copied" in output and "Read-only file system" in output
 
 
 @pytest.mark.timeout(600)
@@ -172,10 +179,22 @@ def test_each_failure_names_its_cause_and_leaves_nothing(two, index, tmp_path):
     assert "/absent does not run" in fail("--remote-python /absent")
     assert "Expected a package index" in fail()
 
+    (broken := tmp_path / "broken").mkdir()
+    (uv,) = index.glob("uv-*.whl")
+    (broken / uv.name).symlink_to(uv)
+    images.write_wheel(broken, "torch", version("torch"), {"torch.py": "raise OSError('no kernel image')"})
+    links.unlink()
+    links.symlink_to(broken)
+    output = fail()
+    assert "torch cannot compute" in output and "no kernel image" in output
+
     links.unlink()
     links.symlink_to(index)
     mount = f"nsenter --mount --target={min(two.processes(1))} mount -t tmpfs -o size=8m tmpfs"
     subprocess.run([*shlex.split(mount), image.home / ".cache"], check=True)
     assert "is full" in fail()
+    for options, cause in (("size=1m", "files need 2"), ("ro", "cannot be written")):
+        subprocess.run([*shlex.split(mount), two.folders[1], "-o", options], check=True)
+        assert cause in fail()
     (image.bin / "rsync").unlink()
     assert "is not installed on 10." in fail()

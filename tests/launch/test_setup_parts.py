@@ -14,6 +14,7 @@ from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.launch import shell
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.script import find_script
+from hf_decentral.launch.setup.copying import _confirm
 from hf_decentral.launch.setup.folder import WorkingFolder
 from hf_decentral.launch.setup.packages import InstalledPackages
 from hf_decentral.launch.setup.plan import SetupPlan
@@ -170,3 +171,12 @@ def test_bad_flags_are_refused_without_printing_a_secret(flags, words):
 def test_a_notebook_is_refused_with_the_cells_that_work():
     with pytest.raises(LaunchError, match="%%writefile"):
         find_script(LaunchOptions(["train.ipynb"], machines=2))
+
+
+@pytest.mark.parametrize(("typed", "agrees"), [("y", True), (" Yes ", True), ("", False), ("no", False)])
+def test_a_large_copy_needs_a_yes_on_the_terminal(monkeypatch, typed, agrees):
+    keys, terminal = os.openpty()
+    with open(keys, "w") as keyboard, open(terminal) as stdin:
+        print(typed, file=keyboard, flush=True)
+        monkeypatch.setattr("sys.stdin", stdin)
+        assert _confirm("Copy?") is agrees
