@@ -109,7 +109,7 @@ def run_workers(
                 if isinstance(hosts, NamespaceHosts):
                     environment |= hosts.get_nccl_variables(host)
                 workers.append(
-                    _start_worker(hosts.wrap_command(host, command), environment, log, show_output=rank == 0)
+                    start_worker(hosts.wrap_command(host, command), environment, log, show_output=rank == 0)
                 )
             failed = _wait_for_workers(workers)
         finally:
@@ -132,14 +132,14 @@ def terminate_workers(workers: Sequence[subprocess.Popen[bytes]]) -> None:
     """Stop the running workers and their children: SIGTERM first, then SIGKILL after a grace period."""
     running = [worker for worker in workers if worker.poll() is None]
     for worker in running:
-        _signal_process_group(worker, signal.SIGTERM)
+        signal_process_group(worker, signal.SIGTERM)
     until = time.monotonic() + _GRACE_SECONDS
     for worker in running:
         try:
             worker.wait(max(0.0, until - time.monotonic()))
         except (subprocess.TimeoutExpired, KeyboardInterrupt):
             until = 0.0  # a second Ctrl-C: no more grace
-            _signal_process_group(worker, signal.SIGKILL)
+            signal_process_group(worker, signal.SIGKILL)
             worker.wait()
 
 
@@ -181,7 +181,7 @@ def _make_common_worker_environment(hosts: Hosts, workers: int, workers_per_host
     }
 
 
-def _start_worker(
+def start_worker(
     command: Sequence[str], environment: Mapping[str, str], log_path: Path, show_output: bool
 ) -> subprocess.Popen[bytes]:
     """Start a worker process in its own session.
@@ -220,7 +220,8 @@ def _wait_for_workers(workers: Sequence[subprocess.Popen[bytes]]) -> int | None:
         time.sleep(_POLL_SECONDS)
 
 
-def _signal_process_group(worker: subprocess.Popen[bytes], signum: int) -> None:
+def signal_process_group(worker: subprocess.Popen[bytes], signum: int) -> None:
+    """Send a signal to a worker and its children, unless they have ended."""
     try:
         os.killpg(worker.pid, signum)
     except ProcessLookupError:

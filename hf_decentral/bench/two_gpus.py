@@ -21,7 +21,7 @@ from typing import Any, cast
 
 from torch._C._distributed_c10d import TCPStore
 
-from hf_decentral.bench.launch import _signal_process_group, _start_worker
+from hf_decentral.bench.launch import signal_process_group, start_worker
 from hf_decentral.bench.two_gpus_report import RUN_MARK, Outcome, Run, judge_figures
 from hf_decentral.launch.environment import make_rank_variables
 from hf_decentral.launch.store import serve_tcp_store
@@ -56,7 +56,7 @@ def _make_environment(rank: int, route: str, port: int) -> dict[str, str]:
 
 
 def _kill_worker(worker: subprocess.Popen[bytes]) -> None:
-    _signal_process_group(worker, signal.SIGKILL)
+    signal_process_group(worker, signal.SIGKILL)
     with suppress(subprocess.TimeoutExpired):  # a process that is stuck in the driver never ends
         worker.wait(5)
 
@@ -88,7 +88,7 @@ class _WorkerPair:
             self._store.append(FORWARD_REQUESTS, "")
             for rank, log in enumerate(self._logs):
                 environment = _make_environment(rank, self._runs[0].route, port)
-                self._workers.append(_start_worker(command, environment, log, show_output=False))
+                self._workers.append(start_worker(command, environment, log, show_output=False))
                 stack.callback(_kill_worker, self._workers[-1])
             yield
 

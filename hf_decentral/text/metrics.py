@@ -159,12 +159,12 @@ def choose_bleu_tokenizer(target_lang: str | None) -> str:
 
 
 def _build_bleu_metric(tokenizer: str, lowercase: bool) -> Any:
-    metric = _import_optional("sacrebleu.metrics.bleu").BLEU
+    metric = import_optional("sacrebleu.metrics.bleu").BLEU
     if tokenizer not in metric.TOKENIZERS:
         raise unknown_name_error("tokenizer of BLEU", tokenizer, metric.TOKENIZERS)
-    models = _import_optional("sacrebleu.tokenizers.tokenizer_spm").SPM_MODELS
+    models = import_optional("sacrebleu.tokenizers.tokenizer_spm").SPM_MODELS
     if tokenizer in models:  # which sacrebleu would download at this point
-        folder = Path(_import_optional("sacrebleu.utils").SACREBLEU_DIR) / "models"
+        folder = Path(import_optional("sacrebleu.utils").SACREBLEU_DIR) / "models"
         file = folder / models[tokenizer]["url"].rsplit("/", 1)[-1]
         if not file.is_file():
             raise SettingsError(
@@ -268,7 +268,7 @@ def _list_wordnet_search_paths(wordnet: str | Path | None) -> list[Path]:
     # nltk has read the variable once, when it was imported; a script may have set it since.
     folders = [
         *os.environ.get("NLTK_DATA", "").split(os.pathsep),
-        *map(str, _import_optional("nltk.data").path),
+        *map(str, import_optional("nltk.data").path),
     ]
     given = folders if wordnet is None else [wordnet]
     return [Path(place).expanduser() for place in dict.fromkeys(given) if place]
@@ -303,7 +303,7 @@ def _load_wordnet(wordnet: str | Path | None) -> Any:
 
 @lru_cache(maxsize=1)  # loading takes a second and some 100 MB
 def _read_wordnet(location: Path) -> Any:
-    data = _import_optional("nltk.data")
+    data = import_optional("nltk.data")
     from nltk.corpus.reader.wordnet import WordNetCorpusReader
 
     class Reader(WordNetCorpusReader):  # type: ignore[misc]
@@ -338,7 +338,7 @@ def _read_wordnet(location: Path) -> Any:
         ) from error
 
 
-def _import_optional(module: str) -> Any:
+def import_optional(module: str) -> Any:
     """Import a module of the ``metrics`` extra, or raise a SettingsError that says how to install it."""
     package = module.partition(".")[0]
     try:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from transformers import LogitsProcessorList
 
-from hf_decentral.text.metrics import _import_optional
+from hf_decentral.text.metrics import import_optional
 
 logger = logging.getLogger(__name__)
 
@@ -56,13 +56,13 @@ def build_search_arguments(source_mask: torch.Tensor, eos: int, beams: int, pena
 
 def tokenize_with_moses(lines: Sequence[str], language: str) -> list[str]:
     """Return the lines as Moses tokens, with hyphens split off as ``@-@`` and with plain quotes."""
-    moses = _import_optional("sacremoses").MosesTokenizer(language.partition("_")[0])
+    moses = import_optional("sacremoses").MosesTokenizer(language.partition("_")[0])
     split = (moses.tokenize(line.replace("\u2019", "'"), aggressive_dash_splits=True) for line in lines)
     return [unicodedata.normalize("NFKC", " ".join(words).translate(_PLAIN_PUNCTUATION)) for words in split]
 
 
 def compute_tokenized_bleu(predictions: Sequence[str], references: Sequence[str], language: str) -> float:
     """Return unsmoothed BLEU, 0 … 100, of Moses tokens. As for the authors, ``13a`` splits those again."""
-    metric = _import_optional("sacrebleu").BLEU(tokenize="13a", smooth_method="none", force=True)
+    metric = import_optional("sacrebleu").BLEU(tokenize="13a", smooth_method="none", force=True)
     ours, theirs = (tokenize_with_moses(lines, language) for lines in (predictions, references))
     return float(metric.corpus_score(ours, [theirs]).score)

@@ -89,6 +89,8 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.repeats < 1:
+        parser.error(f"--repeats is {options.repeats}, and must be at least 1")
     if options.result:
         time_evaluations(options)
         return
@@ -110,7 +112,7 @@ def main() -> None:
         one, crowded, two = (run[kind]["seconds"] for run in (alone, beside, shared))
         gap = max(abs(alone[kind].get(k, 0) - shared[kind].get(k, 0)) for k in ("eval_loss", "eval_token"))
         print(f"{kind:8}{one:9.2f} s{crowded:14.2f} s{two:9.2f} s{two / one:7.2f}  {gap:.1e}")
-    print(f"A host sent {sent / 1e6:.1f} MB, with the link test.")
+    print(f"A host sent {sent / 1e6:.1f} MB in all, with the link test.")
 
 
 if __name__ == "__main__":
