@@ -37,7 +37,7 @@ VERBS = tuple(verb for verbs in _HELP_PANELS.values() for verb in verbs)
 _HELP = """Train on machines with a slow network between them, by quantized All-Reduce or by gossip.
 
 See the gain on this machine:  hf-decentral demo
-Train your script on two:      hf-decentral launch --ssh HOST train.py
+Train your script on two:      hf-decentral launch --setup --ssh HOST train.py
 """
 _FORMER_FLAGS = {"bandwidth": "link", "batch": "batch-size", "out": "output-dir", "plot": "png"}
 _METAVARS = {Path: "FOLDER", Path | None: "FILE", bool: ""}

@@ -11,7 +11,7 @@ from hf_decentral.config.options import option
 from hf_decentral.experiments.bundled import copy_bundled_files
 from hf_decentral.files import write_json
 
-_TWO_MACHINES = "hf-decentral launch --ssh HOST scripts/examples/train.py --output_dir runs/first"
+_TWO_MACHINES = "hf-decentral launch --setup --ssh HOST scripts/examples/train.py --output_dir runs/first"
 _ONE_MACHINE = (
     "accelerate launch --config_file accelerate_configs/decentralized_aer.yaml scripts/examples/train.py "
     "--output_dir runs/gossip"

@@ -184,7 +184,8 @@ def _make_worker_lost_error(
         f"{peer} did not answer worker {waiting_worker} in {_describe_awaited_operation(round)} ({cause})",
         "every worker takes part in every round",
         "look at the log of that worker for its own error, then resume all workers from the last "
-        "checkpoint; if it was only slow, raise the deadline (--comm_timeout, seconds)",
+        "checkpoint; if it was only slow, raise the deadline (--comm_timeout SECONDS, or for launch "
+        "--set comm_timeout=SECONDS)",
         tuple(lost_workers),
         round,
     )

@@ -1,7 +1,7 @@
 """An ordinary LoRA script: fine-tune a pretrained language model on a text file. It needs `pip install peft`.
 
     python lora.py --train_file text.txt --output_dir runs/lora
-    hf-decentral launch --ssh HOST lora.py --train_file text.txt --output_dir runs/lora
+    hf-decentral launch --setup --ssh HOST lora.py --train_file text.txt --output_dir runs/lora
 
 It imports nothing of hf_decentral and takes the flags of TrainingArguments. Started again with the same
 --output_dir, it resumes from the last checkpoint.
