@@ -186,6 +186,13 @@ class ElasticRunReport(RunReport):
     def _count_workers(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
 
+    def _end_step(self) -> None:
+        """End a step. The early comparison waits while this machine trains alone."""
+        handler, clock = self._handler(), self._tally.clock
+        if clock and isinstance(handler, ElasticHandler) and len(handler.slots) == 1:
+            clock.recent.clear()
+        super()._end_step()
+
     def _publish_totals(self, stage: str) -> None:
         """Do nothing, since the hosts' statuses carry their times."""
 

@@ -8,8 +8,11 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.handlers import job_clock
+from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.plugin.elastic import ElasticRunReport, make_elastic_handler
 from hf_decentral.plugin.gossip_advice import find_smaller_format
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step
@@ -124,3 +127,21 @@ def test_waits_and_the_choice_fall_away_and_a_pause_does_not_grow(monkeypatch, d
     assert spent == {"computing": 40 * 4 + 100, "waiting": 80, "collectives": 40, "start": 50}
     assert alone == {"computing": 40 * 7 + 100}
     assert device == "cpu" or reads == {*range(20), 33, 34}  # the other steps do not wait for a GPU
+
+
+def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
+    monkeypatch.setattr("hf_decentral.plugin.report.print_status", (lines := []).append)
+    settings = resolve_settings(
+        {"lighthouse": "localhost", "slot": 0, "slots": 2, "topology": "allreduce"}, {}
+    )
+    handler, model = make_elastic_handler(settings, SyncConfig(1)), torch.nn.Linear(1, 1)
+    report, optimizer = ElasticRunReport(handler, settings), torch.optim.SGD(model.parameters())
+    handler.tally.watch_optimizer(optimizer, handler.read_traffic_counters)
+    report.start(model, torch.device("cpu"))
+    counts = []
+    for handler.slots in ([0], [0, 1]):
+        for _ in range(20):
+            optimizer.step()
+        counts.append(sum("a step is" in line for line in lines))
+    report.discard_statistics()
+    assert counts == [0, 1]
