@@ -90,7 +90,8 @@ def test_qlora_trains_at_the_first_launch_on_an_image_with_another_torch(two, in
     assert set((tmp_path / "system").rglob("*")) == system
 
     two.folders[1] = tmp_path / "another project"
-    output = launch(two, "--setup --dry-run train.py job.yaml")
+    output = launch(two, "--setup --dry-run train.py job.yaml out/training_args.bin --output_dir out")
+    assert "names out/training_args.bin, which is not copied" in output
     assert "install" not in output and "out (earlier runs)" in output and not two.folders[1].exists()
 
 

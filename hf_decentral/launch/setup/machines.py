@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing
 from importlib import metadata
+from itertools import pairwise
 from pathlib import Path
 
 from hf_decentral.errors import DecentralizedError, LaunchError
@@ -54,7 +55,9 @@ class MachineSetup:
         if unused := sorted(self._folder.unused_excludes):
             print_message(f"Warning: --exclude {format_names(unused)} matches nothing that would be copied.")
         named = filter(os.path.exists, [program.script, *program.files, *program.data])
-        if uncopied := [path for path in named if self._folder.leaves_out(path)]:
+        words = (part for word in program.arguments for part in word.split("=", 1))
+        output = dict(pairwise(words)).get("--output_dir")  # a resume sends its checkpoint itself
+        if uncopied := [path for path in named if path != output and self._folder.leaves_out(path)]:
             print_message(
                 f"The command names {format_names(uncopied)}, which is not copied. If the script reads it, "
                 "the other machines need the same."
