@@ -54,6 +54,12 @@ def write_index(folder):
     return folder
 
 
+def mount_empty_disk(pid, folder, options="defaults"):
+    """Cover a folder with a tmpfs, in the mount namespace of that process only."""
+    mount = ["mount", "-t", "tmpfs", "-o", options, "tmpfs", folder]
+    subprocess.run(["nsenter", "--mount", f"--target={pid}", *mount], check=True)
+
+
 class Image:
     """A home folder, and a PATH with a Python that has neither pip nor any package."""
 
@@ -95,5 +101,4 @@ class Image:
         """Start the second machine's sshd, for whose logins this environment's Python does not exist."""
         (server,) = machines.rent(**self.variables | variables)
         for folder in {sysconfig.get_path("scripts"), os.path.dirname(machines.python)}:
-            hide = ["mount", "-t", "tmpfs", "tmpfs", folder]
-            subprocess.run(["nsenter", "--mount", f"--target={server.process.pid}", *hide], check=True)
+            mount_empty_disk(server.process.pid, folder)

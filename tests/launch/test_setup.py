@@ -2,8 +2,6 @@
 
 import json
 import os
-import shlex
-import subprocess
 from importlib.metadata import version
 
 import psutil
@@ -135,8 +133,7 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     assert (far / "edited").read_text() == "1" and (far / "only there").exists() and (far / "same").exists()
 
     (home / "logs/new").write_text("1")
-    mount = f"nsenter --mount --target={server.process.pid} mount -t tmpfs -o ro tmpfs"
-    subprocess.run([*shlex.split(mount), far / "logs"], check=True)
+    images.mount_empty_disk(server.process.pid, far / "logs", "ro")
     output = launch(two, "--setup --tunnel train.py", 2)
     assert "Not all files could be copied" in output and "Read-only file system" in output
 
@@ -191,11 +188,11 @@ def test_each_failure_names_its_cause_and_leaves_nothing(two, index, tmp_path):
 
     links.unlink()
     links.symlink_to(index)
-    mount = f"nsenter --mount --target={min(two.processes(1))} mount -t tmpfs -o size=8m tmpfs"
-    subprocess.run([*shlex.split(mount), image.home / ".cache"], check=True)
+    server = min(two.processes(1))
+    images.mount_empty_disk(server, image.home / ".cache", "size=8m")
     assert "is full" in fail()
     for options, cause in (("size=1m", "files need 2"), ("ro", "cannot be written")):
-        subprocess.run([*shlex.split(mount), two.folders[1], "-o", options], check=True)
+        images.mount_empty_disk(server, two.folders[1], options)
         assert cause in fail()
     (image.bin / "rsync").unlink()
     assert "is not installed on 10." in fail()
