@@ -21,10 +21,15 @@ def use_bucket_views_if_safe(trainer: Any) -> None:
     plugin, ddp = trainer.plugin, trainer.accelerator.ddp_handler
     if ddp is None or type(plugin.handler) is not AllReduceHandler or not is_quantized(plugin.averaging):
         return
+    # A second train() may have other callbacks, so it decides again from what the script has asked for.
+    is_asked_for = vars(trainer).setdefault("_asks_for_bucket_views", ddp.gradient_as_bucket_view)
+    ddp.gradient_as_bucket_view = is_asked_for or _has_only_known_code(trainer)
+
+
+def _has_only_known_code(trainer: Any) -> bool:
     if not all(is_method_defined_in(trainer, name, _KNOWN_PACKAGES) for name in _METHODS):
-        return
+        return False
     code = [getattr(own, event, None) for own in trainer.callback_handler.callbacks for event in _EVENTS]
     code += [getattr(trainer.optimizer, "optimizer", trainer.optimizer)]
     code += (trainer.optimizer_cls_and_kwargs or ())[:1]
-    if all(str(getattr(x, "__module__", "")).startswith(_KNOWN_PACKAGES) for x in filter(None, code)):
-        ddp.gradient_as_bucket_view = True
+    return all(str(getattr(x, "__module__", "")).startswith(_KNOWN_PACKAGES) for x in filter(None, code))

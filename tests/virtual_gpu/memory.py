@@ -98,6 +98,11 @@ def check_views_only_for_known_code(folder: str) -> None:
         trainer.training_step = lambda *args: None
         return trainer
 
+    def add_callback_after_a_training(*args):
+        use_bucket_views_if_safe(trainer := DecentralizedTrainer(*args))
+        trainer.add_callback(OwnCallback)
+        return trainer
+
     def has_views(kind=DecentralizedTrainer, **given):
         args = DecentralizedTrainingArguments(folder, averaging="int4", hosts="1,1", report_to="none")
         use_bucket_views_if_safe(trainer := kind(model, args, **given))
@@ -106,7 +111,7 @@ def check_views_only_for_known_code(folder: str) -> None:
     model = nn.Linear(2, 2).to(GPU)
     assert has_views() and has_views(optimizers=(torch.optim.SGD(model.parameters()), None))
     assert not has_views(OwnStep) and not has_views(callbacks=[OwnCallback])
-    assert not has_views(assign_own_step)
+    assert not has_views(assign_own_step) and not has_views(add_callback_after_a_training)
     assert not has_views(optimizers=(OwnOptimizer(model.parameters()), None))
 
 
