@@ -37,7 +37,7 @@ def format_cluster_summary(profile: ClusterProfile) -> str:
 
 
 def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[str]:
-    """Return a line on what the recommendation gains over the fastest host alone, if there are several."""
+    """Return a paragraph on what the recommendation gains over the fastest of several hosts alone."""
     speeds = dict.fromkeys(profile.hosts, 0.0)
     for worker, host in enumerate(profile.hosts):
         speeds[host] += 1 / profile.cluster.slow.get(worker, 1.0)
@@ -49,7 +49,8 @@ def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[
     machine = "one machine" if len(set(speeds.values())) == 1 else "the fastest machine"
     return [
         f"{len(speeds)} machines reach the same loss {alone / row.loss_adjusted_step_seconds:.2f} times as "
-        f"fast as {machine} alone, which takes {format_milliseconds(alone)} ms for their global batch"
+        f"fast as {machine} alone, which takes {format_milliseconds(alone)} ms for their global batch",
+        "",
     ]
 
 
