@@ -3,7 +3,9 @@
     sudo python scripts/maintenance/evaluation_time.py
 
 compute_metrics gets the logits or their argmax, or there is only the loss. Each host computes on one core.
-The hosts share a processor, so two unconnected evaluations side by side show what that alone costs.
+The model has one narrow layer, and sleeps for most of a batch, as a processor does while its GPU computes.
+With --sleep 0 it has twelve wide ones. The hosts then compete for one processor, and the slower of two
+unconnected evaluations side by side shows what that alone costs.
 """
 
 from __future__ import annotations
@@ -49,15 +51,29 @@ KINDS: dict[str, tuple[Any, Any]] = {
 }
 
 
+def build_model(sleep: float) -> GPT2LMHeadModel:
+    """Return a GPT-2, and make torch's linear function, which only its output layer calls, sleep."""
+    linear = torch.nn.functional.linear
+
+    def sleep_and_multiply(*args: Any) -> torch.Tensor:
+        time.sleep(sleep)
+        return linear(*args)
+
+    # Not a hook of the model: only the batches of layers that the libraries define move to another host.
+    vars(torch.nn.functional)["linear"] = sleep_and_multiply
+    torch.manual_seed(0)
+    sizes = {"n_layer": 1, "n_embd": 48} if sleep else {}
+    model = GPT2LMHeadModel(GPT2Config(vocab_size=VOCABULARY, bos_token_id=0, eos_token_id=0, **sizes))
+    model.loss_type = "ForCausalLM"
+    return model
+
+
 def time_evaluations(options: argparse.Namespace) -> None:
     """Write the metrics and the median seconds of each kind of evaluation."""
-    rows, result = options.rows, options.result
-    torch.manual_seed(0)
-    model = GPT2LMHeadModel(GPT2Config(vocab_size=VOCABULARY, bos_token_id=0, eos_token_id=0))
-    model.loss_type = "ForCausalLM"
+    rows, result, model = options.rows, options.result, build_model(options.sleep)
     data: Any = [{"input_ids": ids, "labels": ids} for ids in torch.randint(VOCABULARY, (rows, LENGTH))]
     args: dict[str, Any] = {"per_device_eval_batch_size": 2, "use_cpu": True, "disable_tqdm": True}
-    args["eval_do_concat_batches"] = False  # one machine would copy its growing logits twice as often
+    args["eval_do_concat_batches"] = not options.no_concat
     if "RANK" in os.environ:
         trainer: Trainer = DecentralizedTrainer(
             model, DecentralizedTrainingArguments(str(result.parent), **args)
@@ -87,10 +103,18 @@ def main() -> None:
     parser.add_argument("--rows", type=int, default=64, help=f"of {LENGTH} tokens")
     parser.add_argument("--kinds", nargs="+", choices=KINDS, default=list(KINDS))
     parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--sleep", type=float, default=0.45, help="seconds a batch")
+    parser.add_argument(
+        "--no-concat",
+        action="store_true",
+        help="eval_do_concat_batches=False; by default one machine copies its growing logits twice as often",
+    )
     parser.add_argument("--result", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.repeats < 1:
         parser.error(f"--repeats is {options.repeats}, and must be at least 1")
+    if not options.sleep >= 0:
+        parser.error(f"--sleep is {options.sleep}, and must be at least 0")
     if options.result:
         time_evaluations(options)
         return
@@ -102,14 +126,15 @@ def main() -> None:
         alone = json.loads(result.read_text())
         with subprocess.Popen([*command, f"--result={result}.neighbour"]):
             subprocess.run(command, check=True)
-        beside = json.loads(result.read_text())
+        beside = [json.loads(Path(path).read_text()) for path in (result, f"{result}.neighbour")]
         with NamespaceHosts([options.link] * 2, options.round_trip / 2) as hosts:
             run_workers(hosts, 1, command, {"OMP_NUM_THREADS": "1"})
             sent = hosts.read_sent_bytes(0)
         shared = json.loads(result.read_text())
     print("        one machine  beside another  two hosts  ratio  metrics differ by")
     for kind in options.kinds:
-        one, crowded, two = (run[kind]["seconds"] for run in (alone, beside, shared))
+        one, two = alone[kind]["seconds"], shared[kind]["seconds"]
+        crowded = max(run[kind]["seconds"] for run in beside)
         gap = max(abs(alone[kind].get(k, 0) - shared[kind].get(k, 0)) for k in ("eval_loss", "eval_token"))
         print(f"{kind:8}{one:9.2f} s{crowded:14.2f} s{two:9.2f} s{two / one:7.2f}  {gap:.1e}")
     print(f"A host sent {sent / 1e6:.1f} MB in all, with the link test.")
