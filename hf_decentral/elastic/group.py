@@ -166,7 +166,8 @@ class HostGroup:
             if self.peers and read_launch_info().connections > 1:
                 stripes = striped.connect_stripes(first, lambda _: dial(), name, options._timeout)
         self._backends = [first, *stripes]
-        self._gloo = striped.StripedGloo(first, lambda: stripes) if stripes else first
+        is_plain = not stripes and not read_launch_info().compresses
+        self._gloo = first if is_plain else striped.StripedGloo(first, lambda: stripes or [first])
         if self._closed:
             self._gloo, self._backends = None, []
 

@@ -37,7 +37,7 @@ from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "12"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "13"  # raise it when messages between hosts change, the quantized ones included
 
 
 class HostDataCheck(Protocol):

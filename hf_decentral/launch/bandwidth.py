@@ -21,7 +21,9 @@ _MIN_RETESTS_SECONDS, MAX_RETESTS_SECONDS = 10.0, 30.0
 _SETTLE_SECONDS = 6.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
 _CLEAN_WINDOW, _LOSSY_WINDOW = 30, 8
-_MOST_LOGINS = 32  # more cost as much processor time as they save on the link
+# With fewer cores, further ssh connections cost as much processor time as they save on the link.
+_FEW_CORES, _LOGINS_ON_FEW_CORES = 4, 32
+_COMPRESSED_BELOW = 300e6  # bits per second; Zstandard needs about 4 ns to save a seventh of a byte
 
 
 def count_needed_connections(link: ConnectionTestResult) -> int:
@@ -30,6 +32,11 @@ def count_needed_connections(link: ConnectionTestResult) -> int:
     windows = packets / (_LOSSY_WINDOW if link.loss else _CLEAN_WINDOW)
     is_limited = link.round_trip_seconds > DISTANT_SECONDS and windows > (1 if link.loss else 2)
     return 1 << math.ceil(math.log2(windows)) if is_limited else 1
+
+
+def is_worth_compressing(link: ConnectionTestResult) -> bool:
+    """Return whether a link was measured, and is so slow that compressing a message saves time."""
+    return 0 < link.bits_per_second < _COMPRESSED_BELOW
 
 
 def choose_retest_seconds(round_trip: float) -> float:
@@ -44,11 +51,13 @@ class BandwidthTest:
     Attributes:
         others: the number of other machines, which share the time and the connections.
         connections: a fixed number for each link, or None to choose it.
+        cores: those of the first machine.
     """
 
     others: int
     connections: int | None
     tunnel: Tunnel | None
+    cores: int
 
     def run(self, machine: MachineInfo, link: ConnectionTestResult, is_start: bool) -> ConnectionTestResult:
         """Return a link with its rate and loss; at the start of the run, also with its connections."""
@@ -56,7 +65,7 @@ class BandwidthTest:
         deadline = time.monotonic() + choose_retest_seconds(link.round_trip_seconds) / self.others
         with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
             link = self._measure([target], link)
-            while is_start and (count := self._choose_connections(link)) > link.connections:
+            while is_start and (count := self.choose_connections(machine, link)) > link.connections:
                 # The last doubling shortens bursts, but adds little to a stream's rate.
                 is_known = not link.loss or 2 < count_needed_connections(link) <= 2 * link.connections
                 link = replace(link, connections=count)
@@ -73,8 +82,10 @@ class BandwidthTest:
                 link = self._measure(paths, link, settle=True)
         return link
 
-    def _choose_connections(self, link: ConnectionTestResult) -> int:
-        most = _MOST_LOGINS if self.tunnel else MAX_CONNECTIONS
+    def choose_connections(self, machine: MachineInfo, link: ConnectionTestResult) -> int:
+        """Return the number of connections that a measured link to a machine gets."""
+        has_few_cores = min(self.cores, machine.cores) < _FEW_CORES
+        most = _LOGINS_ON_FEW_CORES if self.tunnel and has_few_cores else MAX_CONNECTIONS
         return self.connections or min(count_needed_connections(link), most, MAX_CONNECTIONS // self.others)
 
     def _open_paths(

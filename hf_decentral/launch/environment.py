@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from hf_decentral.launch import checks, nccl
 from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
-from hf_decentral.launch.bandwidth import DISTANT_SECONDS
+from hf_decentral.launch.bandwidth import DISTANT_SECONDS, is_worth_compressing
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import SharedRunState
@@ -107,4 +107,5 @@ def describe_launch(
         loss=max((link.loss for link in links), default=0.0),
         connections=math.ceil(max((link.connections for link in links), default=1) / senders),
         other_files=files and textwrap.shorten(f"{hosts[me.rank]} has {files}", 500),  # a glob can name many
+        compresses=any(map(is_worth_compressing, links)),
     )

@@ -129,7 +129,7 @@ class FirstLauncher(MachineLauncher):
             print_message(f"Refused a machine, which may join again. {type(error).__name__}: {error}")
 
         connections = 1 if offer.joins_by_nccl(self._me) else self._options.connections  # NCCL opens its own
-        session.bandwidth_test = BandwidthTest(offer.machines - 1, connections, self._tunnel)
+        session.bandwidth_test = BandwidthTest(offer.machines - 1, connections, self._tunnel, self._me.cores)
         session.log.post(offer)
         exits = [remote.raise_if_exited for remote in self._remotes.values()]
         session.callbacks += [MachineAdmitter(session, offer, self._me, report_refusal), *exits]

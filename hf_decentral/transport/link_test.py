@@ -48,7 +48,9 @@ def measure_link_bandwidth(
         return LinkBandwidth(measured, False)
 
     def time_all_reduce(size: int) -> float:
-        values, times = torch.zeros(size // 4, dtype=torch.float32, device=device), []
+        # Zeros would be compressed to nothing. A generator of its own leaves the script's random state.
+        values, times = torch.randn(size // 4, generator=torch.Generator(), device="cpu"), []
+        values = values.to(device, torch.float32)
         for _ in range(2):
             began = time.perf_counter()
             all_reduce_mean_(values)

@@ -109,9 +109,9 @@ def find_gloo_backend(group: dist.ProcessGroup) -> Any:
 
 
 def open_striped_backend(group: dist.ProcessGroup) -> Any:
-    """Return a group's gloo backend or None, with the connections that large messages need. Collective."""
-    gloo = find_gloo_backend(group)
-    if gloo is None or gloo.size() == 1 or read_launch_info().connections == 1:
+    """Return a group's gloo backend or None. It stripes and compresses as the link needs. Collective."""
+    gloo, info = find_gloo_backend(group), read_launch_info()
+    if gloo is None or gloo.size() == 1 or (info.connections == 1 and not info.compresses):
         return gloo
     from hf_decentral.transport.striped import stripe_group
 

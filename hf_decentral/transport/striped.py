@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import resource
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -23,7 +23,7 @@ from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore, 
 
 from hf_decentral.launched import read_launch_info
 from hf_decentral.network import COMM_TIMEOUT
-from hf_decentral.transport import tunnel
+from hf_decentral.transport import compression, tunnel
 from hf_decentral.transport.background import BackgroundThread
 
 _MIN_STRIPE_BYTES = 1 << 13
@@ -45,42 +45,64 @@ _connector = ThreadPoolExecutor(1, "hf_decentral connect", _stop_preempting)
 class _StripedWork(NamedTuple):
     works: list[Work]
     timeout: timedelta
+    finish: Callable[[], None] = lambda: None
 
     def wait(self, timeout: timedelta | None = None) -> None:
         for work in self.works:
             work.wait(timeout or self.timeout)
+        self.finish()
 
 
 class StripedGloo:
     """The ``send`` and ``recv`` of a gloo backend, for contiguous tensors of equal size on both sides.
 
-    A message's size and tag alone decide its connections, so the messages of one tag stay in order.
+    A message's size and tag alone decide its connections, so the messages of one tag stay in order. If the
+    launcher has found a slow link, large messages are also compressed.
 
     Args:
         gloo: carries the small messages.
-        get_stripes: returns further backends of the same ranks, and may wait until they are connected.
+        get_stripes: returns backends of the same ranks for the large ones, and may wait until they connect.
     """
 
     def __init__(self, gloo: Any, get_stripes: Callable[[], Sequence[Any]]) -> None:
         self._gloo, self._get_stripes, self._timeout = gloo, get_stripes, gloo.options._timeout
+        self._compresses = read_launch_info().compresses
         self.rank, self.size = gloo.rank, gloo.size
 
     def send(self, tensors: list[Tensor], peer: int, tag: int) -> _StripedWork:
         """Start to send one tensor."""
-        works = [gloo.send([part], peer, tag) for gloo, part in self._split(tensors[0], tag)]
+        if not (stripes := self._choose_stripes(tensors[0].nbytes, tag)):
+            return _StripedWork([self._gloo.send(tensors, peer, tag)], self._timeout)
+        split = compression.compress_into_parts if self._compresses else torch.tensor_split
+        parts = split(_view_as_bytes(tensors[0]), len(stripes))
+        works = [gloo.send([part], peer, tag) for gloo, part in zip(stripes, parts, strict=True)]
         return _StripedWork(works, self._timeout)
 
     def recv(self, tensors: list[Tensor], peer: int, tag: int) -> _StripedWork:
-        """Start to receive one tensor."""
-        works = [gloo.recv([part], peer, tag) for gloo, part in self._split(tensors[0], tag)]
-        return _StripedWork(works, self._timeout)
+        """Start to receive one tensor, which is complete only after ``wait()``."""
+        if not (stripes := self._choose_stripes(tensors[0].nbytes, tag)):
+            return _StripedWork([self._gloo.recv(tensors, peer, tag)], self._timeout)
 
-    def _split(self, tensor: Tensor, tag: int) -> list[tuple[Any, Tensor]]:
-        if (most := tensor.nbytes // _MIN_STRIPE_BYTES) < 2:
-            return [(self._gloo, tensor)]
+        def post(parts: Iterable[Tensor]) -> list[Work]:
+            return [gloo.recv([part], peer, tag) for gloo, part in zip(stripes, parts, strict=True)]
+
+        message = _view_as_bytes(tensors[0])
+        if not self._compresses:
+            return _StripedWork(post(torch.tensor_split(message, len(stripes))), self._timeout)
+        buffer = compression.allocate_parts(len(message), len(stripes))
+        decompress = partial(compression.decompress_from_parts, buffer, message)
+        return _StripedWork(post(buffer), self._timeout, decompress)
+
+    def _choose_stripes(self, nbytes: int, tag: int) -> list[Any]:
+        """Return the backend for each part of a message; none for a small one."""
+        if (most := nbytes // _MIN_STRIPE_BYTES) < 2:
+            return []
         stripes = self._get_stripes()
-        parts = tensor.detach().view(-1).view(torch.uint8).tensor_split(min(most, len(stripes)))
-        return [(stripes[(tag + k) % len(stripes)], part) for k, part in enumerate(parts)]
+        return [stripes[(tag + k) % len(stripes)] for k in range(min(most, len(stripes)))]
+
+
+def _view_as_bytes(tensor: Tensor) -> Tensor:
+    return tensor.detach().view(-1).view(torch.uint8)
 
 
 def connect_stripes(gloo: Any, get_store: Callable[[int], Any], name: str, timeout: timedelta) -> list[Any]:
@@ -120,6 +142,8 @@ def start_forwarding_devices() -> Future[list[Any]]:
 
 def stripe_group(group: dist.ProcessGroup, gloo: Any) -> StripedGloo:
     """Add stripes to a group's gloo backend. They connect while the first step computes. Collective."""
+    if read_launch_info().connections == 1:
+        return StripedGloo(gloo, lambda: [gloo])
     members = tuple(dist.get_process_group_ranks(group))
     _groups[members] += 1
     name = f"hf_decentral/stripes/{members}/{_groups[members]}"

@@ -2,11 +2,17 @@
 
 import json
 import re
+from types import SimpleNamespace
 
 import pytest
 
 from hf_decentral.bench import sshd
-from hf_decentral.launch.bandwidth import choose_retest_seconds, count_needed_connections
+from hf_decentral.launch.bandwidth import (
+    BandwidthTest,
+    choose_retest_seconds,
+    count_needed_connections,
+    is_worth_compressing,
+)
 from hf_decentral.launch.messages import ConnectionTestResult
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
@@ -25,14 +31,19 @@ rank, info, before = dist.get_rank(), read_launch_info(), count_received()
 mailbox = Mailbox(open_striped_backend(dist.new_group()))
 large = 4099 * info.connections + 1
 for sizes in ([large, 3, large, 0], [5001, large, large, large]):  # then with early receives
-    sent = [torch.arange(2.0 * size).view(2, size) + k + rank / 2 for k, size in enumerate(sizes)]
+    draw = torch.Generator().manual_seed(0)  # bits that cannot be compressed
+    sent = [torch.randint(-2**31, 2**31 - 1, (2, n), generator=draw, dtype=torch.int32) + rank for n in sizes]
     received = list(map(torch.empty_like, sent))
     for wait in list(map(mailbox.start_all_to_all, received, sent)):
         wait()
-    assert all(got[1 - rank].equal(own[rank] + 0.5 - rank) for got, own in zip(received, sent))
+    assert all(got[1 - rank].equal(own[rank] + 1 - 2 * rank) for got, own in zip(received, sent))
     mailbox.expect_again()
 used = sum(n - before.get(ends, 0) > 80_000 for ends, n in count_received().items())
-open("seen.json", "w").write(json.dumps(vars(info) | {"used": used}))
+before, sparse = count_received(), (torch.arange(2_000_000) % 1000 == 0).float().view(2, -1)
+mailbox.start_all_to_all(received := torch.empty_like(sparse), sparse)()
+assert received.equal(sparse)
+sparse_bytes = sum(n - before.get(ends, 0) for ends, n in count_received().items())
+open("seen.json", "w").write(json.dumps(vars(info) | {"used": used, "sparse_bytes": sparse_bytes}))
 dist.barrier()
 open_striped_backend(dist.new_group())  # still connects when the script ends
 """
@@ -57,6 +68,20 @@ def test_only_long_links_get_more_connections(rate, round_trip, loss, expected):
     assert count_needed_connections(ConnectionTestResult("", "", round_trip, rate, loss=loss)) == expected
 
 
+@pytest.mark.parametrize(
+    ("tunnel", "cores", "expected"),
+    [(True, (8, 4), 64), (True, (2, 8), 32), (True, (8, 2), 32), (None, (2, 2), 64)],
+)
+def test_a_machine_with_few_cores_gets_fewer_logins(tunnel, cores, expected):
+    link, other = ConnectionTestResult("", "", 0.05, 9.5e7, loss=0.001), SimpleNamespace(cores=cores[1])
+    assert BandwidthTest(1, None, tunnel, cores[0]).choose_connections(other, link) == expected
+
+
+def test_only_a_link_that_is_known_to_be_slow_is_compressed():
+    links = [ConnectionTestResult(bits_per_second=rate) for rate in (0, 1e8, 1e9)]
+    assert list(map(is_worth_compressing, links)) == [False, True, False]
+
+
 def test_a_longer_link_is_tested_for_longer_up_to_a_limit():
     assert list(map(choose_retest_seconds, (0.001, 0.05, 0.1, 0.2, 2.0))) == [10, 10, 20, 30, 30]
 
@@ -71,6 +96,7 @@ def test_loss_is_measured_and_every_connection_carries_its_share(tmp_path, route
         seen, output = exchange(machines, f"{route} --connections 12")  # more than MaxStartups
     assert seen["used"] == seen["connections"] == 12 and "gets 12 connections" in output, output
     assert 0.003 < seen["loss"] < 0.2 and seen["round_trip"] >= 0.012 and seen["link"]
+    assert seen["compresses"] and seen["sparse_bytes"] < 400_000  # of 4 MB
 
 
 @on_machines
@@ -95,5 +121,7 @@ def test_further_logins_never_prompt(tmp_path):
             f"--tunnel --connections 4 --ssh-command '{sshd.make_client_command(tmp_path)} -oBatchMode=no'"
         )
         seen, _ = exchange(machines, flags, SSH_ASKPASS=str(askpass), SSH_ASKPASS_REQUIRE="force")
-    assert seen["used"] == 1 and server.output.count("[preauth]") == 1, server.output
+    assert seen["sparse_bytes"] < 400_000 and seen["used"] == 1 and server.output.count("[preauth]") == 1, (
+        server.output
+    )
     assert (tmp_path / "prompts").read_text().count("asked") == 3  # the launcher, heartbeats and data
