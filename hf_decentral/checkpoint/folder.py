@@ -12,6 +12,9 @@ The lowest rank on each disk is its *writer*. Only small messages are gathered; 
 The manifest ``decentral.json`` is written last, and marks a folder as complete. If any rank reports an error,
 all raise, and the writers restore the previous checkpoint of that name. So a full disk or a killed process
 loses only the new one.
+
+A checkpoint in the stock Trainer's format has neither token nor manifest, since scripts edit, copy and rename
+such folders. Its ``trainer_state.json`` marks it as complete.
 """
 
 from __future__ import annotations
@@ -39,8 +42,16 @@ RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved aft
 SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files that make up one replica
 RECEIVED = "received"  # in the manifest: the files that came from another machine
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
+_TRAINER_STATE = "trainer_state.json"
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
+# The weights and state of a stock checkpoint, which has no manifest to tell them from the user's files.
+_STOCK_FILE = re.compile(
+    r"(adapter_|pytorch_)?model(-[0-9]+-of-[0-9]+|_fsdp)?\.(safetensors|bin)(\.index\.json)?"
+    r"|(optimizer|scheduler|scaler|rng_state(_[0-9]+)?)\.(pt|pth|bin)"
+    r"|(optimizer|pytorch_model_fsdp)_[0-9]+/.*"
+    rf"|decentral_[a-z]+\.txt|{JIT_MARKER}"
+)
 _TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -103,23 +114,28 @@ class CheckpointWriter:
     Args:
         in_place: write directly to ``target`` and move the previous checkpoint aside, for code that knows
             only that path. Otherwise the files go to a hidden folder, which the commit renames.
+        is_stock: leave the folder to the stock Trainer, and add no manifest. It needs ``in_place``.
 
     Attributes:
         path: the folder to write to.
         is_writer: whether this rank creates and commits the folder on its disk.
         disks: the number of separate disks, known after :meth:`begin_save`.
+        is_complete: whether this rank has completed the folder on its disk.
     """
 
-    def __init__(self, target: Path, worker: int, gather: Gather, in_place: bool = False) -> None:
-        self.target = target
+    def __init__(
+        self, target: Path, worker: int, gather: Gather, in_place: bool = False, is_stock: bool = False
+    ) -> None:
+        self.target, self._is_stock = target, is_stock
         self._new = target.with_name(f".{target.name}.new")
         self._previous = target.with_name(f".{target.name}.{'former' if in_place else 'old'}")
         self.path = target if in_place else self._new
         self.is_writer, self.disks = worker == 0, 1
         self._worker, self._gather, self._in_place = worker, gather, in_place
         self._token = ""
-        # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
-        self._moved = self._placed = self._complete = False
+        self.is_complete = False
+        # For the rollback: the previous checkpoint was moved aside; the target is ours.
+        self._moved = self._placed = False
 
     def begin_save(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
@@ -133,13 +149,14 @@ class CheckpointWriter:
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover_interrupted_save()
-        if self._in_place and (self.target / MANIFEST).is_file():
+        if self._in_place and self.target.exists() and not was_save_interrupted(self.target):
             self._back_up_previous_checkpoint()
         for path in {self._new, self.path}:
             shutil.rmtree(path, ignore_errors=True)
-        self.path.mkdir(parents=True)
         self._placed = self._in_place
-        (self.path / self._token).touch()
+        if not self._is_stock:
+            self.path.mkdir(parents=True)
+            (self.path / self._token).touch()
 
     def _back_up_previous_checkpoint(self) -> None:
         self.target.rename(self._previous)
@@ -151,8 +168,8 @@ class CheckpointWriter:
         Hosts that share the disk may do this concurrently, so each step tolerates being done already.
         """
         if self._previous.exists():
-            # A renamed folder is complete once it exists; one written in place needs its manifest.
-            if not (self.target / MANIFEST if self._in_place else self.target).exists():
+            # A renamed folder is complete once it exists.
+            if not (is_checkpoint_complete(self.target) if self._in_place else self.target.exists()):
                 if self._in_place:
                     shutil.rmtree(self.target, ignore_errors=True)
                 with suppress(FileNotFoundError):
@@ -166,8 +183,9 @@ class CheckpointWriter:
         It does nothing if there is no backup of an old one.
         """
         if self._previous.exists():
-            (self.target / MANIFEST).unlink(missing_ok=True)
-            shutil.rmtree(self.target, ignore_errors=True)
+            with suppress(FileNotFoundError):  # first, since a part of it could pass for complete
+                self.target.rename(self._new)
+            shutil.rmtree(self._new, ignore_errors=True)
 
     def run_on_all_ranks(self, action: Callable[[], Any]) -> None:
         """Call ``action`` on every rank; if it fails on any, roll the save back and raise. Collective."""
@@ -180,14 +198,19 @@ class CheckpointWriter:
             run_on_all_ranks(self._gather, action, error_parts)
         except DecentralizedError as error:
             # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
-            if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
+            if self.is_writer and (isinstance(error, CheckpointError) or not self.is_complete):
                 with suppress(OSError):  # the next save to this name recovers
-                    if self._placed:
-                        self.target.rename(self._new)
-                    if self._moved:
-                        self._previous.rename(self.target)
-                    shutil.rmtree(self._new, ignore_errors=True)
+                    self._roll_back()
             raise
+
+    def _roll_back(self) -> None:
+        """Delete the new checkpoint, and restore the one that it was to replace."""
+        if self._placed and self.target.exists():
+            self.target.rename(self._new)
+        if self._moved:
+            self._previous.rename(self.target)
+        self._placed = self._moved = False
+        shutil.rmtree(self._new, ignore_errors=True)
 
     def commit(self, metadata: dict[str, Any]) -> None:
         """Finish the save: write the manifest, rename the folder, delete the one it replaces. Collective.
@@ -205,25 +228,32 @@ class CheckpointWriter:
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
         """Write the manifest, flush all files to the disk, and give the folder its final name."""
         (self.path / self._token).unlink(missing_ok=True)
-        write_manifest(self.path, {"token": self._token} | metadata)
+        if self._in_place and all(parse_file_rank(path.name) is not None for path in self.path.glob("*")):
+            self._roll_back()  # a Trainer's subclass has skipped this save, or moved it
+            return
+        if not self._is_stock:
+            write_manifest(self.path, {"token": self._token} | metadata)
         if not self._in_place:
             if self.target.exists():
                 self._back_up_previous_checkpoint()
             self.path.rename(self.target)
             self._placed = True
-        self._complete = True
+        self.is_complete = True
         _sync_to_disk(self.target.parent)
 
     def _delete_previous_checkpoint(self) -> None:
         """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
         if not self._previous.exists():
             return
-        ours = {MANIFEST, *read_manifest(self._previous).get("files", {})}
+        manifest = read_manifest(self._previous)
+        ours = {MANIFEST, *manifest.get("files", {})}
         paths: list[Path] = []
         with suppress(FileNotFoundError):  # another host may be doing the same
             paths = sorted(path for path in self._previous.rglob("*") if path.is_file())
         if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
             ours |= {path.name for path in paths if _WEIGHTS.fullmatch(path.name)}
+        if self._in_place and not manifest and {_TRAINER_STATE, JIT_MARKER} & {path.name for path in paths}:
+            ours |= set(filter(_STOCK_FILE.fullmatch, (str(p.relative_to(self._previous)) for p in paths)))
         for path in paths:
             name = path.relative_to(self._previous)
             there = self.target / name
@@ -366,13 +396,6 @@ def has_manifest(folder: Path) -> bool:
     return (folder / MANIFEST).is_file()
 
 
-def remove_stale_manifest(folder: Path) -> None:
-    """Delete the manifest and worker files of a checkpoint that the stock Trainer has overwritten."""
-    if has_manifest(folder):
-        for path in (*folder.glob("decentral_*.pt"), folder / NO_MODEL_NOTE, folder / MANIFEST):
-            path.unlink(missing_ok=True)
-
-
 def was_save_interrupted(folder: Path) -> bool:
     """Return whether a save to this folder began but never finished, leaving its marker file behind."""
     return any(folder.glob(_TOKEN_GLOB))
@@ -391,7 +414,7 @@ def is_checkpoint_complete(folder: Path) -> bool:
     if was_written_by_hf_decentral(folder):
         return has_manifest(folder)
     try:  # the stock Trainer writes its state last, and not atomically
-        json.loads((folder / "trainer_state.json").read_text(encoding="utf-8"))
+        json.loads((folder / _TRAINER_STATE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
     return not (folder / JIT_MARKER).exists()

@@ -21,11 +21,13 @@ class ScriptPosition(NamedTuple):
             Others do not count, since a script may skip a finished stage when it runs again.
         is_before_epoch_end: whether ``on_epoch_end`` has not been called since its step.
         is_scheduled: whether an undisturbed run would have saved it too.
+        is_finite: False if its weights are known not to be finite. A manifest, if there is one, says instead.
     """
 
     call: int = 0
     is_before_epoch_end: bool = False
     is_scheduled: bool = True
+    is_finite: bool = True
 
     def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:
         """Return the result of ``TrainerControl.state()`` with this record."""

@@ -18,15 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from transformers.trainer import TRAINER_STATE_NAME
+
 from hf_decentral.checkpoint import disks, replicas, snapshot, workers
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.folder import (
-    JIT_MARKER,
-    CheckpointWriter,
-    has_rescued_shards,
-    lacks_averaged_weights,
-    remove_stale_manifest,
-)
+from hf_decentral.checkpoint.folder import CheckpointWriter, has_rescued_shards, lacks_averaged_weights
 from hf_decentral.checkpoint.position import ScriptPosition, read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.log import warn_once
@@ -42,11 +38,10 @@ _train_calls = Counter[str]()  # by output_dir
 class SaveReason(Enum):
     """Why a checkpoint is saved."""
 
-    SCHEDULE = auto()  # also a callback's request, or the script's own call
+    SCHEDULE = auto()  # also a callback's request, the script's own call, or one that a resume makes up for
     SIGNAL = auto()
     LOST_MACHINE = auto()
     LOST_MAJORITY = auto()
-    POSTPONED = auto()  # a scheduled save that a resume makes up for
 
 
 class SaveGroup(NamedTuple):
@@ -55,12 +50,14 @@ class SaveGroup(NamedTuple):
     Attributes:
         rank: this process's number among them.
         write: writes this rank's files, and returns the manifest's entries. Collective.
+        is_stock: whether they write only the stock Trainer's files, without a manifest.
     """
 
     rank: int
     gather: disks.Gather
     folder: Path
     write: Callable[[CheckpointWriter], dict[str, Any]]
+    is_stock: bool = False
 
 
 class TrainerCheckpoints:
@@ -82,6 +79,7 @@ class TrainerCheckpoints:
         self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
         self._errors: list[Exception] | None = None  # a list only during a save with a manifest
         self._given_arguments: dict[str, Any] = {}  # the user's values of those that a save overrides
+        self._saved: list[Path] = []  # by this train()
         self._is_saving = self.is_before_epoch_end = False
         self.is_whole_run = True
         self.awaited: calls.ResumeRequest | None = None
@@ -100,7 +98,7 @@ class TrainerCheckpoints:
 
     @property
     def is_stock(self) -> bool:
-        """Whether this run writes the stock Trainer's checkpoints, for which no rank waits for another."""
+        """Whether this run's checkpoints hold only the stock Trainer's files."""
         return self.is_whole_run and self._trainer._is_plain_ddp
 
     @property
@@ -134,32 +132,52 @@ class TrainerCheckpoints:
         """Save the current step, and return its folder. Collective in ``group``, by default all ranks.
 
         Raises:
-            CheckpointError: on every rank, if one could not write; earlier checkpoints are kept.
+            CheckpointError: on every rank, if one could not write; earlier checkpoints are kept. A stock
+                save raises the rank's own error instead.
         """
-        if group is not None:  # it runs beside the training, and must leave the Trainer as it is
-            return _commit(group).target
-        trainer, args = self._trainer, self._trainer.args
-        # Without the optimizer's state a resume would silently restart the schedule.
-        is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
-        is_scheduled = reason in (SaveReason.SCHEDULE, SaveReason.POSTPONED)
-        control_state = self.position._replace(is_scheduled=is_scheduled).add_to(trainer.control.state())
+        # A given group saves beside the training, and must leave the Trainer as it is.
+        with nullcontext(group) if group else self._prepare_all_ranks(reason) as ranks:
+            writer = CheckpointWriter(
+                ranks.folder, ranks.rank, ranks.gather, in_place=True, is_stock=ranks.is_stock
+            )
+            writer.begin_save()
+            writer.commit(ranks.write(writer))
+            if not group and writer.is_complete:
+                self._rotate(reason)
+        return writer.target
+
+    @contextmanager
+    def _prepare_all_ranks(self, reason: SaveReason) -> Iterator[SaveGroup]:
+        """Yield the group of all ranks, and keep the Trainer from deleting checkpoints during its save."""
+        trainer, args, is_scheduled = self._trainer, self._trainer.args, reason is SaveReason.SCHEDULE
+        is_checked = self.is_stock and not self._name_foreign_writer()
+        is_finite = not is_checked or workers.has_finite_weights(trainer.plugin)
+        position = self.position._replace(is_scheduled=is_scheduled, is_finite=is_finite)
+        control_state = position.add_to(trainer.control.state())
         given = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
-        limit = args.save_total_limit if is_scheduled or not self._is_best_pending() else None
+        # Without the optimizer's state a resume would silently restart the schedule.
+        is_model_only = args.save_only_model and is_scheduled
         with (
             self.around_save(),
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
             trainer.plugin.report.time_part("checkpoints"),
             temporarily_set_attributes(self, _given_arguments=given),
-            temporarily_set_attributes(args, save_only_model=is_model_only, save_total_limit=limit),
+            temporarily_set_attributes(args, save_only_model=is_model_only, save_total_limit=None),
             nullcontext() if is_scheduled else self._keep_best_checkpoint(),
         ):
-            # A stock save would overwrite the checkpoint that this run has just resumed from.
-            if self.is_stock and (reason is not SaveReason.POSTPONED or self._name_foreign_writer()):
-                self._write_stock_and_rotate()
-            else:
-                self._commit_and_rotate()
+            gather = trainer._make_desync_detecting_gather("a checkpoint")
+            write = partial(self._write_with_all_ranks, gather)
+            yield SaveGroup(args.process_index, gather, self.folder, write, self.is_stock)
         self.saved_step = trainer.state.global_step
-        return self.folder
+
+    def _rotate(self, reason: SaveReason) -> None:
+        """Apply ``save_total_limit`` to this rank's disk, once the new checkpoint is complete on all."""
+        self._saved.append(self.folder)
+        if not (self.folder / TRAINER_STATE_NAME).is_file():
+            return  # a subclass has saved something else than a checkpoint
+        if reason is SaveReason.SCHEDULE or not self._is_best_pending():
+            limit, best = self._given_arguments["save_total_limit"], self._trainer.state.best_model_checkpoint
+            saving.rotate_checkpoints(str(self.folder.parent), limit, best, self._saved)
 
     def _is_best_pending(self) -> bool:
         """Return whether an epoch's evaluation has found a best checkpoint that only the next save marks."""
@@ -193,36 +211,18 @@ class TrainerCheckpoints:
         with temporarily_set_attributes(self, **as_called):
             self.save(self.reason)
 
-    def _write_stock_and_rotate(self) -> None:
-        args, step = self._trainer.args, self._trainer.state.global_step
-        if max(saving.list_checkpoints(self.folder.parent), default=0) <= step:
-            return self._write_trainer_files()
-        # With close file times, the stock rotation would keep the higher step and delete this checkpoint.
-        with temporarily_set_attributes(args, save_total_limit=None):
-            self._write_trainer_files()
-        with self.enable_writer_ranks():
-            if args.should_save:
-                self._rotate()
-
-    def _commit_and_rotate(self) -> None:
-        """Save with all ranks, and delete no checkpoint before this one is complete."""
-        trainer, args = self._trainer, self._trainer.args
-        gather = trainer._make_desync_detecting_gather("a checkpoint")
-        write = partial(self._write_with_all_ranks, gather, trainer.plugin.find_diverged(trainer.model))
-        with temporarily_set_attributes(args, save_total_limit=None):
-            writer = _commit(SaveGroup(args.process_index, gather, self.folder, write))
-        if writer.is_writer:
-            self._rotate()
-
-    def _rotate(self) -> None:
-        limit, best = self._trainer.args.save_total_limit, self._trainer.state.best_model_checkpoint
-        saving.rotate_checkpoints(str(self.folder.parent), limit, best, self.folder)
-
-    def _write_with_all_ranks(
-        self, gather: disks.Gather, diverged: list[Any], writer: CheckpointWriter
-    ) -> dict[str, Any]:
-        """Write the stock files and each worker's state, which includes its frozen tensors ``diverged``."""
+    def _write_with_all_ranks(self, gather: disks.Gather, writer: CheckpointWriter) -> dict[str, Any]:
+        """Write the stock files, and each worker's state if it has its own."""
+        if self.is_stock:
+            try:
+                self._write_trainer_files()
+            except Exception:  # not deferred: the others may be waiting in a sharding library's collective
+                if writer.is_writer:
+                    writer.recover_interrupted_save()
+                raise
+            return {}
         plugin, errors, entries = self._trainer.plugin, list[Exception](), {}
+        diverged = plugin.find_diverged(self._trainer.model)  # frozen tensors that belong to that state
         has_mean = not replicas.must_save_without_averaging(plugin.handler)
 
         def write() -> None:
@@ -265,9 +265,6 @@ class TrainerCheckpoints:
         trainer = self._trainer
         with temporarily_set_attributes(self, _is_saving=True), self.enable_writer_ranks():
             self._save_checkpoint(trainer.model_wrapped, self.trial)
-            if trainer.args.should_save:  # an earlier save at this step may have left these
-                remove_stale_manifest(self.folder)
-                (self.folder / JIT_MARKER).unlink(missing_ok=True)
 
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
         """Write the model on every rank with ``args.should_save``, not only on the first host."""
@@ -293,13 +290,11 @@ class TrainerCheckpoints:
 
     def write_random_state(self, original: Method, folder: str) -> None:
         """Write the random state, and the number of processes if this disk's files do not show it."""
-        args, path = self._trainer.args, Path(folder, saving.WORLD_SIZE_FILE)
+        args = self._trainer.args
         with self.defer_errors():
             original(folder)
             if args.should_save and self._has_several_disks and self.is_stock:
-                path.write_text(f"{args.world_size}\n", encoding="utf-8")
-            elif args.should_save:
-                path.unlink(missing_ok=True)
+                Path(folder, saving.WORLD_SIZE_FILE).write_text(f"{args.world_size}\n", encoding="utf-8")
 
     @contextmanager
     def defer_errors(self) -> Iterator[None]:
@@ -359,7 +354,7 @@ class TrainerCheckpoints:
         plugin, output = self._trainer.plugin, Path(self._trainer.args.output_dir)
         _train_calls[str(output)] += 1
         self.call, self._turn = _train_calls.total(), _train_calls[str(output)]
-        self.saved_step, self.postponed = -1, frozenset()
+        self.saved_step, self.postponed, self._saved = -1, frozenset(), []
         if plugin.processes > 1:
             self._find_writer_ranks()
         asked = calls.read_resume_request(
@@ -450,10 +445,3 @@ class TrainerCheckpoints:
                     )
                 original(checkpoint)
                 saving.load_residuals(plugin, folder)
-
-
-def _commit(group: SaveGroup) -> CheckpointWriter:
-    writer = CheckpointWriter(group.folder, group.rank, group.gather, in_place=True)
-    writer.begin_save()
-    writer.commit(group.write(writer))
-    return writer

@@ -170,10 +170,8 @@ class LastStepRescuer:
     def _follow_save(self) -> Iterator[None]:
         self._mark()
         yield
-        checkpoints = self._checkpoints
         with self._lock:
-            # Under plain DDP no rank waits for the one that writes.
-            if not self._status.is_rescued and (checkpoints.is_writer or not checkpoints.is_stock):
+            if not self._status.is_rescued:
                 # A scheduled sharded checkpoint may need the lost machine's files.
                 self._has_unsaved_step &= self._is_sharded or self._trainer.args.save_only_model
                 self._report_checkpoint()

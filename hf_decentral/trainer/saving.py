@@ -216,12 +216,17 @@ def list_checkpoints(output: Path) -> dict[int, Path]:
     return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
 
 
-def rotate_checkpoints(output: str, limit: int | None, best: str | None, latest: Path | None = None) -> None:
-    """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights."""
+def rotate_checkpoints(output: str, limit: int | None, best: str | None, own: Sequence[Path] = ()) -> None:
+    """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights.
+
+    Args:
+        own: this training's checkpoints, oldest first. They count as the newest, since coarse file times
+            would put an earlier training's higher steps last.
+    """
     if limit is not None and limit > 0:
+        places = {path: place for place, path in enumerate(own)}
         folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
-        # With coarse file times, an earlier training's higher step would be last.
-        folders.sort(key=lambda path: path == latest)
+        folders.sort(key=lambda path: places.get(path, -1))
         CheckpointDir(output, TRAINER_PREFIX).rotate_checkpoints(
             limit, None if best is None else Path(best), folders
         )

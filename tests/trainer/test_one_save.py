@@ -1,0 +1,161 @@
+"""Plain All-Reduce writes the stock Trainer's files, but keeps checkpoints as every other run does."""
+
+import json
+import os
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import TrainerCallback
+
+from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.errors import CheckpointError
+from tests.processes import run_cases
+from tests.trainer.runs import shallow_trainer
+
+EACH_STEP = {"topology": "allreduce", "save_strategy": "steps", "save_steps": 1, "max_steps": 2}
+
+
+def list_steps(folder):
+    return sorted(int(path.name.partition("-")[2]) for path in Path(folder).glob("checkpoint-*"))
+
+
+def read_files(folder):
+    return {path.name: path.read_bytes() for path in folder.iterdir()}
+
+
+def fail(*_):
+    raise OSError("no space left")
+
+
+def delete_only_after_all_have_written(rank, folder, averaging):
+    trainer = shallow_trainer(folder, averaging=averaging, save_total_limit=1, **EACH_STEP)
+    write, seen = trainer._save_rng_state, []
+
+    def write_last(path):
+        while rank and not Path(path, "trainer_state.json").exists():
+            time.sleep(0.01)
+        time.sleep(0.2 * rank)  # in which the first worker could rotate
+        seen.append(list_steps(folder))
+        write(path)
+
+    trainer._save_rng_state = write_last
+    trainer.train()
+    assert seen[-1] == [1, 2] and list_steps(folder) == [2]
+
+
+def keep_the_last_finite(rank, folder, averaging):
+    class Diverge(TrainerCallback):
+        def on_step_end(self, args, state, control, model, **kwargs):
+            if state.global_step == 2:
+                next(model.parameters()).data.fill_(torch.nan)
+
+    how = EACH_STEP | {"max_steps": 3, "save_total_limit": 1, "callbacks": [Diverge()]}
+    shallow_trainer(folder, averaging=averaging, **how).train()
+    assert list_steps(folder) == [1, 3]
+
+
+def keep_files_from_before_the_save(rank, folder, averaging):
+    class Note(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            (own := Path(folder, f"checkpoint-{state.global_step}")).mkdir(parents=True, exist_ok=True)
+            (own / f"samples-{rank}.txt").write_text("mine")
+
+    shallow_trainer(folder, averaging=averaging, callbacks=[Note()], **EACH_STEP).train()
+    assert Path(folder, "checkpoint-2", f"samples-{rank}.txt").read_text() == "mine"
+
+
+def prefer_this_trainings_checkpoints(rank, folder, averaging):
+    shallow_trainer(folder, averaging=averaging, **EACH_STEP | {"max_steps": 4, "save_steps": 4}).train()
+
+    class TouchAll(TrainerCallback):
+        def on_save(self, *args, **kwargs):
+            for path in Path(folder).glob("checkpoint-*"):
+                os.utime(path, (2e9, 2e9))
+
+    how = EACH_STEP | {"save_total_limit": 2, "callbacks": [TouchAll()]}
+    shallow_trainer(folder, averaging=averaging, **how).train()
+    assert list_steps(folder) == [1, 2]
+
+
+def keep_a_stock_checkpoint_if_its_replacement_fails(rank, folder, averaging):
+    shallow_trainer(folder, averaging="plain", **EACH_STEP).train()
+    before = read_files(first := Path(folder, "checkpoint-1"))
+    again = shallow_trainer(folder, averaging=averaging, learning_rate=0.1, **EACH_STEP)
+    again._save_optimizer_and_scheduler = fail
+    with pytest.raises(OSError if averaging == "plain" else CheckpointError, match="no space left"):
+        again.train()
+    assert rank or read_files(first) == before
+
+
+def leave_no_state_of_a_replaced_stock_checkpoint(rank, folder, averaging):
+    shallow_trainer(folder, averaging="plain", **EACH_STEP).train()
+    Path(folder, "checkpoint-1/model_ema.safetensors").write_text("mine")
+    shallow_trainer(folder, averaging=averaging, save_only_model=True, **EACH_STEP).train()
+    left = set(os.listdir(Path(folder, "checkpoint-1")))
+    assert "model_ema.safetensors" in left and not {"optimizer.pt", "scheduler.pt"} & left
+
+
+def lose_nothing_if_a_subclass_skips_a_save(rank, folder, averaging):
+    how = EACH_STEP | {"averaging": averaging, "save_total_limit": 1}
+    shallow_trainer(folder, **how | {"max_steps": 1}).train()
+    before, trainer = read_files(Path(folder, "checkpoint-1")), shallow_trainer(folder, **how)
+
+    class Skipping(type(trainer)):
+        def _save_checkpoint(self, *args):
+            pass
+
+    Skipping(trainer.model, trainer.args, train_dataset=trainer.train_dataset).train()
+    assert list_steps(folder) == [1] and read_files(Path(folder, "checkpoint-1")) == before
+
+
+LAWS = [
+    lose_nothing_if_a_subclass_skips_a_save,
+    delete_only_after_all_have_written,
+    keep_the_last_finite,
+    keep_files_from_before_the_save,
+    prefer_this_trainings_checkpoints,
+    keep_a_stock_checkpoint_if_its_replacement_fails,
+    leave_no_state_of_a_replaced_stock_checkpoint,
+]
+CASES = {f"{law.__name__}-{averaging}": (law, averaging) for law in LAWS for averaging in ("plain", "bf16")}
+
+
+def check(rank, folder, law, averaging):
+    try:
+        law(rank, folder, averaging)
+    except (AssertionError, FileNotFoundError) as error:  # the other worker goes on to the next case
+        return repr(error)
+
+
+@pytest.fixture(scope="module")
+def failures(tmp_path_factory):
+    cases = {name: (str(tmp_path_factory.mktemp("save")), *case) for name, case in CASES.items()}
+    return run_cases(2, check, cases)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", CASES)
+def test_with_and_without_a_manifest(failures, name):
+    assert failures[name] == [None, None]
+
+
+def test_a_script_may_still_edit_a_stock_checkpoint(tmp_path):
+    shallow_trainer(tmp_path, **EACH_STEP).train()
+    state = tmp_path / "checkpoint-1/trainer_state.json"
+    state.write_text(json.dumps(json.loads(state.read_text()) | {"log_history": []}))
+    (tmp_path / "checkpoint-1/optimizer.pt").unlink()
+    assert shallow_trainer(tmp_path, **EACH_STEP).train(str(state.parent)).global_step == 2
+
+
+def test_a_subclass_may_rename_a_stock_checkpoint(tmp_path):
+    trainer = shallow_trainer(tmp_path, **EACH_STEP | {"max_steps": 1})
+
+    class Renaming(type(trainer)):
+        def _save_checkpoint(self, *args):
+            super()._save_checkpoint(*args)
+            (tmp_path / "checkpoint-1").rename(tmp_path / "latest")
+
+    Renaming(trainer.model, trainer.args, train_dataset=trainer.train_dataset).train()
+    assert os.listdir(tmp_path) == ["latest"] and is_checkpoint_complete(tmp_path / "latest")
