@@ -31,7 +31,7 @@ class LaunchInfo:
         loss: the fraction of packets that the test of a distant link lost; otherwise 0.
         connections: the number of TCP connections over which a worker spreads a large message.
         other_files: a phrase for the files among the arguments that differ from the first machine's, or "".
-        compresses: whether large messages are compressed without loss, because a link is slow.
+        compresses: whether gradients are compressed without loss, because a link is slow.
     """
 
     names: list[str] = field(default_factory=list)

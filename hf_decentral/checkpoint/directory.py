@@ -103,14 +103,13 @@ class CheckpointDir:
         for name, in_place in sorted(set().union(*gather(own))):
             target = self.folder / name
             exists = target.exists() or (name, in_place) in own
-            save = read_manifest(target).get("token", is_checkpoint_complete(target))  # a stock one has none
-            tokens = set().union(*gather([save] if exists else []))
+            saving = CheckpointWriter(target, rank, gather, in_place)
+            saves = set().union(*gather([saving.identify_replacement()] if exists else []))
             # One rank per disk: a second one could delete what the first has just restored.
             is_writer = rank in elect_one_writer_per_disk(self.folder, rank, gather)
-            saving = CheckpointWriter(target, rank, gather, in_place)
             for action in (
                 (saving.discard_new_checkpoint, saving.recover_interrupted_save)
-                if len(tokens) > 1
+                if len(saves) > 1
                 else (saving.recover_interrupted_save,)
             ):
                 run_on_all_ranks(
@@ -152,7 +151,11 @@ class CheckpointDir:
             return
         paths = list(self.list_all_checkpoints().values() if candidates is None else candidates)
         manifests = {path: read_manifest(path) for path in paths if is_checkpoint_complete(path)}
-        finite = [p for p, own in manifests.items() if own.get("finite", read_position(p).is_finite)]
+        finite = [
+            path
+            for path, manifest in manifests.items()
+            if (manifest.get("finite", True) if manifest else read_position(path).is_finite)
+        ]
         with_mean = [path for path in finite if REPLICAS not in manifests[path]]
         protected = {*paths[-1:], *finite[-1:], *with_mean[-1:], best}
         for path in [path for path in paths if path not in protected][: max(0, len(paths) - limit)]:

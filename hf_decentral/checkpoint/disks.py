@@ -19,21 +19,26 @@ Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns thos
 logger = logging.getLogger(__name__)
 
 
-def elect_one_writer_per_disk(folder: Path, rank: int, gather: Gather, entry_name: str = "") -> list[int]:
+def elect_one_writer_per_disk(
+    folder: Path, rank: int, gather: Gather, entry_name: str = "", token: str = ""
+) -> list[int]:
     """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective."""
-    writers = find_writer_of_each_rank(folder, rank, gather, entry_name)
+    writers = find_writer_of_each_rank(folder, rank, gather, entry_name, token)
     return [other for other, writer in enumerate(writers) if writer == other]
 
 
-def find_writer_of_each_rank(folder: Path, rank: int, gather: Gather, entry_name: str = "") -> list[int]:
+def find_writer_of_each_rank(
+    folder: Path, rank: int, gather: Gather, entry_name: str = "", token: str = ""
+) -> list[int]:
     """Create ``folder``, and return for each rank the lowest one that sees the same folder. Collective.
 
     To learn who shares a disk, each process leaves a marker file in the folder and looks for the others'.
     Paths and host names do not show it.
 
     ``entry_name`` is the file or subfolder about to be written. Each distinct name gets its own writers.
+    ``token`` is a new random string that all ranks share already, which saves a gather.
     """
-    prefix = f".disk-{gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(entry_name))}-"
+    prefix = f".disk-{token or gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(entry_name))}-"
     marker = folder / f"{prefix}{rank}"
     try:
         with suppress(OSError):  # this process then counts as a writer, and its save reports the error

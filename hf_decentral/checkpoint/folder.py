@@ -120,7 +120,6 @@ class CheckpointWriter:
         path: the folder to write to.
         is_writer: whether this rank creates and commits the folder on its disk.
         disks: the number of separate disks, known after :meth:`begin_save`.
-        is_complete: whether this rank has completed the folder on its disk.
     """
 
     def __init__(
@@ -133,14 +132,14 @@ class CheckpointWriter:
         self.is_writer, self.disks = worker == 0, 1
         self._worker, self._gather, self._in_place = worker, gather, in_place
         self._token = ""
-        self.is_complete = False
-        # For the rollback: the previous checkpoint was moved aside; the target is ours.
-        self._moved = self._placed = False
+        # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
+        self._moved = self._placed = self._complete = False
 
     def begin_save(self) -> None:
         """Start the save: pick one rank per disk, which creates the empty checkpoint folder. Collective."""
         self._token = self._gather(uuid.uuid4().hex)[0]
-        writers = elect_one_writer_per_disk(self.target.parent, self._worker, self._gather, self.target.name)
+        folder, name = self.target.parent, self.target.name
+        writers = elect_one_writer_per_disk(folder, self._worker, self._gather, name, self._token)
         self.is_writer, self.disks = self._worker in writers, len(writers)
         self.run_on_all_ranks(lambda: self._create_folder() if self.is_writer else None)
 
@@ -149,10 +148,11 @@ class CheckpointWriter:
         if self.target.exists() and not self.target.is_dir():
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover_interrupted_save()
+        shutil.rmtree(self._new, ignore_errors=True)
         if self._in_place and self.target.exists() and not was_save_interrupted(self.target):
+            self._new.mkdir()  # marks the replacement as unfinished, which a stock folder may not show
             self._back_up_previous_checkpoint()
-        for path in {self._new, self.path}:
-            shutil.rmtree(path, ignore_errors=True)
+        shutil.rmtree(self.path, ignore_errors=True)
         self._placed = self._in_place
         if not self._is_stock:
             self.path.mkdir(parents=True)
@@ -162,16 +162,25 @@ class CheckpointWriter:
         self.target.rename(self._previous)
         self._moved = True
 
+    def _is_replaced(self) -> bool:
+        if self._in_place:
+            return is_checkpoint_complete(self.target) and not self._new.exists()
+        return self.target.exists()  # a renamed folder is complete once it exists
+
+    def identify_replacement(self) -> str | bool:
+        """Return the token of the save in ``target``; without one, whether that save is complete."""
+        return self._is_replaced() and read_manifest(self.target).get("token", True)
+
     def recover_interrupted_save(self) -> None:
         """Clean up after a killed save: restore the previous checkpoint, or delete it if it was replaced.
 
         Hosts that share the disk may do this concurrently, so each step tolerates being done already.
         """
         if self._previous.exists():
-            # A renamed folder is complete once it exists.
-            if not (is_checkpoint_complete(self.target) if self._in_place else self.target.exists()):
+            if not self._is_replaced():
                 if self._in_place:
                     shutil.rmtree(self.target, ignore_errors=True)
+                    shutil.rmtree(self._new, ignore_errors=True)
                 with suppress(FileNotFoundError):
                     self._previous.rename(self.target)
             self._delete_previous_checkpoint()
@@ -183,9 +192,9 @@ class CheckpointWriter:
         It does nothing if there is no backup of an old one.
         """
         if self._previous.exists():
-            with suppress(FileNotFoundError):  # first, since a part of it could pass for complete
-                self.target.rename(self._new)
-            shutil.rmtree(self._new, ignore_errors=True)
+            if self._in_place:
+                self._new.mkdir(exist_ok=True)  # first, since a part of the new one could pass for complete
+            shutil.rmtree(self.target, ignore_errors=True)
 
     def run_on_all_ranks(self, action: Callable[[], Any]) -> None:
         """Call ``action`` on every rank; if it fails on any, roll the save back and raise. Collective."""
@@ -198,18 +207,21 @@ class CheckpointWriter:
             run_on_all_ranks(self._gather, action, error_parts)
         except DecentralizedError as error:
             # If a peer was lost after our commit, other hosts may have kept theirs: keep ours too.
-            if self.is_writer and (isinstance(error, CheckpointError) or not self.is_complete):
+            if self.is_writer and (isinstance(error, CheckpointError) or not self._complete):
                 with suppress(OSError):  # the next save to this name recovers
-                    self._roll_back()
+                    self.roll_back()
             raise
 
-    def _roll_back(self) -> None:
-        """Delete the new checkpoint, and restore the one that it was to replace."""
+    def has_shared_files(self) -> bool:
+        """Return whether the new folder holds more than the token and single ranks' files."""
+        return any(p.name != self._token and parse_file_rank(p.name) is None for p in self.path.glob("*"))
+
+    def roll_back(self) -> None:
+        """Delete the new checkpoint, and restore the one that it was to replace. Only for a writer."""
         if self._placed and self.target.exists():
             self.target.rename(self._new)
         if self._moved:
             self._previous.rename(self.target)
-        self._placed = self._moved = False
         shutil.rmtree(self._new, ignore_errors=True)
 
     def commit(self, metadata: dict[str, Any]) -> None:
@@ -227,18 +239,17 @@ class CheckpointWriter:
 
     def _write_manifest_and_rename(self, metadata: dict[str, Any]) -> None:
         """Write the manifest, flush all files to the disk, and give the folder its final name."""
-        (self.path / self._token).unlink(missing_ok=True)
-        if self._in_place and all(parse_file_rank(path.name) is not None for path in self.path.glob("*")):
-            self._roll_back()  # a Trainer's subclass has skipped this save, or moved it
-            return
         if not self._is_stock:
+            (self.path / self._token).unlink(missing_ok=True)
             write_manifest(self.path, {"token": self._token} | metadata)
-        if not self._in_place:
+        if self._in_place:
+            shutil.rmtree(self._new, ignore_errors=True)
+        else:
             if self.target.exists():
                 self._back_up_previous_checkpoint()
             self.path.rename(self.target)
             self._placed = True
-        self.is_complete = True
+        self._complete = True
         _sync_to_disk(self.target.parent)
 
     def _delete_previous_checkpoint(self) -> None:
@@ -249,7 +260,7 @@ class CheckpointWriter:
         ours = {MANIFEST, *manifest.get("files", {})}
         paths: list[Path] = []
         with suppress(FileNotFoundError):  # another host may be doing the same
-            paths = sorted(path for path in self._previous.rglob("*") if path.is_file())
+            paths = sorted(path for path in self._previous.rglob("*") if not _has_children(path))
         if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
             ours |= {path.name for path in paths if _WEIGHTS.fullmatch(path.name)}
         if self._in_place and not manifest and {_TRAINER_STATE, JIT_MARKER} & {path.name for path in paths}:
@@ -264,6 +275,11 @@ class CheckpointWriter:
         while self._previous.exists():
             with suppress(FileNotFoundError):
                 shutil.rmtree(self._previous)
+
+
+def _has_children(path: Path) -> bool:
+    """Return False for a file, a link or an empty folder, each of which is moved as it is."""
+    return path.is_dir() and not path.is_symlink() and any(path.iterdir())
 
 
 def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:

@@ -166,8 +166,10 @@ class HostGroup:
             if self.peers and read_launch_info().connections > 1:
                 stripes = striped.connect_stripes(first, lambda _: dial(), name, options._timeout)
         self._backends = [first, *stripes]
-        is_plain = not stripes and not read_launch_info().compresses
-        self._gloo = first if is_plain else striped.StripedGloo(first, lambda: stripes or [first])
+        # Only gradients: weights are posted all at once, and their compressed copies would add up to a model.
+        tags = (MessageTag.GRADIENTS, MessageTag.GRADIENTS + 1) if read_launch_info().compresses else ()
+        wrapped = striped.StripedGloo(first, lambda: stripes or [first], tags.__contains__)
+        self._gloo = wrapped if stripes or tags else first
         if self._closed:
             self._gloo, self._backends = None, []
 

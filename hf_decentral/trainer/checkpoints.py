@@ -18,13 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from transformers.trainer import TRAINER_STATE_NAME
-
 from hf_decentral.checkpoint import disks, replicas, snapshot, workers
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import CheckpointWriter, has_rescued_shards, lacks_averaged_weights
 from hf_decentral.checkpoint.position import ScriptPosition, read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.errors import CheckpointError
 from hf_decentral.log import warn_once
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
@@ -38,10 +37,16 @@ _train_calls = Counter[str]()  # by output_dir
 class SaveReason(Enum):
     """Why a checkpoint is saved."""
 
-    SCHEDULE = auto()  # also a callback's request, the script's own call, or one that a resume makes up for
+    SCHEDULE = auto()  # also a callback's request, or the script's own call
     SIGNAL = auto()
     LOST_MACHINE = auto()
     LOST_MAJORITY = auto()
+    POSTPONED = auto()  # a scheduled save that a resume makes up for
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether an undisturbed run would save too."""
+        return self in (SaveReason.SCHEDULE, SaveReason.POSTPONED)
 
 
 class SaveGroup(NamedTuple):
@@ -49,14 +54,15 @@ class SaveGroup(NamedTuple):
 
     Attributes:
         rank: this process's number among them.
-        write: writes this rank's files, and returns the manifest's entries. Collective.
+        write: writes this rank's files, and returns the manifest's entries, or None if no rank has saved
+            anything. Collective.
         is_stock: whether they write only the stock Trainer's files, without a manifest.
     """
 
     rank: int
     gather: disks.Gather
     folder: Path
-    write: Callable[[CheckpointWriter], dict[str, Any]]
+    write: Callable[[CheckpointWriter], dict[str, Any] | None]
     is_stock: bool = False
 
 
@@ -77,7 +83,7 @@ class TrainerCheckpoints:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._writers: list[int] | None = None  # the first rank of each disk; None leaves it to the Trainer
-        self._errors: list[Exception] | None = None  # a list only during a save with a manifest
+        self._errors: list[Exception] | None = None  # a list only while errors are deferred
         self._given_arguments: dict[str, Any] = {}  # the user's values of those that a save overrides
         self._saved: list[Path] = []  # by this train()
         self._is_saving = self.is_before_epoch_end = False
@@ -93,6 +99,7 @@ class TrainerCheckpoints:
         """Take over the instance's methods, and so also a subclass's, which may need a model file."""
         trainer = self._trainer
         self._save_checkpoint, trainer._save_checkpoint = trainer._save_checkpoint, self._save_for_trainer
+        trainer.save_model = self.defer_errors()(trainer.save_model)  # a barrier may follow it in a save
         trainer._load_from_checkpoint = partial(self._load_any_weights, trainer._load_from_checkpoint)
         trainer._load_best_model = partial(self._load_best_weights, trainer._load_best_model)
 
@@ -132,8 +139,8 @@ class TrainerCheckpoints:
         """Save the current step, and return its folder. Collective in ``group``, by default all ranks.
 
         Raises:
-            CheckpointError: on every rank, if one could not write; earlier checkpoints are kept. A stock
-                save raises the rank's own error instead.
+            CheckpointError: on every rank, if one could not write; earlier checkpoints are kept. In a stock
+                save, that rank raises its own error.
         """
         # A given group saves beside the training, and must leave the Trainer as it is.
         with nullcontext(group) if group else self._prepare_all_ranks(reason) as ranks:
@@ -141,41 +148,45 @@ class TrainerCheckpoints:
                 ranks.folder, ranks.rank, ranks.gather, in_place=True, is_stock=ranks.is_stock
             )
             writer.begin_save()
-            writer.commit(ranks.write(writer))
-            if not group and writer.is_complete:
-                self._rotate(reason)
+            if (entries := ranks.write(writer)) is not None:
+                writer.commit(entries)
+                if writer.is_writer and not group:
+                    self._rotate(reason)
+            elif writer.is_writer:
+                writer.roll_back()
         return writer.target
 
     @contextmanager
     def _prepare_all_ranks(self, reason: SaveReason) -> Iterator[SaveGroup]:
-        """Yield the group of all ranks, and keep the Trainer from deleting checkpoints during its save."""
-        trainer, args, is_scheduled = self._trainer, self._trainer.args, reason is SaveReason.SCHEDULE
+        """Yield the group of all ranks, and keep the Trainer from deleting or uploading during its save."""
+        trainer, args, uploads = self._trainer, self._trainer.args, list[str]()
         is_checked = self.is_stock and not self._name_foreign_writer()
         is_finite = not is_checked or workers.has_finite_weights(trainer.plugin)
-        position = self.position._replace(is_scheduled=is_scheduled, is_finite=is_finite)
+        position = self.position._replace(is_scheduled=reason.is_scheduled, is_finite=is_finite)
         control_state = position.add_to(trainer.control.state())
         given = {"save_only_model": args.save_only_model, "save_total_limit": args.save_total_limit}
         # Without the optimizer's state a resume would silently restart the schedule.
-        is_model_only = args.save_only_model and is_scheduled
+        is_model_only = args.save_only_model and reason is SaveReason.SCHEDULE
         with (
             self.around_save(),
             temporarily_set_attributes(trainer.control, state=lambda: control_state),
+            temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
             trainer.plugin.report.time_part("checkpoints"),
             temporarily_set_attributes(self, _given_arguments=given),
             temporarily_set_attributes(args, save_only_model=is_model_only, save_total_limit=None),
-            nullcontext() if is_scheduled else self._keep_best_checkpoint(),
+            nullcontext() if reason.is_scheduled else self._keep_best_checkpoint(),
         ):
             gather = trainer._make_desync_detecting_gather("a checkpoint")
             write = partial(self._write_with_all_ranks, gather)
             yield SaveGroup(args.process_index, gather, self.folder, write, self.is_stock)
         self.saved_step = trainer.state.global_step
+        for folder in uploads:  # earlier, the upload of output_dir would include a replaced checkpoint
+            trainer._push_from_checkpoint(folder)
 
     def _rotate(self, reason: SaveReason) -> None:
         """Apply ``save_total_limit`` to this rank's disk, once the new checkpoint is complete on all."""
         self._saved.append(self.folder)
-        if not (self.folder / TRAINER_STATE_NAME).is_file():
-            return  # a subclass has saved something else than a checkpoint
-        if reason is SaveReason.SCHEDULE or not self._is_best_pending():
+        if reason.is_scheduled or not self._is_best_pending():
             limit, best = self._given_arguments["save_total_limit"], self._trainer.state.best_model_checkpoint
             saving.rotate_checkpoints(str(self.folder.parent), limit, best, self._saved)
 
@@ -211,33 +222,45 @@ class TrainerCheckpoints:
         with temporarily_set_attributes(self, **as_called):
             self.save(self.reason)
 
-    def _write_with_all_ranks(self, gather: disks.Gather, writer: CheckpointWriter) -> dict[str, Any]:
+    def _write_with_all_ranks(self, gather: disks.Gather, writer: CheckpointWriter) -> dict[str, Any] | None:
         """Write the stock files, and each worker's state if it has its own."""
-        if self.is_stock:
-            try:
-                self._write_trainer_files()
-            except Exception:  # not deferred: the others may be waiting in a sharding library's collective
-                if writer.is_writer:
-                    writer.recover_interrupted_save()
-                raise
-            return {}
-        plugin, errors, entries = self._trainer.plugin, list[Exception](), {}
-        diverged = plugin.find_diverged(self._trainer.model)  # frozen tensors that belong to that state
+        plugin, entries = self._trainer.plugin, {}
         has_mean = not replicas.must_save_without_averaging(plugin.handler)
-
-        def write() -> None:
-            with temporarily_set_attributes(self, _errors=errors):
-                (self._write_with_mean if has_mean else self._write_without_mean)(writer, diverged)
-            if errors:
-                raise errors[0]
-
-        writer.run_on_all_ranks(write)
+        before = {writer.target, *writer.target.parent.glob(f"{TRAINER_PREFIX}*")}
+        if self._name_foreign_writer():  # no error is caught, since the others may be in its collectives
+            self._write_trainer_files()
+        elif self.is_stock:
+            self._run_with_deferred_errors(writer, self._write_trainer_files)
+        else:
+            write = self._write_with_mean if has_mean else self._write_without_mean
+            diverged = plugin.find_diverged(self._trainer.model)  # frozen tensors that belong to that state
+            self._run_with_deferred_errors(writer, partial(write, writer, diverged))
+        # A subclass may skip a save, or give it another name.
+        is_renamed = not before.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
+        if not any(gather(is_renamed or writer.has_shared_files())):
+            return None
         if not has_mean:
             rank = self._trainer.args.process_index
             entries = replicas.gather_worker_file_checksums(writer, plugin.handler, rank)
         if self.postponed or not has_mean:
             entries["postponed"] = sorted(self.postponed)
-        return workers.build_manifest(plugin, writer.path, gather) | entries
+        return {} if self.is_stock else workers.build_manifest(plugin, writer.path, gather) | entries
+
+    def _run_with_deferred_errors(self, writer: CheckpointWriter, write: Callable[[], None]) -> None:
+        errors = list[Exception]()
+
+        def run() -> None:
+            with temporarily_set_attributes(self, _errors=errors), self.defer_errors():
+                write()
+            if errors:
+                raise errors[0]
+
+        try:
+            writer.run_on_all_ranks(run)
+        except CheckpointError:
+            if self.is_stock and errors:  # a script may catch what the stock Trainer raises
+                raise errors[0] from None
+            raise
 
     def _write_with_mean(self, writer: CheckpointWriter, diverged: list[Any]) -> None:
         trainer = self._trainer

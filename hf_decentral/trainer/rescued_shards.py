@@ -43,7 +43,7 @@ def write_shards(trainer: Any, weights: State, writer: CheckpointWriter, rank: i
 
 def keep_model_files(scheduled: Path, staged: Path) -> None:
     """Carry over the model and the script's files from the same step's checkpoint, which gets replaced."""
-    for path in scheduled.iterdir():
+    for path in scheduled.glob("*"):
         is_outdated = path.name.startswith(("decentral", "optimizer", FSDP_MODEL_NAME))
         if path.is_file() and not is_outdated and not (staged / path.name).exists():
             os.link(path, staged / path.name)

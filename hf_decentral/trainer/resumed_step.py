@@ -15,12 +15,12 @@ from typing import Any
 import torch
 from transformers.trainer_callback import EarlyStoppingCallback
 
-from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.checkpoint.position import read_position, read_state_entry
 from hf_decentral.checkpoint.workers import can_resume_exactly
 from hf_decentral.log import warn_once
 from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints import SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.upstream import StockTrainer
 
 
@@ -45,9 +45,11 @@ def finish_resumed_step(
     def save(*args: Any, **kwargs: Any) -> None:
         nonlocal is_scheduled
         is_scheduled = True
-        # Saving replaces the checkpoint, and other workers would lose its state.
-        if can_resume_exactly(trainer.plugin, manifest):
-            save_checkpoint(*args, **kwargs)
+        # Saving replaces the checkpoint. Other workers would lose its state, and FSDP's own files, unlike
+        # rescued shards, are not complete on each disk.
+        if can_resume_exactly(trainer.plugin, manifest) and not (checkpoints.is_stock and SHARDS in manifest):
+            with temporarily_set_attributes(checkpoints, reason=SaveReason.POSTPONED):
+                save_checkpoint(*args, **kwargs)
         elif state.best_global_step == state.global_step:
             state.best_model_checkpoint = str(folder)
 

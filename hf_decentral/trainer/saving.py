@@ -220,16 +220,15 @@ def rotate_checkpoints(output: str, limit: int | None, best: str | None, own: Se
     """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights.
 
     Args:
-        own: this training's checkpoints, oldest first. They count as the newest, since coarse file times
-            would put an earlier training's higher steps last.
+        own: this training's checkpoints, oldest first. All other numbered ones go before them, since coarse
+            file times would put an earlier training's higher steps last.
     """
     if limit is not None and limit > 0:
-        places = {path: place for place, path in enumerate(own)}
+        directory = CheckpointDir(output, TRAINER_PREFIX)
+        earlier = set(directory.list_all_checkpoints().values()) - set(own) if own else set()
         folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
-        folders.sort(key=lambda path: places.get(path, -1))
-        CheckpointDir(output, TRAINER_PREFIX).rotate_checkpoints(
-            limit, None if best is None else Path(best), folders
-        )
+        folders.sort(key=lambda path: (path not in earlier, path in own[-1:]))
+        directory.rotate_checkpoints(limit, None if best is None else Path(best), folders)
 
 
 def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any) -> None:

@@ -56,24 +56,26 @@ class _StripedWork(NamedTuple):
 class StripedGloo:
     """The ``send`` and ``recv`` of a gloo backend, for contiguous tensors of equal size on both sides.
 
-    A message's size and tag alone decide its connections, so the messages of one tag stay in order. If the
-    launcher has found a slow link, large messages are also compressed.
+    A message's size and tag alone decide its connections, so the messages of one tag stay in order.
 
     Args:
         gloo: carries the small messages.
         get_stripes: returns backends of the same ranks for the large ones, and may wait until they connect.
+        compresses: says by its tag whether a large message is compressed, which takes a copy on each side.
     """
 
-    def __init__(self, gloo: Any, get_stripes: Callable[[], Sequence[Any]]) -> None:
+    def __init__(
+        self, gloo: Any, get_stripes: Callable[[], Sequence[Any]], compresses: Callable[[int], bool]
+    ) -> None:
         self._gloo, self._get_stripes, self._timeout = gloo, get_stripes, gloo.options._timeout
-        self._compresses = read_launch_info().compresses
+        self._compresses = compresses
         self.rank, self.size = gloo.rank, gloo.size
 
     def send(self, tensors: list[Tensor], peer: int, tag: int) -> _StripedWork:
         """Start to send one tensor."""
         if not (stripes := self._choose_stripes(tensors[0].nbytes, tag)):
             return _StripedWork([self._gloo.send(tensors, peer, tag)], self._timeout)
-        split = compression.compress_into_parts if self._compresses else torch.tensor_split
+        split = compression.compress_into_parts if self._compresses(tag) else torch.tensor_split
         parts = split(_view_as_bytes(tensors[0]), len(stripes))
         works = [gloo.send([part], peer, tag) for gloo, part in zip(stripes, parts, strict=True)]
         return _StripedWork(works, self._timeout)
@@ -87,7 +89,7 @@ class StripedGloo:
             return [gloo.recv([part], peer, tag) for gloo, part in zip(stripes, parts, strict=True)]
 
         message = _view_as_bytes(tensors[0])
-        if not self._compresses:
+        if not self._compresses(tag):
             return _StripedWork(post(torch.tensor_split(message, len(stripes))), self._timeout)
         buffer = compression.allocate_parts(len(message), len(stripes))
         decompress = partial(compression.decompress_from_parts, buffer, message)
@@ -142,15 +144,16 @@ def start_forwarding_devices() -> Future[list[Any]]:
 
 def stripe_group(group: dist.ProcessGroup, gloo: Any) -> StripedGloo:
     """Add stripes to a group's gloo backend. They connect while the first step computes. Collective."""
-    if read_launch_info().connections == 1:
-        return StripedGloo(gloo, lambda: [gloo])
+    info = read_launch_info()
+    if info.connections == 1:
+        return StripedGloo(gloo, lambda: [gloo], lambda _: info.compresses)
     members = tuple(dist.get_process_group_ranks(group))
     _groups[members] += 1
     name = f"hf_decentral/stripes/{members}/{_groups[members]}"
     if tunnel.is_tunnelled():
         start_forwarding_devices()  # ahead of the job that waits for them
     stripes = _connector.submit(connect_stripes, gloo, _get_store_client, name, _CONNECT_TIMEOUT)
-    return StripedGloo(gloo, stripes.result)
+    return StripedGloo(gloo, stripes.result, lambda _: info.compresses)
 
 
 @cache

@@ -163,7 +163,7 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     (first.path / "part").write_text("first")
     first.commit({})
     (begun().path / "part").write_text("killed here")
-    assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", "checkpoint"]
+    assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", ".checkpoint.new", "checkpoint"]
     with pytest.raises(CheckpointError, match="not allowed"):
         begun().run_on_all_ranks(_fails)
     verify_file_checksums(first.path, ("part",), is_local_main=True)

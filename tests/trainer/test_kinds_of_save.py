@@ -25,8 +25,8 @@ NO_MEAN = {"NO_MODEL_HERE.txt", "frozen_weights.pt"}
 ENTRIES = {"version", "workers", "processes", "topology", "averaging", "finite", "token", "files", "crc32"}
 # The settings and whether a signal causes the save; its further files, its manifest's entries, its gathers.
 KINDS = {
-    "plain": (PLAIN, False, STOCK, set(), 7),
-    "plain, signal": (PLAIN, True, STOCK, set(), 7),
+    "plain": (PLAIN, False, STOCK, set(), 8),
+    "plain, signal": (PLAIN, True, STOCK, set(), 8),
     "int4": (INT4, False, STOCK | RESIDUALS, ENTRIES, 11),
     "int4, signal": (INT4, True, STOCK | RESIDUALS, ENTRIES, 10),
     "gossip": (GOSSIP, False, STOCK | WORKERS, ENTRIES, 13),

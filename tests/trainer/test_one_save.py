@@ -9,8 +9,10 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.checkpoint.folder import CheckpointWriter, is_checkpoint_complete
 from hf_decentral.errors import CheckpointError
+from hf_decentral.trainer.saving import rotate_checkpoints
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer
 
@@ -61,9 +63,13 @@ def keep_files_from_before_the_save(rank, folder, averaging):
         def on_step_end(self, args, state, control, **kwargs):
             (own := Path(folder, f"checkpoint-{state.global_step}")).mkdir(parents=True, exist_ok=True)
             (own / f"samples-{rank}.txt").write_text("mine")
+            (own / f"empty-{rank}").mkdir()
+            (own / f"link-{rank}").symlink_to(Path(folder).parent)
 
     shallow_trainer(folder, averaging=averaging, callbacks=[Note()], **EACH_STEP).train()
-    assert Path(folder, "checkpoint-2", f"samples-{rank}.txt").read_text() == "mine"
+    saved = Path(folder, "checkpoint-2")
+    assert (saved / f"samples-{rank}.txt").read_text() == "mine"
+    assert (saved / f"empty-{rank}").is_dir() and (saved / f"link-{rank}").is_symlink()
 
 
 def prefer_this_trainings_checkpoints(rank, folder, averaging):
@@ -110,7 +116,26 @@ def lose_nothing_if_a_subclass_skips_a_save(rank, folder, averaging):
     assert list_steps(folder) == [1] and read_files(Path(folder, "checkpoint-1")) == before
 
 
+def raise_on_all_if_one_cannot_write_its_model(rank, folder, averaging):
+    best = {"eval_strategy": "steps", "eval_steps": 1, "metric_for_best_model": "loss"}  # adds a barrier
+    trainer = shallow_trainer(folder, averaging=averaging, **EACH_STEP, **best)
+    trainer._save = trainer._save if rank else fail
+    with pytest.raises(OSError if (averaging, rank) == ("plain", 0) else CheckpointError, match="no space"):
+        trainer.train()
+
+
+def upload_only_a_finished_checkpoint(rank, folder, averaging):
+    shallow_trainer(folder, averaging=averaging, **EACH_STEP).train()
+    trainer, seen = shallow_trainer(folder, averaging=averaging, **EACH_STEP), []
+    trainer.args.push_to_hub = True
+    trainer._push_from_checkpoint = lambda path: seen.append((Path(path).name, [*Path(folder).glob(".c*")]))
+    trainer.train()
+    assert rank or seen == [("checkpoint-1", []), ("checkpoint-2", [])]
+
+
 LAWS = [
+    raise_on_all_if_one_cannot_write_its_model,
+    upload_only_a_finished_checkpoint,
     lose_nothing_if_a_subclass_skips_a_save,
     delete_only_after_all_have_written,
     keep_the_last_finite,
@@ -149,13 +174,39 @@ def test_a_script_may_still_edit_a_stock_checkpoint(tmp_path):
     assert shallow_trainer(tmp_path, **EACH_STEP).train(str(state.parent)).global_step == 2
 
 
-def test_a_subclass_may_rename_a_stock_checkpoint(tmp_path):
-    trainer = shallow_trainer(tmp_path, **EACH_STEP | {"max_steps": 1})
+def test_a_subclass_may_rename_a_stock_checkpoint_and_keeps_the_limit(tmp_path):
+    trainer = shallow_trainer(tmp_path, save_total_limit=1, **EACH_STEP)
 
     class Renaming(type(trainer)):
         def _save_checkpoint(self, *args):
             super()._save_checkpoint(*args)
-            (tmp_path / "checkpoint-1").rename(tmp_path / "latest")
+            step = self.state.global_step
+            (tmp_path / f"checkpoint-{step}").rename(tmp_path / f"checkpoint-epoch-{step}")
+            os.utime(tmp_path / f"checkpoint-epoch-{step}", (step * 10, step * 10))
 
     Renaming(trainer.model, trainer.args, train_dataset=trainer.train_dataset).train()
-    assert os.listdir(tmp_path) == ["latest"] and is_checkpoint_complete(tmp_path / "latest")
+    assert os.listdir(tmp_path) == ["checkpoint-epoch-2"]
+    assert is_checkpoint_complete(tmp_path / "checkpoint-epoch-2")
+
+
+def test_a_scripts_own_folder_is_as_new_as_its_file_time(tmp_path):
+    for name in ("1", "2", "best", "3"):
+        (tmp_path / f"checkpoint-{name}").mkdir()
+        os.utime(tmp_path / f"checkpoint-{name}", (now := 10 * len(os.listdir(tmp_path)), now))
+    rotate_checkpoints(str(tmp_path), 3, None, [tmp_path / f"checkpoint-{step}" for step in (1, 2, 3)])
+    assert sorted(os.listdir(tmp_path)) == ["checkpoint-2", "checkpoint-3", "checkpoint-best"]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_killed_stock_save_replaces_nothing_before_its_commit(tmp_path, is_committed):
+    (target := tmp_path / "checkpoint-1").mkdir()
+    (target / "trainer_state.json").write_text('"old"')
+    writer = CheckpointWriter(target, 0, lambda value: [value], in_place=True, is_stock=True)
+    writer.begin_save()
+    target.mkdir()
+    (target / "trainer_state.json").write_text('"new"')  # another rank may not have written yet
+    if is_committed:
+        writer.commit({})
+    CheckpointDir(tmp_path, TRAINER_PREFIX).restore_backups(0, lambda value: [value])
+    assert json.loads((target / "trainer_state.json").read_text()) == ("new" if is_committed else "old")
+    assert os.listdir(tmp_path) == ["checkpoint-1"]
