@@ -45,13 +45,6 @@ NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 _TRAINER_STATE = "trainer_state.json"
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
-# The weights and state of a stock checkpoint, which has no manifest to tell them from the user's files.
-_STOCK_FILE = re.compile(
-    r"(adapter_|pytorch_)?model(-[0-9]+-of-[0-9]+|_fsdp)?\.(safetensors|bin)(\.index\.json)?"
-    r"|(optimizer|scheduler|scaler|rng_state(_[0-9]+)?)\.(pt|pth|bin)"
-    r"|(optimizer|pytorch_model_fsdp)_[0-9]+/.*"
-    rf"|decentral_[a-z]+\.txt|{JIT_MARKER}"
-)
 _TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
@@ -132,6 +125,7 @@ class CheckpointWriter:
         self.is_writer, self.disks = worker == 0, 1
         self._worker, self._gather, self._in_place = worker, gather, in_place
         self._token = ""
+        self._is_kept = False  # whether the save goes into a folder that a script has made
         # For the rollback: the previous checkpoint was moved aside; the target is ours; it is complete.
         self._moved = self._placed = self._complete = False
 
@@ -149,13 +143,19 @@ class CheckpointWriter:
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover_interrupted_save()
         shutil.rmtree(self._new, ignore_errors=True)
+        has_state = any((self.target / name).exists() for name in (_TRAINER_STATE, JIT_MARKER))
+        is_checkpoint = has_state or was_written_by_hf_decentral(self.target)
+        self._is_kept = self._is_stock and self.target.exists() and not is_checkpoint
+        if self._is_kept:
+            return  # a callback may have prepared the folder, and the script may still use it
         if self._in_place and self.target.exists() and not was_save_interrupted(self.target):
             self._new.mkdir()  # marks the replacement as unfinished, which a stock folder may not show
             self._back_up_previous_checkpoint()
         shutil.rmtree(self.path, ignore_errors=True)
         self._placed = self._in_place
-        if not self._is_stock:
+        if self._moved or not self._is_stock:
             self.path.mkdir(parents=True)
+        if not self._is_stock:
             (self.path / self._token).touch()
 
     def _back_up_previous_checkpoint(self) -> None:
@@ -220,6 +220,8 @@ class CheckpointWriter:
         """Delete the new checkpoint, and restore the one that it was to replace. Only for a writer."""
         if self._placed and self.target.exists():
             self.target.rename(self._new)
+        if self._is_kept:  # it must not count as complete
+            (self.target / _TRAINER_STATE).unlink(missing_ok=True)
         if self._moved:
             self._previous.rename(self.target)
         shutil.rmtree(self._new, ignore_errors=True)
@@ -254,32 +256,24 @@ class CheckpointWriter:
 
     def _delete_previous_checkpoint(self) -> None:
         """Delete the checkpoint that was overwritten, after moving the user's own files to the new one."""
+        if self._previous.is_symlink():  # its files are kept elsewhere
+            self._previous.unlink(missing_ok=True)
         if not self._previous.exists():
             return
-        manifest = read_manifest(self._previous)
-        ours = {MANIFEST, *manifest.get("files", {})}
-        paths: list[Path] = []
-        with suppress(FileNotFoundError):  # another host may be doing the same
-            paths = sorted(path for path in self._previous.rglob("*") if not _has_children(path))
+        from hf_decentral.checkpoint import user_files  # few runs replace a checkpoint
+
+        manifest, names = read_manifest(self._previous), set(user_files.list_entries(self._previous))
+        ours = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
         if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
-            ours |= {path.name for path in paths if _WEIGHTS.fullmatch(path.name)}
-        if self._in_place and not manifest and {_TRAINER_STATE, JIT_MARKER} & {path.name for path in paths}:
-            ours |= set(filter(_STOCK_FILE.fullmatch, (str(p.relative_to(self._previous)) for p in paths)))
-        for path in paths:
-            name = path.relative_to(self._previous)
-            there = self.target / name
-            if name.as_posix() not in ours and not there.exists():
-                there.parent.mkdir(parents=True, exist_ok=True)
-                with suppress(FileNotFoundError):
-                    path.rename(there)
+            ours |= set(filter(_WEIGHTS.fullmatch, names))
+        # A folder that a script has made has no stock state, and a subclass's partial save outdates none.
+        was_stock = not manifest and {_TRAINER_STATE, JIT_MARKER} & names
+        if was_stock and (self.target / _TRAINER_STATE).exists():
+            ours |= user_files.select_stock_files(names, self.target)
+        user_files.move_entries(names - ours, self._previous, self.target)
         while self._previous.exists():
             with suppress(FileNotFoundError):
                 shutil.rmtree(self._previous)
-
-
-def _has_children(path: Path) -> bool:
-    """Return False for a file, a link or an empty folder, each of which is moved as it is."""
-    return path.is_dir() and not path.is_symlink() and any(path.iterdir())
 
 
 def write_manifest(folder: Path, metadata: dict[str, Any]) -> None:
@@ -414,7 +408,9 @@ def has_manifest(folder: Path) -> bool:
 
 def was_save_interrupted(folder: Path) -> bool:
     """Return whether a save to this folder began but never finished, leaving its marker file behind."""
-    return any(folder.glob(_TOKEN_GLOB))
+    with suppress(FileNotFoundError):  # the save has just ended
+        return any(not path.stat().st_size for path in folder.glob(_TOKEN_GLOB))  # a user's file has content
+    return False
 
 
 def was_written_by_hf_decentral(folder: Path) -> bool:

@@ -12,7 +12,7 @@ import logging
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -86,7 +86,7 @@ class TrainerCheckpoints:
         self._errors: list[Exception] | None = None  # a list only while errors are deferred
         self._given_arguments: dict[str, Any] = {}  # the user's values of those that a save overrides
         self._saved: list[Path] = []  # by this train()
-        self._is_saving = self.is_before_epoch_end = False
+        self._is_saving = self._has_reached_model = self.is_before_epoch_end = False
         self.is_whole_run = True
         self.awaited: calls.ResumeRequest | None = None
         self.call, self._turn, self.saved_step = 0, 0, -1
@@ -99,9 +99,16 @@ class TrainerCheckpoints:
         """Take over the instance's methods, and so also a subclass's, which may need a model file."""
         trainer = self._trainer
         self._save_checkpoint, trainer._save_checkpoint = trainer._save_checkpoint, self._save_for_trainer
-        trainer.save_model = self.defer_errors()(trainer.save_model)  # a barrier may follow it in a save
+        trainer.save_model = self._follow_model_save()(trainer.save_model)
         trainer._load_from_checkpoint = partial(self._load_any_weights, trainer._load_from_checkpoint)
         trainer._load_best_model = partial(self._load_best_weights, trainer._load_best_model)
+
+    @contextmanager
+    def _follow_model_save(self) -> Iterator[None]:
+        """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
+        self._has_reached_model = True
+        with self.defer_errors():
+            yield
 
     @property
     def is_stock(self) -> bool:
@@ -247,16 +254,21 @@ class TrainerCheckpoints:
         return {} if self.is_stock else workers.build_manifest(plugin, writer.path, gather) | entries
 
     def _run_with_deferred_errors(self, writer: CheckpointWriter, write: Callable[[], None]) -> None:
-        errors = list[Exception]()
+        errors, self._has_reached_model = list[Exception](), False
+        with temporarily_set_attributes(self, _errors=errors), self.defer_errors():
+            write()
 
-        def run() -> None:
-            with temporarily_set_attributes(self, _errors=errors), self.defer_errors():
-                write()
+        def raise_first() -> None:
             if errors:
                 raise errors[0]
 
+        if errors and not self._has_reached_model:  # the others may be waiting in the Trainer's collectives
+            with suppress(OSError):
+                if writer.is_writer:
+                    writer.roll_back()
+            raise_first()
         try:
-            writer.run_on_all_ranks(run)
+            writer.run_on_all_ranks(raise_first)
         except CheckpointError:
             if self.is_stock and errors:  # a script may catch what the stock Trainer raises
                 raise errors[0] from None
@@ -275,7 +287,8 @@ class TrainerCheckpoints:
 
     def _write_without_mean(self, writer: CheckpointWriter, diverged: list[Any]) -> None:
         trainer = self._trainer
-        skipped = dict.fromkeys(("save_model", "_save", "_push_from_checkpoint"), lambda *_, **__: None)
+        skip = self._follow_model_save()(lambda *_, **__: None)
+        skipped = dict.fromkeys(("save_model", "_save", "_push_from_checkpoint"), skip)
         with temporarily_set_attributes(trainer, **skipped), self.defer_errors():
             self._write_trainer_files()
         saving.write_unaveraged_replica(trainer.plugin, writer, trainer.model, trainer.lr_scheduler, diverged)
@@ -285,9 +298,8 @@ class TrainerCheckpoints:
 
     def _write_trainer_files(self) -> None:
         """Run the Trainer's own ``_save_checkpoint``, with one writing rank on each disk."""
-        trainer = self._trainer
         with temporarily_set_attributes(self, _is_saving=True), self.enable_writer_ranks():
-            self._save_checkpoint(trainer.model_wrapped, self.trial)
+            self._save_checkpoint(self._trainer.model_wrapped, self.trial)
 
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
         """Write the model on every rank with ``args.should_save``, not only on the first host."""

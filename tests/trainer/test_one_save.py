@@ -13,7 +13,7 @@ from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import CheckpointWriter, is_checkpoint_complete
 from hf_decentral.errors import CheckpointError
 from hf_decentral.trainer.saving import rotate_checkpoints
-from tests.processes import run_cases
+from tests.processes import outcomes, run_cases
 from tests.trainer.runs import shallow_trainer
 
 EACH_STEP = {"topology": "allreduce", "save_strategy": "steps", "save_steps": 1, "max_steps": 2}
@@ -133,7 +133,18 @@ def upload_only_a_finished_checkpoint(rank, folder, averaging):
     assert rank or seen == [("checkpoint-1", []), ("checkpoint-2", [])]
 
 
+def leave_a_linked_checkpoints_files_where_they_are(rank, folder, averaging):
+    shallow_trainer(archive := Path(folder, "archive"), averaging=averaging, **EACH_STEP).train()
+    if rank == 0:
+        (archive / "checkpoint-1/notes.txt").write_text("mine")
+        Path(folder, "checkpoint-1").symlink_to(archive / "checkpoint-1")
+    before = read_files(archive / "checkpoint-1")
+    shallow_trainer(folder, averaging=averaging, learning_rate=0.1, **EACH_STEP).train()
+    assert rank or (read_files(archive / "checkpoint-1") == before and not any(Path(folder).glob(".c*")))
+
+
 LAWS = [
+    leave_a_linked_checkpoints_files_where_they_are,
     raise_on_all_if_one_cannot_write_its_model,
     upload_only_a_finished_checkpoint,
     lose_nothing_if_a_subclass_skips_a_save,
@@ -203,10 +214,60 @@ def test_a_killed_stock_save_replaces_nothing_before_its_commit(tmp_path, is_com
     (target / "trainer_state.json").write_text('"old"')
     writer = CheckpointWriter(target, 0, lambda value: [value], in_place=True, is_stock=True)
     writer.begin_save()
-    target.mkdir()
     (target / "trainer_state.json").write_text('"new"')  # another rank may not have written yet
     if is_committed:
         writer.commit({})
     CheckpointDir(tmp_path, TRAINER_PREFIX).restore_backups(0, lambda value: [value])
     assert json.loads((target / "trainer_state.json").read_text()) == ("new" if is_committed else "old")
     assert os.listdir(tmp_path) == ["checkpoint-1"]
+
+
+def with_own_save(trainer, save):
+    kind = type("Saving", (type(trainer),), {"_save_checkpoint": save})
+    return kind(trainer.model, trainer.args, train_dataset=trainer.train_dataset)
+
+
+def fail_on_one_rank_before_the_stock_save(rank, folder, averaging):
+    trainer = shallow_trainer(folder, averaging=averaging, **EACH_STEP)
+    (trainer if rank else with_own_save(trainer, fail)).train()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("averaging", ["plain", "bf16"])
+def test_an_error_before_the_stock_save_ends_the_run(tmp_path, averaging):
+    first, second = outcomes(2, fail_on_one_rank_before_the_stock_save, str(tmp_path), averaging)
+    assert "OSError: no space left" in first.error and second.error
+
+
+def test_a_subclass_that_saves_one_file_leaves_the_earlier_checkpoint_whole(tmp_path):
+    def save_head(trainer, *_):
+        (tmp_path / f"checkpoint-{trainer.state.global_step}/head.pt").write_text("new")
+
+    shallow_trainer(tmp_path, **EACH_STEP).train()
+    before = read_files(tmp_path / "checkpoint-1")
+    with_own_save(shallow_trainer(tmp_path, **EACH_STEP), save_head).train()
+    assert read_files(tmp_path / "checkpoint-1") == before | {"head.pt": b"new"}
+
+
+def test_a_failed_save_keeps_a_prepared_folder_but_not_as_a_checkpoint(tmp_path):
+    (folder := tmp_path / "checkpoint-1").mkdir()
+    (folder / ("a" * 32)).write_text("named by its digest")
+    trainer = shallow_trainer(tmp_path, **EACH_STEP)
+    trainer._save = fail
+    with pytest.raises(OSError, match="no space left"):
+        trainer.train()
+    assert not is_checkpoint_complete(folder)
+    shallow_trainer(tmp_path, **EACH_STEP).train()
+    assert is_checkpoint_complete(folder) and (folder / ("a" * 32)).read_text() == "named by its digest"
+
+
+@pytest.mark.parametrize(("new", "is_kept"), [("adapter_model", True), ("model-00001-of-00002", False)])
+def test_a_replaced_model_file_is_kept_only_beside_an_adapter(tmp_path, new, is_kept):
+    (target := tmp_path / "checkpoint-1").mkdir()
+    for weights in ("model", new):
+        writer = CheckpointWriter(target, 0, lambda value: [value], in_place=True, is_stock=True)
+        writer.begin_save()
+        (target / f"{weights}.safetensors").touch()
+        (target / "trainer_state.json").write_text("{}")
+        writer.commit({})
+    assert (target / "model.safetensors").exists() == is_kept
