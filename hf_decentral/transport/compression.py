@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import math
 import struct
+from typing import Any
 
-import pyarrow
 import torch
 from torch import Tensor
 
@@ -25,7 +25,7 @@ def allocate_parts(nbytes: int, count: int) -> Tensor:
 def compress_into_parts(message: Tensor, count: int) -> Tensor:
     """Return the parts ``[count, bytes]`` to send for a flat CPU tensor of bytes."""
     data = message.numpy().data
-    body = min(data, pyarrow.Codec("zstd", _LEVEL).compress(data), key=len)
+    body = min(data, _make_codec().compress(data), key=len)
     padding = count * _count_part_bytes(len(body), count) - _HEADER.size - len(body)
     joined = bytearray().join((_HEADER.pack(len(body)), body, bytes(padding)))
     return torch.frombuffer(joined, dtype=torch.uint8).view(count, -1)
@@ -36,9 +36,15 @@ def decompress_from_parts(parts: Tensor, message: Tensor) -> None:
     (length,) = _HEADER.unpack_from(parts[0].numpy().data)
     body = parts[:, : _count_part_bytes(length, len(parts))].flatten()[_HEADER.size :][:length]
     if length < len(message):
-        restored = pyarrow.Codec("zstd").decompress(body.numpy().data, len(message))
+        restored = _make_codec().decompress(body.numpy().data, len(message))
         body = torch.frombuffer(restored, dtype=torch.uint8)
     message.copy_(body)
+
+
+def _make_codec() -> Any:
+    import pyarrow  # slow to import, and runs on fast links compress nothing
+
+    return pyarrow.Codec("zstd", _LEVEL)
 
 
 def _count_part_bytes(nbytes: int, count: int) -> int:

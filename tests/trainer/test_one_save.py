@@ -31,6 +31,11 @@ def fail(*_):
     raise OSError("no space left")
 
 
+def with_own_save(trainer, save):
+    kind = type("Saving", (type(trainer),), {"_save_checkpoint": save})
+    return kind(trainer.model, trainer.args, train_dataset=trainer.train_dataset)
+
+
 def delete_only_after_all_have_written(rank, folder, averaging):
     trainer = shallow_trainer(folder, averaging=averaging, save_total_limit=1, **EACH_STEP)
     write, seen = trainer._save_rng_state, []
@@ -107,12 +112,7 @@ def lose_nothing_if_a_subclass_skips_a_save(rank, folder, averaging):
     how = EACH_STEP | {"averaging": averaging, "save_total_limit": 1}
     shallow_trainer(folder, **how | {"max_steps": 1}).train()
     before, trainer = read_files(Path(folder, "checkpoint-1")), shallow_trainer(folder, **how)
-
-    class Skipping(type(trainer)):
-        def _save_checkpoint(self, *args):
-            pass
-
-    Skipping(trainer.model, trainer.args, train_dataset=trainer.train_dataset).train()
+    with_own_save(trainer, lambda *_: None).train()
     assert list_steps(folder) == [1] and read_files(Path(folder, "checkpoint-1")) == before
 
 
@@ -220,11 +220,6 @@ def test_a_killed_stock_save_replaces_nothing_before_its_commit(tmp_path, is_com
     CheckpointDir(tmp_path, TRAINER_PREFIX).restore_backups(0, lambda value: [value])
     assert json.loads((target / "trainer_state.json").read_text()) == ("new" if is_committed else "old")
     assert os.listdir(tmp_path) == ["checkpoint-1"]
-
-
-def with_own_save(trainer, save):
-    kind = type("Saving", (type(trainer),), {"_save_checkpoint": save})
-    return kind(trainer.model, trainer.args, train_dataset=trainer.train_dataset)
 
 
 def fail_on_one_rank_before_the_stock_save(rank, folder, averaging):
