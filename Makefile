@@ -1,5 +1,6 @@
 # make demo   a small GPT-2 on a slow network, the same time for All-Reduce, bf16, 4 bits and gossip: table and plot
-# make test   everything that is checked before a change lands
+# make test   lint, types, and all tests but the slow ones
+# make test-all   everything that is checked before a change lands
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate
 #
@@ -19,22 +20,23 @@ export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test types pytest versions oldest newest soak install clean
+.PHONY: demo test test-all types pytest versions oldest newest soak install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
 
-test: install
+test: TIER = -m "not slow"
+test test-all: install
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(MAKE) --no-print-directory --jobs 2 types pytest
+	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='$(TIER)'
 
 # Side by side, since mypy alone would leave a core idle.
 types: install
 	$(BIN)/mypy
 
 pytest: install
-	$(BIN)/python -m pytest -n $(LANES) --dist worksteal --durations 30 $(ARGS)
+	$(BIN)/python -m pytest -n $(LANES) --dist worksteal --durations 30 $(TIER) $(ARGS)
 
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)

@@ -148,10 +148,12 @@ def order_for_lanes(items: list[pytest.Item], lanes: int) -> list[pytest.Item]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Mark the tests that start processes, so that ``-m "not processes"`` leaves the quick ones."""
+    """Mark the tests that start processes. They count as slow, so a new one keeps `make test` quick."""
     for item in items:
         if item.get_closest_marker("processes") or any(map(needs_processes, functions(item))):
             item.add_marker(pytest.mark.processes)
+            if not item.get_closest_marker("quick"):
+                item.add_marker(pytest.mark.slow)
     yield  # -m and -k select here
     if hasattr(config, "workerinput"):
         items[:] = order_for_lanes(items, config.workerinput["workercount"])

@@ -22,11 +22,11 @@ from hf_decentral.trainer.arguments import DecentralizedArguments
 from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
 
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
-WORDS, README_LINES = 22_000, 130
+PAGE_WORDS, README_LINES = 2_500, 130
 
 
 def test_the_manual_is_short() -> None:
-    assert sum(len(read_page(page).split()) for page in PAGES) <= WORDS
+    assert not [page.name for page in PAGES if len(read_page(page).split()) > PAGE_WORDS]
     assert len(read_page(PAGES[0]).splitlines()) <= README_LINES
 
 

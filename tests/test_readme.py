@@ -35,6 +35,7 @@ def measure_accuracy(model):
     return (predictions == tokens[:, -digits:]).float().mean().item()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("folder", "python", "synchronization"),
     [
@@ -68,6 +69,7 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
         assert json.loads((last / "decentral.json").read_text())["topology"] == "aer"
 
 
+@pytest.mark.quick
 def test_every_make_target_exists():
     targets = [words[1] for words in COMMANDS if words[0] == "make"]
     assert targets

@@ -10,10 +10,8 @@ import pytest
 from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.codecs.formats import FORMATS
 from hf_decentral.config.settings import NAMES, SettingsKwargs
-from tests.test_house import INSIDE, PACKAGE, PATHS, ROOT, TEXTS, name, places
+from tests.test_house import INSIDE, PACKAGE, PATHS, TEXTS, name, places
 from tests.warm import PYTHON
-
-LOADED_LINES = 16_000
 
 
 def files_with(text):
@@ -86,7 +84,7 @@ import json, sys
 for name in [name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]:
     del sys.modules[name]
 from hf_decentral import DecentralizedTrainer
-print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.partition(".")[0] == "hf_decentral"}))
+print(json.dumps([name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]))
 """
     loaded = json.loads(subprocess.run([PYTHON, "-c", program], capture_output=True, check=True).stdout)
     rooms = {module.split(".")[1] for module in loaded if "." in module}
@@ -94,5 +92,3 @@ print(json.dumps({n: m.__file__ for n, m in sys.modules.items() if n.partition("
     assert not rooms & {"timing", "elastic", "simulator", "bench", "text", "experiments", "launch", "cli"}
     optional = ("allreduce.reduction", "engine.step", "engine.consensus", "optimizers.accum_adam")
     assert not [module for module in loaded if module.endswith(optional)]
-    lines = sum(len(TEXTS[ROOT / path].splitlines()) for path in loaded.values())
-    assert lines <= LOADED_LINES

@@ -158,6 +158,7 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
     assert "No network can be emulated" in output and "accelerate.commands.launch" in output
 
 
+@pytest.mark.quick
 def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch):
     monkeypatch.setattr(sys, "executable", PYTHON)
     monkeypatch.setattr(shutil, "which", lambda *args, **kwargs: None)

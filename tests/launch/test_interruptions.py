@@ -166,9 +166,10 @@ KNOWN = {
         "checkpoint-4 from alpha to beta",
     ),
 }
+FIRST, *OTHERS = KNOWN
 
 
-@pytest.mark.parametrize("name", KNOWN)
+@pytest.mark.parametrize("name", [pytest.param(FIRST, marks=pytest.mark.quick), *OTHERS])
 def test_an_interruption_when(name, tmp_path, monkeypatch):
     case, line = KNOWN[name]
     assert line in check_law(case, tmp_path, monkeypatch)

@@ -51,6 +51,7 @@ def assert_private(machines):
         assert len(listeners) > 2 and outward == [f"{machines.address(host)}:{sshd.PORT}"] * bool(host)
 
 
+@pytest.mark.quick
 def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_loopback(tmp_path):
     with Machines(tmp_path, 3, "50mbit") as machines:
         machines.write("modes.py", EVERY_MODE)
