@@ -130,6 +130,11 @@ class DeferredMetrics:
         if self._passes:
             self.exchange_with(self._gather, None)
 
+    def flush_before_log(self) -> None:
+        """Flush if a line is due. All workers call it before the Trainer's ``_maybe_log_save_evaluate``."""
+        if self._trainer.control.should_log and self._trainer._is_plain_ddp:  # else they go with the loss
+            self.flush()
+
     def exchange_with(self, gather: Gather, value: object) -> list[Any]:
         """Return ``gather(value)``, and flush in the same message."""
         # Compressed, a step's metrics fit the first packet of a gather.

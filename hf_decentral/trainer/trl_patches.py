@@ -39,8 +39,7 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     metrics = DeferredMetrics(trainer, row)
 
     def log_save_evaluate(original: _Method, *args: object, **kwargs: object) -> None:
-        if trainer.control.should_log and trainer._is_plain_ddp:  # otherwise they travel with the loss
-            metrics.flush()
+        metrics.flush_before_log()
         original(*args, **kwargs)
 
     def evaluate(original: _Method, *args: object, **kwargs: object) -> object:
