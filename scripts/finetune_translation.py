@@ -83,6 +83,8 @@ def mode_option(name: str, text: str) -> Any:
 class Settings(DecentralizedSeq2SeqTrainingArguments):
     """The script's flags. Each may also be set in the --recipe; the command line takes precedence."""
 
+    default_horizon = "windows"  # as published
+
     recipe: str | None = option("YAML file with defaults for all other flags.")
     source_lang: str = option("Language of the source, as the data names it.", "en")
     target_lang: str = option("Language of the target; it also chooses BLEU's tokenizer.", "de")

@@ -13,7 +13,7 @@ parameter ``[W, *shape]`` may hold the replicas of W workers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -25,6 +25,7 @@ from torch.optim.optimizer import (
 )
 
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
+from hf_decentral.log import warn_once
 from hf_decentral.optimizers import DECOUPLED, HORIZONS
 
 
@@ -156,6 +157,19 @@ class TrainerAccumAdam(AccumAdam):
         """Add a group of parameters, by default with decoupled weight decay."""
         param_group.setdefault(DECOUPLED, True)
         super().add_param_group(param_group)
+
+
+def describe_horizon(group: Mapping[str, Any]) -> str:
+    """Return what the betas of an AccumAdam's param group count: ``"steps"``, or windows of how many."""
+    counts_steps = group["horizon"] == "steps" or group["accum"] == 1
+    return "steps" if counts_steps else f"windows of {group['accum']} steps"
+
+
+def warn_if_window_was_loaded(wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
+    """Warn if a loaded param group has replaced the run's ``accum`` or ``horizon``."""
+    if loaded["accum"] != wanted["accum"] or describe_horizon(loaded) != describe_horizon(wanted):
+        kept, new = (f"accum={group['accum']}, horizon={group['horizon']}" for group in (loaded, wanted))
+        warn_once(f"The checkpoint's optimizer has {kept}. This run keeps that; a new run has {new}.")
 
 
 class _ParameterState(NamedTuple):

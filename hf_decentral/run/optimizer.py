@@ -12,7 +12,12 @@ from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.config.settings import Settings
 from hf_decentral.log import warn_once
-from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
+from hf_decentral.optimizers.accum_adam import (
+    AccumAdam,
+    AccumAdamW,
+    describe_horizon,
+    warn_if_window_was_loaded,
+)
 
 CONVERTIBLE = ("accumadam", "accumadamw")
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
@@ -22,7 +27,7 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings) -> None:
     """Convert Adam to AccumAdam, or AdamW to AccumAdamW, and log it; warn about any other optimizer.
 
     The conversion is in place, because the script and its scheduler hold references to the optimizer.
-    Learning rates, betas and weight decay are kept.
+    Learning rates, betas and weight decay are kept, and by default the betas still count steps.
     """
     name, groups = type(optimizer).__name__, optimizer.param_groups
     if isinstance(optimizer, AccumAdam):
@@ -38,7 +43,7 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings) -> None:
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
-    window = {"accum": settings.accum, "horizon": settings.horizon}
+    window = settings.choose_window()
     optimizer.defaults.update(window, fused=None)
     for group in groups if not optimizer.state else ():
         group.update(window, fused=None)
@@ -46,7 +51,10 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings) -> None:
     optimizer.register_load_state_dict_post_hook(_convert_adam_state)
     if "step" in vars(optimizer):
         _rebind_scheduler_step_wrapper(optimizer)
-    warn_once(f"The script's {name} trains as {type(optimizer).__name__}, with its own hyperparameters.")
+    warn_once(
+        f"The script's {name} trains as {type(optimizer).__name__}, with its own hyperparameters; its betas "
+        f"count {describe_horizon(groups[0])}."
+    )
 
 
 def _convert_adam_state(optimizer: Optimizer) -> None:
@@ -55,6 +63,8 @@ def _convert_adam_state(optimizer: Optimizer) -> None:
         if "accum" not in group:
             warn_once("The optimizer's state is Adam's, so training continues as Adam (accum=1).")
             group.update(accum=1, horizon="windows", fused=None)
+        else:
+            warn_if_window_was_loaded(optimizer.defaults, group)
     for parameter, state in optimizer.state.items():
         if state and "accum_grad" not in state:
             state.update(accum_grad=torch.zeros_like(parameter), step=state["step"].cpu().long())

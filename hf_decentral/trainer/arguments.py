@@ -9,7 +9,7 @@ import ast
 import logging
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, ClassVar
 
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
@@ -19,11 +19,15 @@ from hf_decentral.config.settings import SettingFlags, Settings, get_settings_fr
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.log import warn_once
-from hf_decentral.optimizers import DECOUPLED, table
+from hf_decentral.optimizers import CONVERTED_HORIZON, DECOUPLED, table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 STOCK = tuple(name.value for name in OptimizerNames)
+_OPTIM_HELP = (
+    "Optimizer: any name of transformers, or accumadam, accumadamw, dadam, dadamw, dsgd, dmuon. With a "
+    "topology, each of them averages with neighbours."
+)
 logger = logging.getLogger(__name__)
 
 
@@ -36,11 +40,9 @@ class DecentralizedArguments(SettingFlags):
     transformers uses All-Reduce, and one of this package gossips on ``aer``.
     """
 
-    optim: str = option(
-        "Optimizer: any name of transformers, or accumadam, accumadamw, dadam, dadamw, dsgd, dmuon. With a "
-        "topology, each of them averages with neighbours.",
-        TrainingArguments.default_optim,
-    )
+    default_horizon: ClassVar[str] = CONVERTED_HORIZON  # a subclass may have betas that are meant for windows
+
+    optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     embedding_scale: float | None = option(
         "Learning rate of the embeddings as a multiple of --learning_rate; in short runs with gossip try the "
         "number of workers."
@@ -87,9 +89,17 @@ class DecentralizedTrainingArguments(DecentralizedArguments, TrainingArguments):
 
 @dataclass(repr=False)
 class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
-    DecentralizedArguments, Seq2SeqTrainingArguments
+    Seq2SeqTrainingArguments, DecentralizedTrainingArguments
 ):
-    """``transformers.Seq2SeqTrainingArguments`` with the settings of :class:`DecentralizedArguments`."""
+    """``transformers.Seq2SeqTrainingArguments`` with the settings of :class:`DecentralizedArguments`.
+
+    Like the stock class, it is a child of the plain arguments, and its own methods come before theirs.
+    """
+
+    # The stock dataclass comes first and has its own copy of these two: a closed list of optimizers, and a
+    # representation that shows Hub tokens.
+    optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
+    __repr__ = DecentralizedArguments.__repr__
 
 
 def _get_optimizer_name(optim: Any) -> str:
@@ -168,7 +178,7 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     adam = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        values |= {setting: getattr(run, setting) for setting in table.WINDOW}
+        values |= run.choose_window(getattr(args, "default_horizon", CONVERTED_HORIZON))
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= _parse_optim_args(args.optim_args)
     kind = row.make

@@ -5,25 +5,123 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.optim import Adam
 
-from hf_decentral.log import warn_once
-from hf_decentral.optimizers import DECOUPLED
-from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
+from hf_decentral.log import PREFIX, print_status, warn_once
+from hf_decentral.optimizers import DECOUPLED, table
+from hf_decentral.optimizers.accum_adam import (
+    AccumAdam,
+    TrainerAccumAdam,
+    describe_horizon,
+    warn_if_window_was_loaded,
+)
+from hf_decentral.optimizers.muon_adamw import MuonAdamW
+from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer import arguments
 
+if TYPE_CHECKING:
+    from hf_decentral.trainer.interface import PluginTrainer
 
-def describe_optimizer(trainer: Any) -> str:
+
+@contextmanager
+def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
+    """Prepare for training in this context, and say which optimizer runs if ``--optim`` names one of ours.
+
+    Only the built optimizer tells: a script may pass its own, or override any method that builds it.
+    """
+    if not arguments.is_our_optimizer(trainer.args.optim):
+        yield
+        return
+    create = trainer.create_optimizer
+    windows: list[dict[str, Any]] = []
+
+    def create_and_announce(*args: Any, **kwargs: Any) -> Any:
+        optimizer = create(*args, **kwargs)
+        _warn_if_flags_unused(trainer)
+        _add_to_start_line(trainer, describe_optimizer(trainer, resumes))
+        windows[:] = _list_windows(trainer.optimizer)
+        return optimizer
+
+    with temporarily_set_attributes(trainer, create_optimizer=create_and_announce):
+        yield
+    for wanted, loaded in zip(windows, _list_windows(trainer.optimizer), strict=False):
+        warn_if_window_was_loaded(wanted, loaded)
+
+
+def _add_to_start_line(trainer: PluginTrainer, description: str) -> None:
+    """Put the optimizer's description into the start line, or on a line of its own if that is out."""
+    report = trainer.plugin.report
+    has_started = report.num_hosts > 0  # as under FSDP1, which prepares the model first, or in a second run
+    if has_started and description != report.optimizer and trainer.args.process_index == 0:
+        print_status(f"{PREFIX} Optimizer: {description}.")
+    report.optimizer = description
+
+
+def _list_wrapped(optimizer: Any) -> list[Any]:
+    """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
+    inner = getattr(optimizer, "optimizer", None)
+    return [optimizer] if inner is None or inner is optimizer else [optimizer, *_list_wrapped(inner)]
+
+
+def _list_windows(optimizer: Any) -> list[dict[str, Any]]:
+    """Return ``accum`` and ``horizon`` of each param group; nothing unless the optimizer is an AccumAdam."""
+    inner = _list_wrapped(optimizer)[-1]
+    groups = inner.param_groups if isinstance(inner, AccumAdam) else []
+    return [{setting: group[setting] for setting in table.WINDOW} for group in groups if "accum" in group]
+
+
+def _name_other_optimizer(trainer: PluginTrainer) -> str | None:
+    """Return the class name of the Trainer's optimizer, unless it is of the kind that ``--optim`` names."""
+    row = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
+    kind: Any = MuonAdamW if row.factory_taking_whole_model else row.make
+    wrapped = _list_wrapped(trainer.optimizer)
+    return None if any(isinstance(own, kind) for own in wrapped) else type(wrapped[-1]).__name__
+
+
+def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
+    """Warn if the script's own optimizer is not what ``--optim``, ``--accum`` or ``--horizon`` ask for."""
+    if other := _name_other_optimizer(trainer):
+        warn_once(
+            f"--optim {trainer.args.optim} is not used: the script gives the Trainer its own {other}. To use "
+            "it, leave building the optimizer to the Trainer."
+        )
+        return
+    run = trainer.plugin.settings
+    for window in _list_windows(trainer.optimizer):
+        for name, used in window.items():
+            if run.is_explicitly_set(name) and used != getattr(run, name):
+                warn_once(f"{name}={getattr(run, name)} is not used: the optimizer was built with {used}.")
+
+
+def describe_optimizer(trainer: Any, resumes: bool = False) -> str:
     """Return the optimizer's name for the start line, and each argument that acts otherwise than in AdamW."""
     args = trainer.args
     name = arguments.parse_optimizer_name(args.optim)
+    other = trainer.optimizer and _name_other_optimizer(trainer)
+    notes = [f"the script's own {other}"] if other else [name, *_list_differences_from_adamw(args, name)]
+    if counted := sorted({describe_horizon(window) for window in _list_windows(trainer.optimizer)}):
+        # The checkpoint is read after the start line.
+        notes.insert(
+            1, f"its betas count {' or '.join(counted)}" + " unless the checkpoint differs" * resumes
+        )
+    if trainer.gossips and args.max_grad_norm:
+        notes.append("--max_grad_norm clips each worker's own gradient")
+    text = "; ".join(notes)
+    is_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
+    if is_implied and (other or name in ("adam", "adamw", "muon")):  # the other names ask for gossip
+        keeps_name = name.endswith("muon") and not other
+        wanted = "add --topology allreduce --averaging auto" if keeps_name else "use --optim adamw_torch"
+        text += f". --optim {name} turns gossip on; for All-Reduce, {wanted}"
+    return text
+
+
+def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
+    """Return a note for each training argument that acts otherwise in the optimizer ``name``."""
     _, values = arguments.get_optimizer_cls_and_kwargs(args)
-    notes = [name]
+    notes = []
     is_muon, changed = name.endswith("muon"), arguments.format_changed_adam_flags(args)
-    if values.get("horizon") == "windows" and values["accum"] != 1:
-        notes.append(f"its betas count windows of {values['accum']} steps")
     if changed and "betas" not in values:
         notes.append(f"{'its hidden matrices ignore' if is_muon else 'it ignores'} {changed}")
     if is_muon and values["weight_decay"]:
@@ -32,14 +130,7 @@ def describe_optimizer(trainer: Any) -> str:
         notes.append("--weight_decay overrides that of --optim_args")
     if name == "dsgd" and values.get("momentum") and args.weight_decay:
         notes.append("--weight_decay is an L2 penalty, which the momentum amplifies")
-    if trainer.gossips and args.max_grad_norm:
-        notes.append("--max_grad_norm clips each worker's own gradient")
-    text = "; ".join(notes)
-    is_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
-    if is_implied and name in ("adam", "adamw", "muon"):  # the other names ask for gossip
-        wanted = "add --topology allreduce --averaging auto" if is_muon else "use --optim adamw_torch"
-        text += f". --optim {name} turns gossip on; for All-Reduce, {wanted}"
-    return text
+    return notes
 
 
 @contextmanager

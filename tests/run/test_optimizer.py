@@ -9,9 +9,16 @@ import torch
 
 from hf_decentral import AccumAdam, AccumAdamW
 from hf_decentral.config.settings import Settings
+from hf_decentral.config.sources import resolve_settings
+from hf_decentral.log import warn_once
 from hf_decentral.run.flags import are_decentral_flags
 from hf_decentral.run.optimizer import convert_to_accumadam
 from tests.scripts.launches import accelerate, environment
+
+
+@pytest.fixture(autouse=True)
+def repeat_warnings():
+    warn_once.cache_clear()
 
 
 def start(kind, **options):
@@ -37,7 +44,30 @@ def train(weight, optimizer, scheduler, steps=7):
 def test_a_converted_optimizer_trains_like_one_that_was_built(stock, options, ours):
     converted = start(stock, **options)
     convert_to_accumadam(converted[1], Settings(accum=3))
-    assert torch.equal(train(*converted), train(*start(ours, accum=3)))
+    assert torch.equal(train(*converted), train(*start(ours, accum=3, horizon="steps")))
+
+
+@pytest.mark.parametrize(("given", "note"), [(None, "steps"), ("windows", "windows of 4 steps")])
+def test_the_betas_count_steps_unless_told_otherwise(caplog, given, note):
+    _, optimizer, _ = start(torch.optim.AdamW)
+    convert_to_accumadam(optimizer, resolve_settings({"horizon": given}, {}))
+    assert optimizer.param_groups[0]["horizon"] == (given or "steps")
+    assert f"its betas count {note}." in caplog.text
+
+
+@pytest.mark.parametrize("loads_first", [False, True])
+def test_a_resumed_loop_keeps_its_horizon(caplog, loads_first):
+    """A loop may load its own checkpoint before or after ``prepare()`` converts the optimizer."""
+    saved, resumed = start(AccumAdamW), start(torch.optim.AdamW)
+    resumed[0].data.copy_(train(*saved))
+    state = copy.deepcopy(saved[1].state_dict())
+    if loads_first:
+        resumed[1].load_state_dict(state)
+    convert_to_accumadam(resumed[1], Settings())
+    if not loads_first:
+        resumed[1].load_state_dict(state)
+    assert torch.equal(train(*resumed), train(*saved))
+    assert ("count windows of 4" if loads_first else "horizon=windows. This run keeps that") in caplog.text
 
 
 def test_a_checkpoint_of_adam_continues_as_adam(caplog):

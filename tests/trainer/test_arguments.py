@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import yaml
-from transformers import HfArgumentParser, TrainingArguments
+from transformers import GenerationConfig, HfArgumentParser, TrainingArguments
 from transformers.training_args import OptimizerNames
 
 from hf_decentral.errors import CheckpointError, SettingsError
@@ -54,6 +54,22 @@ def test_a_command_line(kind: Any) -> None:
 def test_what_is_shown_holds_no_token_of_the_hub(kind: Any) -> None:
     args = kind("out", optim="dsgd", hub_token="hf_secret")
     assert "dsgd" in repr(args) and "hf_secret" not in repr(args) + str(args)
+
+
+def test_a_patch_of_the_plain_arguments_holds_for_seq2seq(monkeypatch) -> None:
+    monkeypatch.setattr(DecentralizedTrainingArguments, "get_warmup_steps", lambda self, steps: 17)
+    monkeypatch.setattr(DecentralizedTrainingArguments, "to_dict", lambda self: {"own": GenerationConfig()})
+    args = DecentralizedSeq2SeqTrainingArguments("out", optim="accumadam")
+    assert isinstance(args, DecentralizedTrainingArguments) and args.get_warmup_steps(100) == 17
+    assert args.to_dict() == {"own": GenerationConfig().to_dict()}  # the child's method calls the patch
+
+
+def test_seq2seq_has_every_flag_of_the_plain_arguments_unchanged() -> None:
+    plain, seq2seq = (
+        {field.name: (field.type, field.default, field.metadata) for field in dataclasses.fields(kind)}
+        for kind in (DecentralizedTrainingArguments, DecentralizedSeq2SeqTrainingArguments)
+    )
+    assert plain == {name: seq2seq[name] for name in plain}
 
 
 def test_json_and_yaml_files(tmp_path: Path) -> None:

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
 
+from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.config.sources import resolve_settings
+from hf_decentral.log import warn_once
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.trainer.optimizer import describe_optimizer, keep_saved_decay
+from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer, keep_saved_decay
+from tests.fixtures.write_runs import SCRIPTS
+from tests.fixtures.write_states import Net
 from tests.processes import run
+from tests.test_old_runs import RELEASE
 from tests.trainer import runs
 
 CHANGED = {"weight_decay": 0.3, "adam_beta1": 0.7, "adam_beta2": 0.8, "adam_epsilon": 1e-3}
@@ -42,7 +49,6 @@ def test_muon_passes_adams_arguments_to_its_adamw(tmp_path, name):
 @pytest.mark.parametrize(
     ("name", "more", "note"),
     [
-        ("accumadam", "", "windows of 4 steps"),
         ("adamw", "weight_decay=0.5", "--weight_decay overrides"),
         ("dsgd", "", "ignores --adam_beta1, --adam_beta2, --adam_epsilon"),
         ("dsgd", "momentum=0.9", "L2 penalty"),
@@ -52,6 +58,130 @@ def test_muon_passes_adams_arguments_to_its_adamw(tmp_path, name):
 )
 def test_another_meaning_is_named(tmp_path, name, more, note):
     assert note in describe_optimizer(runs.trainer(tmp_path, optim=name, optim_args=more, **CHANGED))
+
+
+def list_horizons(optimizer):
+    return {group["horizon"] for group in optimizer.param_groups}
+
+
+@pytest.mark.parametrize(
+    ("given", "variable", "horizon", "note"),
+    [
+        ({"optim": "accumadam"}, "", "steps", "steps"),
+        ({"optim": "accumadamw"}, "", "steps", "steps"),
+        ({"algorithm": "accumadam"}, "", "steps", "steps"),
+        ({"optim": "accumadam", "horizon": "windows"}, "", "windows", "windows of 4 steps"),
+        (
+            {"optim": "accumadam", "optim_args": "horizon=windows,accum=2"},
+            "",
+            "windows",
+            "windows of 2 steps",
+        ),
+        ({"optim": "accumadam"}, "windows", "windows", "windows of 4 steps"),
+    ],
+)
+def test_a_trainers_betas_count_steps_unless_told_otherwise(
+    tmp_path, monkeypatch, given, variable, horizon, note
+):
+    monkeypatch.setenv("DECENTRAL_HORIZON", variable)
+    trainer = runs.trainer(tmp_path, **given)
+    assert list_horizons(trainer.create_optimizer()) == {horizon}
+    assert describe_optimizer(trainer).endswith(f"its betas count {note}")
+
+
+def test_the_classes_and_the_plugins_optimizer_count_windows():
+    model = torch.nn.Linear(2, 2)
+    built = [kind(model.parameters()) for kind in (AccumAdam, AccumAdamW)]
+    for optimizer in (*built, DecentralizedPlugin().optimizer(model)):  # as pretrain_gpt2.py builds it
+        assert list_horizons(optimizer) == {"windows"}
+
+
+class OwnCreate(DecentralizedTrainer):
+    def create_optimizer(self, model=None):
+        self.optimizer = torch.optim.AdamW(self.model.parameters())  # returns nothing, as older scripts do
+
+
+class OwnClass(DecentralizedTrainer):
+    @staticmethod
+    def get_optimizer_cls_and_kwargs(args, model=None):
+        return torch.optim.AdamW, {}
+
+
+class OwnGroups(DecentralizedTrainer):
+    def create_optimizer(self, model=None):
+        kind, values = self.get_optimizer_cls_and_kwargs(self.args)
+        self.optimizer = kind(self.model.parameters(), **values)
+        return self.optimizer
+
+
+def build_trainer(folder, way, optimizer=torch.optim.AdamW, **changed):
+    """Return a Trainer with ``--optim accumadam`` whose script chooses the optimizer in this way."""
+    args = DecentralizedTrainingArguments(**runs.settings(folder, optim="accumadam", max_steps=1, **changed))
+    model = runs.shallow_model()
+    passed = {
+        "optimizers": (optimizer(model.parameters()), None),
+        "optimizer_cls_and_kwargs": (optimizer, {}),
+    }
+    kind = DecentralizedTrainer if isinstance(way, str) else way
+    trainer = kind(model, args, train_dataset=runs.Rows(), **({way: passed[way]} if way in passed else {}))
+    if way == "attribute":
+        trainer.optimizer = optimizer(model.parameters())
+    return trainer
+
+
+@pytest.mark.xfail(reason="until trainers.py calls announce_optimizer")
+def test_the_start_line_and_the_warning_follow_the_optimizer_that_runs(tmp_path, caplog, capsys):
+    def start(*args, **changed):
+        caplog.clear()
+        warn_once.cache_clear()
+        build_trainer(tmp_path, *args, **changed).train()
+        return caplog.text + capsys.readouterr().err
+
+    for way in (OwnCreate, OwnClass, "optimizers", "optimizer_cls_and_kwargs", "attribute"):
+        said = start(way)
+        assert "trains alone. Optimizer: the script's own AdamW." in said, way
+        assert "--optim accumadam is not used: the script gives the Trainer its own AdamW" in said, way
+    said = start(OwnGroups)
+    assert "trains alone. Optimizer: accumadam; its betas count steps." in said and "not used" not in said
+    said = start("optimizers", AccumAdam, horizon="steps")
+    assert "its betas count windows of 4 steps." in said and "horizon=steps is not used" in said
+
+
+def test_an_optimizer_that_is_built_after_the_start_line_gets_its_own(tmp_path, caplog, capsys):
+    trainer = build_trainer(tmp_path, OwnGroups)
+    with announce_optimizer(trainer, resumes=False):
+        trainer.accelerator.prepare(trainer.model)  # the order under FSDP1
+        trainer.create_optimizer()
+    assert (
+        "hf-decentral: Optimizer: accumadam; its betas count steps." in caplog.text + capsys.readouterr().err
+    )
+
+
+@pytest.mark.xfail(reason="until trainers.py calls announce_optimizer")
+@pytest.mark.parametrize("topology", ["aer", "allreduce"])
+def test_a_resumed_run_keeps_its_horizon(tmp_path, caplog, topology):
+    warn_once.cache_clear()
+    changed = {"optim": "accumadam", "topology": topology, "save_strategy": "steps", "save_steps": 5}
+    expected = train(runs.shallow_trainer(tmp_path, horizon="windows", **changed))
+    resumed = runs.shallow_trainer(tmp_path, **changed)
+    assert torch.equal(train(resumed, str(tmp_path / "checkpoint-5")), expected)
+    assert resumed.plugin.report.optimizer.endswith("count steps unless the checkpoint differs")
+    assert "has accum=4, horizon=windows. This run keeps that" in caplog.text
+
+
+def resume_released_run(rank, folder):
+    name = "accumadam_gossip"
+    args = DecentralizedTrainingArguments(**runs.settings(folder / "out", **SCRIPTS[name][0]))
+    trainer = DecentralizedTrainer(Net(name), args, train_dataset=[{"x": x} for x in torch.ones(32, 24)])
+    trainer.train(True)
+    return list_horizons(trainer.optimizer)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("workers", [1, 3])
+def test_a_released_run_keeps_its_horizon_on_another_number_of_workers(tmp_path, workers):
+    shutil.unpack_archive(RELEASE / "accumadam_gossip.zip", tmp_path)
+    assert run(workers, resume_released_run, tmp_path) == [{"windows"}] * workers
 
 
 @pytest.mark.parametrize("decoupled", [False, True])
@@ -66,16 +196,17 @@ def test_a_resumed_run_keeps_its_kind_of_decay(tmp_path, caplog, choice, decoupl
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")
 @pytest.mark.parametrize("decoupled", [False, True])
-def test_a_sharded_state_keeps_its_kind_of_decay(tmp_path, decoupled):
+def test_a_sharded_state_keeps_its_kind_of_decay_and_its_horizon(tmp_path, decoupled):
     model, folder = torch.nn.Linear(2, 2), tmp_path / "optimizer_0"
     saved = (TrainerAccumAdam if decoupled else AccumAdam)(model.parameters())
-    new = TrainerAccumAdam(model.parameters())
+    new = TrainerAccumAdam(model.parameters(), horizon="steps")
     dcp.save(get_optimizer_state_dict(model, saved), checkpoint_id=folder, no_dist=True)
     with keep_saved_decay(new, tmp_path):
         state = get_optimizer_state_dict(model, new)
         dcp.load(state, checkpoint_id=folder, no_dist=True)
         set_optimizer_state_dict(model, new, state)
     assert new.param_groups[0].get("decoupled_weight_decay", False) == decoupled
+    assert list_horizons(new) == {"windows"}
 
 
 @pytest.mark.parametrize(
