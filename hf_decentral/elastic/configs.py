@@ -9,13 +9,10 @@ from typing import Any
 
 from torch import nn
 
-# These say where a model was loaded from, or change when it is used or saved.
-_INCIDENTAL = {
-    *("_name_or_path", "architectures", "dtype", "transformers_version", "use_cache", "problem_type"),
-    "modules_to_save",  # PEFT repeats its entries on loading; the layout of the weights shows them
-    *("auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"),
-    *("tokenizer_name_or_path", "tokenizer_kwargs"),
-}
+from hf_decentral.workers.configs import INCIDENTAL, find_configs
+
+# PEFT repeats the entries of modules_to_save on loading; the layout of the weights shows them.
+_INCIDENTAL = {*INCIDENTAL, "modules_to_save"}
 _LONGEST = 80  # characters of a value; hosts publish all of them twice a second
 
 _COMPARED_ROWS = 64
@@ -25,17 +22,8 @@ def describe_model_configs(model: nn.Module) -> dict[str, str]:
     """Return the fields of a model's transformers and PEFT configs as ``{label: text}``, to compare between
     hosts.
     """
-    configs: dict[int, Any] = {}
-    for module in model.modules():
-        own = vars(module)
-        for name in ("config", "peft_config", "_peft_config"):  # the last: prompt learning
-            held = own.get(name, {})
-            by_adapter = isinstance(held, Mapping) and not hasattr(held, "to_dict")
-            for config in held.values() if by_adapter else [held]:
-                if hasattr(config, "to_dict"):
-                    configs[id(config)] = config
     fields: dict[str, list[Any]] = {}
-    for config in configs.values():
+    for config in find_configs(model):
         for name, value in _iter_comparable_config_fields(config.to_dict()):
             fields.setdefault(name, []).append(value)
     return {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import Any, Protocol, TypeVar, cast
@@ -37,7 +37,7 @@ from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "13"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "14"  # raise it when messages between hosts change, the quantized ones included
 
 
 class HostDataCheck(Protocol):
@@ -49,8 +49,8 @@ class HostDataCheck(Protocol):
     def encode_fingerprints(self) -> str:
         """Return the fingerprints of this host's data, for its status."""
 
-    def encode_modules(self) -> str:
-        """Return the checksums of this host's local modules, for its status."""
+    def encode_program(self, model: nn.Module, stateful: Sequence[object]) -> str:
+        """Return the checksums of this host's local modules and its hyperparameters, for its status."""
 
     def compare_joiners(self, plan: NextGroupPlan) -> bool:
         """Return whether a joiner has other data than the donor, and warn if so."""
@@ -139,7 +139,7 @@ class ElasticHandler(SyncHandler):
             saved_step: the step of the checkpoint or model on this host's disk. Joining a run at an earlier
                 step is refused, since it would overwrite them.
         """
-        state = self._state = self._state or self._create_training_state(stateful, shared_settings)
+        state = self._state = self._state or self._create_training_state(step, stateful, shared_settings)
         for optimizer in self.optimizers:
             optimizer.zero_grad()
         self.joined = False
@@ -161,7 +161,7 @@ class ElasticHandler(SyncHandler):
         return step
 
     def _create_training_state(
-        self, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
+        self, step: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
     ) -> TrainingState:
         model = nn.ModuleList(map(_unwrap_model, self.models))
         trained = self._get_trained_param_ids()
@@ -185,7 +185,9 @@ class ElasticHandler(SyncHandler):
                 self.elastic, texts, state, self.tally, size, self.data.compare_joiners
             )
             self._membership.status.data = fingerprints
-            self._membership.status.code = self.data.encode_modules()
+            # After step 0 these hold the values of a checkpoint, which the donor's replace.
+            fresh = [] if step else [*self.optimizers, *stateful.values()]
+            self._membership.status.code = self.data.encode_program(model, fresh)
             self._membership.on_lost_majority = self._interrupt_wait_to_save
         self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()

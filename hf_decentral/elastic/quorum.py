@@ -49,7 +49,7 @@ class HostStatus:
     data: str = "{}"  # the fingerprints of its data sets, in JSON
     began_with_other_data: bool = False  # on some host, so the run keeps equal shares
     mixed: bool = False  # a transfer has replaced a part of its state, so it must not be a donor
-    code: str = ""  # the checksums of its local modules; they can be many, so only a request carries them
+    code: str = ""  # its modules' checksums and its hyperparameters: long, so only a request carries them
 
 
 @dataclass(frozen=True)

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
 
 from hf_decentral import topology
 from hf_decentral.balance.fingerprint import compute_fingerprints, describe_differences
@@ -30,8 +33,10 @@ from hf_decentral.plugin.code_check import CodeCheck
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.figures import RunSummary
+from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.start_line import describe_strategy, format_start_line
+from hf_decentral.workers.hyperparameters import describe_training
 
 
 def make_unsupported_error(given: str, reason: str) -> SettingsError:
@@ -86,12 +91,14 @@ class ElasticDataCheck(DataCheck):
         found: all differences so far. They are ``differences``, which rule out balancing, only if the run
             began with one: all hosts must decide alike, and a run cannot change its reader half way.
         code: the comparison of their local modules.
+        hyperparameters: the comparison of those that are not refused at the join.
     """
 
     def __init__(self, slots: int) -> None:
         super().__init__()
         self.found: list[str] = []
         self.code = CodeCheck(warn=announce)
+        self.hyperparameters = HyperparameterCheck(warn=announce)
         self._is_alone = slots == 1
         self._loaders: Sequence[Any] = ()
 
@@ -113,16 +120,21 @@ class ElasticDataCheck(DataCheck):
             self._fingerprints = compute_fingerprints(datasets, [own.collate_fn for own in dealt])
         return json.dumps(self._fingerprints)
 
-    def encode_modules(self) -> str:
-        """Return the checksums of this host's local modules, for its status."""
-        return self.code.encode()
+    def encode_program(self, model: nn.Module, stateful: Sequence[object]) -> str:
+        """Return the checksums of this host's local modules and its hyperparameters, for its status."""
+        optimizers = [held for held in stateful if isinstance(held, Optimizer)]
+        schedulers = [held for held in stateful if hasattr(held, "get_last_lr")]
+        describe = partial(describe_training, [model], optimizers, schedulers)
+        return json.dumps([self.code.encode(), self.hyperparameters.encode(describe)])
 
     def compare_joiners(self, plan: NextGroupPlan) -> bool:
-        """Return whether a joiner has other data than the donor, and warn of that and of other code."""
+        """Return whether a joiner has other data than the donor, and warn of all differences."""
         data, name, info = json.loads(plan.donor.data), describe_host(plan.donor.slot), read_launch_info()
         for host in plan.joiners:
             if plan.donor.code and host.code:
-                self.code.compare(plan.donor.code, host.code, name, describe_host(host.slot))
+                (code, settings), (other_code, others) = json.loads(plan.donor.code), json.loads(host.code)
+                self.code.compare(code, other_code, name, describe_host(host.slot))
+                self.hyperparameters.compare(settings, others, name, describe_host(host.slot))
         texts = [
             text
             for host in plan.joiners
@@ -157,7 +169,7 @@ class ElasticRunReport(RunReport):
     def __init__(self, handler: ElasticHandler, settings: Settings, *args: Any, **kwargs: Any) -> None:
         super().__init__(handler, settings, *args, **kwargs)
         self.data = handler.data = ElasticDataCheck(settings.slots or 1)
-        self._code = self.data.code
+        self._code, self.hyperparameters = self.data.code, self.data.hyperparameters
 
     def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
         if read_launch_info().attached:

@@ -40,6 +40,7 @@ class RunSummary:
         equal_reason: why they were not, although the settings ask for it.
         loads: the usual rows of each one's workers, as a multiple of an equal share.
         data_differences: how the machines' data differ.
+        setting_differences: how their hyperparameters differ.
         follows_speeds: whether the shares came from measured speeds.
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
@@ -61,6 +62,7 @@ class RunSummary:
     loads: Mapping[int, float] = field(default_factory=dict)
     data_differences: Sequence[str] = ()
     file_differences: Sequence[str] = ()
+    setting_differences: Sequence[str] = ()
     follows_speeds: bool = False
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
@@ -182,6 +184,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "shares": _describe_batch_shares(summary, known),
         "files": "; ".join(summary.file_differences),
         "data": "; ".join(summary.data_differences),
+        "settings": "; ".join(summary.setting_differences),
         "faults": _describe_host_failures(summary.faults),
         "estimate": _describe_ddp_comparison(known),
         "advice": advice,

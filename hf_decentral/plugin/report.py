@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -35,11 +36,14 @@ from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.plugin.data_check import DataCheck
+from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.workers.configs import Description, describe_models
+from hf_decentral.workers.hyperparameters import describe_loop
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import to_local
 from hf_decentral.workers.progress import transfer_totals
@@ -72,6 +76,7 @@ class RunReport:
         remark: an extra line of text to print after the run's start message.
         optimizer: the name of this package's optimizer, if the run uses one.
         data: the comparison of the machines' data.
+        hyperparameters: the comparison of their arguments, configs, optimizers and schedulers.
     """
 
     remark = optimizer = ""
@@ -89,6 +94,7 @@ class RunReport:
         self._store: Any = None
         self._equal_reason = ""
         self.data, self._token, self._starts = DataCheck(), "", 0
+        self.hyperparameters = HyperparameterCheck()
         self._result: tuple[Figures, str] | None = None
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
@@ -191,7 +197,10 @@ class RunReport:
             from hf_decentral.plugin.code_check import CodeCheck
 
             self._code = CodeCheck(places)
-            self._code.compare_ranks(self._rank, handler.gather)
+            self.hyperparameters.set_machines(places)
+            # The model's configs are all that a DDP script shows.
+            gather = self.hyperparameters.add_to(handler.gather, partial(describe_models, [model]))
+            self._code.compare_ranks(self._rank, gather)
         self._start_traffic_accounting(
             handler, device, hosts, everybody, count_traffic=workers > 1 and not sharding
         )
@@ -241,11 +250,25 @@ class RunReport:
             ring_all_reduce_mean_(shortest := torch.tensor([min(times)], dtype=torch.float32, device=device))
             self._tally.has_low_latency = float(shortest) < _LOW_LATENCY_SECONDS
 
+    def compare_prepared(self, accelerator: Accelerator, handler: SyncHandler) -> None:
+        """Compare the machines' data and hyperparameters once a loop has prepared a model. Collective."""
+        gather = self.hyperparameters.add_to(handler.gather, partial(self._describe_loop, accelerator))
+        self.data.compare_loaders(accelerator._dataloaders, gather)
+
+    def _describe_loop(self, accelerator: Accelerator) -> Description:
+        handler = self._handler()
+        return describe_loop(accelerator, list(handler.models), handler.optimizers) if handler else {}
+
     def check_loop(self, accelerator: Accelerator) -> None:
-        """Warn of unused settings and different data before a backward pass. It waits for no worker."""
+        """Warn of unused settings and of differences before a backward pass. It waits for no worker."""
         self.warn_if_balance_setting_unused()
+        key = f"hf_decentral/{self._token}/{self._starts}"
         with suppress(dist.DistError):  # the store ended with its machine, which backward will name
-            self.data.poll_loaders(accelerator._dataloaders, f"hf_decentral/{self._token}/{self._starts}")
+            self.data.poll_loaders(accelerator._dataloaders, key)
+            if self.data.follows_loaders:  # a Trainer has compared everything
+                prepared = f"{key}/prepared/{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
+                self.hyperparameters.publish(prepared, partial(self._describe_loop, accelerator))
+                self.hyperparameters.poll()
 
     def warn_of_large_buffers(self, model: nn.Module) -> None:
         """Warn if DDP sends large buffers between hosts in every step, such as GPTQ's frozen weights."""
@@ -344,6 +367,7 @@ class RunReport:
         run = replace(self._collect_summary(stage), times=times, smaller_format=self._smaller)
         run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
         run = replace(run, file_differences=self._code.differences if self._code else ())
+        run = replace(run, setting_differences=self.hyperparameters.differences)
         run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
         return self._add_batch_shares_to_summary(run)
 
@@ -354,6 +378,7 @@ class RunReport:
         everybody = {0: own} | self._read_totals_of_other_ranks(stage)
         if self._code:
             self._code.poll(0, self._store)
+        self.hyperparameters.poll()
         if stage == "end":
             self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})

@@ -100,7 +100,7 @@ class AcceleratorPatches:
             self._depth -= 1
         self._register_prepared_objects()
         if has_model:
-            self._report.data.compare_loaders(self._accelerator._dataloaders, self._handler.gather)
+            self._report.compare_prepared(self._accelerator, self._handler)
         return result
 
     def _check_settings_and_start_report(self, model: nn.Module) -> None:

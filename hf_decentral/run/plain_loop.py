@@ -79,7 +79,7 @@ class PlainDDPLoopPatches:
                 self._report.warn_of_large_buffers(model)
                 handler.prepare_model(model)
         if len(handler.models) > known:
-            self._report.data.compare_loaders(accelerator._dataloaders, handler.gather)
+            self._report.compare_prepared(accelerator, handler)
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)

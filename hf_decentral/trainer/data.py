@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, cast
@@ -19,8 +20,10 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import DataError
+from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.workers.handshake import check_same_on_all_workers
+from hf_decentral.workers.hyperparameters import describe_training
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +55,7 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
 
 
 def compare_data_between_machines(trainer: Trainer) -> None:
-    """Warn if a machine has other training or evaluation data, or another tokenizer. Collective."""
+    """Warn if a machine has other training or evaluation data, tokenizer or hyperparameters. Collective."""
     datasets, evaluated = {"the training data": trainer.train_dataset}, trainer.eval_dataset
     if isinstance(evaluated, dict):
         datasets |= {f"the evaluation data {name!r}": dataset for name, dataset in evaluated.items()}
@@ -60,7 +63,13 @@ def compare_data_between_machines(trainer: Trainer) -> None:
         datasets["the evaluation data"] = evaluated
     tokenizers = trainer.processing_class, trainer.data_collator
     plugin = cast(PluginTrainer, trainer).plugin
-    plugin.report.data.compare(datasets, tokenizers, plugin.handler.gather)
+    check = plugin.report.hyperparameters
+    check.describe_arguments = partial(
+        describe_arguments, trainer.args, bool(trainer.accelerator._dataloaders)
+    )
+    model = cast(PluginTrainer, trainer).model
+    describe = partial(describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler])
+    plugin.report.data.compare(datasets, tokenizers, check.add_to(plugin.handler.gather, describe))
 
 
 def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
