@@ -1,13 +1,15 @@
 """Give TRL's trainers the metrics that they log under DDP, without their gathers in every pass.
 
 Under DDP a metric has one value for each *round*, in which every worker runs one micro-batch. Here TRL
-computes it from a worker's own rows, and the values of each round are combined when a line is logged.
+computes it from a worker's own rows, and the values of each round are combined when a line is logged, or
+before the script's code can read them. A read never communicates, since it may be on one worker only.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
+import sys
 import zlib
 from collections import defaultdict
 from collections.abc import Iterator
@@ -21,8 +23,11 @@ from torch import Tensor
 
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.log import logger
 from hf_decentral.patching import Overlay, temporarily_set_attributes
+from hf_decentral.trainer import trl_causes as causes
 from hf_decentral.trainer import trl_table as table
+from hf_decentral.trainer.trl_readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
 
 _Values = dict[str, tuple[float, float]]  # each metric's value and weight
 _Round = tuple[int, str, int]  # the step, "train" or "eval", and the round's number
@@ -33,6 +38,17 @@ class _Place(NamedTuple):
     rank: int
     keep: bool = True
     labels: float | None = None
+
+
+class _Plan(NamedTuple):
+    """What all workers have agreed on for one training or evaluation.
+
+    Attributes:
+        obstacle: why TRL's methods cannot run on one worker's rows, whatever its version.
+    """
+
+    reader: Reader = Reader()
+    obstacle: str = ""
 
 
 class _LocalCall:
@@ -83,31 +99,117 @@ class DeferredMetrics:
         self._passes: list[tuple[_Round, _Values]] = []
         self._place: _Place | None = None
         self._rounds = itertools.count()  # of the passes that all workers run alike
+        self._plan: _Plan | None = None  # without one, TRL's methods gather for themselves
+        self._is_evaluating = False
+        self._training: tuple[object, _Plan] | None = None  # the state of the latest train(), and its plan
+        self._has_early_reader = self._has_any_early_reader = False  # on this worker; as last exchanged
         for name in row.methods:
             if hasattr(trainer, name) and name not in vars(trainer):
                 setattr(trainer, name, partial(self._call, name))
+        for name in row.watched:
+            setattr(type(trainer), name, WatchedAttribute(name))
 
     @cached_property
+    def _untested_versions(self) -> list[str]:
+        own = None if table.is_version_tested() else str(sys.modules["trl"].__version__)
+        return [version for version in self._gather(own) if version is not None]
+
+    @property
     def is_tested(self) -> bool:
         """Whether the table describes the TRL of all workers. Collective the first time."""
-        return all(self._gather(table.is_version_tested()))
+        return not self._untested_versions
 
     @property
     def is_local_in_evaluation(self) -> bool:
-        """Whether ``prediction_step`` needs no other worker. Collective the first time."""
+        """Whether ``prediction_step`` needs no other worker in the evaluation that is running."""
         return (
-            self.is_tested
+            self._plan is not None
+            and not self.explain_gathers()
+            and self._interval < Interval.PASS
             and self.is_unchanged("prediction_step")
             and not self.row.needs_peers(self._trainer)
             and self._trainer.compute_loss_func is None
         )
 
+    @property
+    def _interval(self) -> Interval:
+        return Interval.PASS if self._has_any_early_reader or not self._plan else self._plan.reader.interval
+
     def is_unchanged(self, *names: str) -> bool:
-        """Return whether the loss and these methods are TRL's; an override may read a pass's metrics."""
+        """Return whether the loss and these methods are TRL's on this worker."""
         return getattr(self._trainer, "_tp_size", 1) == 1 and all(
             is_method_defined_in(self._trainer, name, (self.row.module, "trl.extras.profiling"))
             for name in ("compute_loss", *self.row.methods, *names)
         )
+
+    def explain_gathers(self) -> str:
+        """Return why TRL gathers for itself in the running training or evaluation, or an empty string."""
+        if self._plan is None:
+            return ""
+        return self._plan.obstacle if self.is_tested else causes.explain_version(self._untested_versions)
+
+    def explain_equal_shares(self) -> str:
+        """Return why the metrics keep this training from being balanced, or an empty string. Collective."""
+        plan = self._plan_training()
+        if not self.is_tested and self.row.is_mean_over_rows is not None:
+            return causes.explain_version(self._untested_versions)
+        # Without DDP's passes there are no values of DDP between them. The other cases have their own causes.
+        is_cause = not plan.obstacle and not self.row.needs_peers(self._trainer)
+        return (
+            causes.explain_reader(plan.reader) if is_cause and plan.reader.interval is Interval.PASS else ""
+        )
+
+    @contextmanager
+    def defer_in_epoch(self) -> Iterator[None]:
+        """Defer the metrics of the training passes inside the context. All workers enter it."""
+        handler = self._trainer.callback_handler
+        begin_update = handler.on_pre_optimizer_step
+
+        def flush_and_begin_update(*args: object, **kwargs: object) -> object:
+            if self._interval >= Interval.STEP:
+                self.flush()
+            return begin_update(*args, **kwargs)
+
+        with (
+            temporarily_set_attributes(self, _plan=self._plan_training()),
+            temporarily_set_attributes(handler, on_pre_optimizer_step=flush_and_begin_update),
+        ):
+            try:
+                yield
+            except BaseException:
+                self.forget_step()  # the workers may have run different numbers of its passes
+                raise
+
+    @contextmanager
+    def defer_in_evaluation(self) -> Iterator[None]:
+        """Defer the metrics of one ``evaluation_loop``, and exchange them before it ends."""
+        trainer, compute_metrics = self._trainer, self._trainer.compute_metrics
+        # Such code may gather nothing and run on one worker alone, unless it calls TRL's loss.
+        is_own = any(list_overrides(trainer, ("evaluation_loop", "prediction_step")))
+        plan = None if is_own else self._agree(is_training=False)
+
+        def flush_and_compute(*args: object, **kwargs: object) -> object:
+            if self._interval is Interval.STEP:
+                self.flush()
+            return compute_metrics(*args, **kwargs)
+
+        with (
+            temporarily_set_attributes(self, _plan=plan, _is_evaluating=True),
+            temporarily_set_attributes(trainer, compute_metrics=compute_metrics and flush_and_compute),
+        ):
+            yield
+            if self._plan is not None:
+                self.flush()
+
+    def notice_use(self, name: str) -> None:
+        """Warn if code uses an attribute that lacks some passes, and have the next exchange end that."""
+        if self._passes and not self._has_early_reader:
+            self._has_early_reader = True
+            logger.warning(  # on this worker, which may be the only one that knows
+                f"The script used TRL's {name} at step {self._trainer.state.global_step}, when it lacked the "
+                "latest micro-batches. After the next log line, the workers exchange it as they compute it. "
+                "To have it complete from the start, read it in a callback (docs/your_script.md#trl)."
+            )
 
     @contextmanager
     def attribute_to(self, round: int, rank: int, keep: bool, labels: float | None = None) -> Iterator[None]:
@@ -138,22 +240,55 @@ class DeferredMetrics:
     def exchange_with(self, gather: Gather, value: object) -> list[Any]:
         """Return ``gather(value)``, and flush in the same message."""
         # Compressed, a step's metrics fit the first packet of a gather.
-        gathered = gather((value, zlib.compress(json.dumps(self._passes).encode())))
+        gathered = gather((value, self._has_early_reader, zlib.compress(json.dumps(self._passes).encode())))
         self._passes, rounds = [], defaultdict[_Round, list[_Values]](list)
-        for _, packed in gathered:
+        for _, has_early_reader, packed in gathered:
+            self._has_any_early_reader |= has_early_reader
             for (step, mode, number), values in json.loads(zlib.decompress(packed)):
                 rounds[step, mode, number].append(values)
         for key in sorted(rounds):
             self._log_round(self._trainer._metrics[key[1]], rounds[key])
-        return [other for other, _ in gathered]
+        return [other for other, *_ in gathered]
+
+    def _plan_training(self) -> _Plan:
+        """Return the plan of this ``train()``. Collective the first time in each."""
+        if self._training is None or self._training[0] is not self._trainer.state:
+            self._training = self._trainer.state, self._agree(is_training=True)
+        return self._training[1]
+
+    def _agree(self, is_training: bool) -> _Plan:
+        """Return the plan that is safe for every worker's code, and flush. Collective."""
+        trainer = self._trainer
+        trl_class = next(kind for kind in type(trainer).__mro__ if kind.__module__ == self.row.module)
+        reader = find_reader(trainer, trl_class, is_training)
+        own = int(reader.interval), reader.name, self._find_obstacle()
+        intervals, names, obstacles = zip(*self.exchange_with(self._gather, own), strict=True)
+        interval = Interval(max(intervals))
+        if not is_training and len(set(intervals)) > 1:  # only some workers call compute_metrics
+            interval = Interval.PASS
+        plan = _Plan(Reader(interval, names[intervals.index(max(intervals))]), max(obstacles))
+        is_extra = interval is Interval.PASS or (interval is Interval.STEP and is_training)
+        if self.is_tested and is_extra and not plan.obstacle:
+            period = "micro-batch" if interval is Interval.PASS else "step"
+            cost = f"The workers wait for each other once a {period}"
+            causes.warn_of_cost(trainer.plugin, cost, causes.explain_reader(plan.reader))
+        return plan
+
+    def _find_obstacle(self) -> str:
+        if getattr(self._trainer, "_tp_size", 1) > 1:
+            return causes.TENSOR_PARALLELISM
+        method = next(list_overrides(self._trainer, self.row.methods), None)
+        return causes.explain_override(method) if method else ""
 
     def _call(self, name: str, /, *args: object, **kwargs: object) -> object:
         """Run TRL's method. The code that it calls, such as the user's, keeps the real Accelerator."""
         trainer, method = self._trainer, getattr(type(self._trainer), name)
         mode = "train" if trainer.model.training else "eval"
         place = self._place or _Place(next(self._rounds), trainer.accelerator.process_index)
-        if (row := self._choose_row(name, mode, place)) is None:
-            self.flush()
+        if self._is_evaluating and self._plan is None:
+            self._plan = self._agree(is_training=False)
+        if (row := self._choose_row(name, place)) is None:
+            self.flush()  # TRL's method is collective too
             return method(trainer, *args, **kwargs)
         call = _LocalCall(trainer, row, place.rank)
         collectives = (
@@ -169,15 +304,15 @@ class DeferredMetrics:
         result = method(alone, *args, **kwargs)
         key = trainer.state.global_step, mode, place.round
         self._passes.append((key, call.collect_values() if place.keep else {}))
-        if name == "_generate" and mode == "train":
-            self.flush()  # GRPO counts tokens in the Trainer's state, which rewards and checkpoints read
+        # GRPO's rewards follow its generation, which also counts tokens in the state that checkpoints hold.
+        # A pass with a given place is not one that all workers run.
+        if name == "_generate" or (self._interval is Interval.PASS and self._place is None):
+            self.flush()
         return result
 
-    def _choose_row(self, name: str, mode: str, place: _Place) -> table.KnownTrainer | None:
+    def _choose_row(self, name: str, place: _Place) -> table.KnownTrainer | None:
         """Return the row that holds for a call, or None if it must gather for itself."""
-        step = "training_step" if mode == "train" else "prediction_step"
-        callers = () if self._place else (step, "_generate_and_score_completions")
-        if not self.is_unchanged(*callers):
+        if self._plan is None or self._plan.obstacle:
             return None
         if self.is_tested:  # a rollout_func is handed the trainer, and may gather with it
             return None if name == "_generate" and self._trainer.rollout_func else self.row

@@ -7,7 +7,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -17,7 +17,8 @@ from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.log import format_with_unit, warn_once
 from hf_decentral.patching import Overlay, temporarily_set_attributes
-from hf_decentral.trainer import trl_table
+from hf_decentral.trainer import trl_causes, trl_table
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.trl_metrics import DeferredMetrics
 
 _Method = Callable[..., Any]
@@ -34,18 +35,25 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     """Defer the metrics of a known trainer that has other workers. TRL's constructor may not have ended."""
     _warn_of_remote_vllm_server(trainer)
     row = trl_table.find_known_trainer(trainer)
-    if row is None or trainer.plugin.settings.has_one_worker(trainer.plugin.processes):
+    if trainer.plugin.settings.has_one_worker(trainer.plugin.processes):
+        return None
+    if row is None:
+        _warn_when_loss_gathers(trainer, partial(trl_causes.explain_unknown_class, trainer))
         return None
     metrics = DeferredMetrics(trainer, row)
+    _warn_when_loss_gathers(trainer, metrics.explain_gathers)
 
     def log_save_evaluate(original: _Method, *args: object, **kwargs: object) -> None:
         metrics.flush_before_log()
         original(*args, **kwargs)
 
     def evaluate(original: _Method, *args: object, **kwargs: object) -> object:
-        output = original(*args, **kwargs)
-        metrics.flush()
-        return output
+        with metrics.defer_in_evaluation():
+            return original(*args, **kwargs)
+
+    def run_epoch(original: _Method, *args: object, **kwargs: object) -> None:
+        with metrics.defer_in_epoch():
+            original(*args, **kwargs)
 
     def finalize(original: _Method, *args: object, **kwargs: object) -> object:
         metrics.flush()
@@ -53,10 +61,33 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
 
     trainer._maybe_log_save_evaluate = partial(log_save_evaluate, trainer._maybe_log_save_evaluate)
     trainer.evaluation_loop = partial(evaluate, trainer.evaluation_loop)
+    trainer._run_epoch = partial(run_epoch, trainer._run_epoch)
     trainer._finalize_training = partial(finalize, trainer._finalize_training)
     if row is trl_table.GRPO:
         setattr(trainer, _SCORE, partial(_score_with_one_gather_of_texts, trainer, metrics))
     return metrics
+
+
+def _warn_when_loss_gathers(trainer: PluginTrainer, explain: Callable[[], str]) -> None:
+    """Warn with the cause that ``explain`` returns, once a pass is seen to gather while there is one."""
+    patched, has_warned = vars(trainer).get("compute_loss"), False
+
+    def compute_loss(*args: object, **kwargs: object) -> object:
+        compute = patched or partial(type(trainer).compute_loss, trainer)
+        if has_warned or not (cause := explain()):
+            return compute(*args, **kwargs)
+        gather = partial(warn_and_gather, cause, trainer.accelerator.gather)
+        with temporarily_set_attributes(trainer.accelerator, gather=gather):
+            return compute(*args, **kwargs)
+
+    def warn_and_gather(cause: str, gather: _Method, tensor: object) -> object:
+        nonlocal has_warned
+        has_warned = True
+        trl_causes.warn_of_cost(trainer.plugin, "TRL gathers each of its metrics in every micro-batch", cause)
+        return gather(tensor)
+
+    # As a wrapper, so that a function of the script's is still recognized.
+    vars(trainer)["compute_loss"] = wraps(patched)(compute_loss) if patched else compute_loss
 
 
 def _score_with_one_gather_of_texts(trainer: Any, metrics: DeferredMetrics, *args: Any, **kwargs: Any) -> Any:

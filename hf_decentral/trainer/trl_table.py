@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-TESTED_VERSIONS = ("1.20.",)  # tests/trainer/test_trl.py compares every row with stock DDP
+# tests/trainer/test_trl.py compares every row with stock DDP. The extra "trl" in pyproject.toml pins these.
+TESTED_VERSIONS = ("1.20.",)
 TOKENS = "num_tokens"
 Weight = Callable[[Sequence[Tensor]], Tensor | float]
 """Returns the weight of a worker's value, from the tensors that the method has gathered before logging it."""
@@ -24,6 +25,7 @@ class KnownTrainer(NamedTuple):
         needs_peers: whether a trainer has any such collective, so that all workers need the same passes.
         is_mean_over_rows: whether a trainer's loss is one; None if it is not balanced as a loss of pairs.
         differences: the metrics that are one combined metric minus another.
+        watched: the deferred attributes that TRL itself uses only in those methods and in ``log``.
     """
 
     module: str
@@ -33,6 +35,7 @@ class KnownTrainer(NamedTuple):
     needs_peers: Callable[[Any], bool] = lambda trainer: False
     is_mean_over_rows: Callable[[Any], bool] | None = None
     differences: Mapping[str, tuple[str, str]] = {}
+    watched: tuple[str, ...] = ("_metrics", "_total_train_tokens")
 
 
 def _weigh_by_value(index: int) -> Weight:
@@ -115,6 +118,7 @@ GRPO = KnownTrainer(
     },
     feeds_gradient=lambda trainer, position, tensor: tensor is trainer._entropy_window_stats,
     needs_peers=lambda trainer: True,
+    watched=(),  # its training_step adds the step's time to the metrics
 )
 
 

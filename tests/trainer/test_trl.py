@@ -66,7 +66,7 @@ class CorrectsForVllm:
 
 def make_trainer(folder, name, balance=None, mixin=None, data=None, family="Llama", averaging="int8", **more):
     """Return the stock trainer, or with ``balance`` ours. No tensor is large enough to be quantized."""
-    tokenizer, extra = make_tokenizer(), {}
+    tokenizer, extra, hosts = make_tokenizer(), {}, more.pop("hosts", "1,1")
     tokenizer.backend_tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     model = build(f"{family}For{'SequenceClassification' if name == 'Reward' else 'CausalLM'}", num_labels=1)
     if name in ("DPO", "KTO"):
@@ -81,7 +81,7 @@ def make_trainer(folder, name, balance=None, mixin=None, data=None, family="Llam
         "os.environ",
         DECENTRAL_BALANCE=balance or "equal",
         DECENTRAL_AVERAGING=averaging,
-        DECENTRAL_HOSTS="1,1",
+        DECENTRAL_HOSTS=hosts,
     ):
         return type("Own", tuple(filter(None, bases)), {})(
             model,
@@ -202,7 +202,7 @@ CASES = {
         None,
     ),
     "DPO, untested": ("DPO", "7,1", UNTESTED, None, None),
-    "DPO, overridden": ("DPO", "equal", {"mixin": ReadsItsMetrics}, None, None),
+    "DPO, overridden": ("DPO", "equal", {"mixin": ReadsItsMetrics}, None, 3),
     "reward": ("Reward", "7,1", {"center_rewards_coefficient": 0.1}, 7 / 8, 2),
     "KTO": ("KTO", "equal", {"rows": 21}, None, 3),
     "KTO without KL": ("KTO", "equal", {"loss_type": "apo_zero_unpaired"}, None, 1),
@@ -258,6 +258,8 @@ def test_a_remote_vllm_server_is_named_with_its_bytes(monkeypatch, is_remote):
     args = SimpleNamespace(
         process_index=0, use_vllm=True, vllm_mode="server", vllm_server_base_url="http://127.0.0.2:8000"
     )
-    trl_patches.patch_after_init(SimpleNamespace(args=args, model=build("LlamaForCausalLM", lora=True)))
+    plugin = SimpleNamespace(processes=1, settings=SimpleNamespace(has_one_worker=lambda processes: True))
+    model = build("LlamaForCausalLM", lora=True)
+    trl_patches.patch_after_init(SimpleNamespace(args=args, model=model, plugin=plugin))
     size = trl_patches.format_with_unit(4 * build("LlamaForCausalLM").num_parameters(), "B")
     assert [("127.0.0.2" in line, size in line) for line in warnings] == [(True, True)] * is_remote
