@@ -156,7 +156,7 @@ class BatchBalancer:
                 refuse_collective(name)
             self._is_interrupted = True
         self._communicates = True
-        self._script.warn(f"the script communicates ({name}) inside a pass, not between steps")
+        self._script.warn(f"the model or the script communicates ({name}) inside a pass, not between steps")
         if self._is_interrupted:
             raise PassInterrupted
 

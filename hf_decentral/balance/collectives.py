@@ -20,7 +20,7 @@ _MIN_WAIT_SECONDS, _WAIT_STEPS, _POLL_SECONDS = 10.0, 5, 0.02
 
 
 class PassInterrupted(BaseException):
-    """Ends a pass whose step begins again. It is no Exception, so that a script's handlers let it through."""
+    """Ends a pass that will be repeated. It is no Exception, so that a script's handlers let it through."""
 
 
 class CollectiveWatch:
@@ -60,6 +60,23 @@ class CollectiveWatch:
 
 
 observers.append(CollectiveWatch.notify)
+
+
+@contextmanager
+def watch_collectives(on_call: Callable[[str], None]) -> Iterator[None]:
+    """Pass the names of the collectives inside the context to ``on_call``, in place of an outer watch."""
+    watch = CollectiveWatch(on_call)
+    with watch.pause():
+        watch.start()
+        yield
+
+
+def count_backend_calls(device: torch.device) -> int:
+    """Return the default group's calls so far, with those of compiled and C++ code, which no watch sees."""
+    with suppress(AttributeError, RuntimeError):  # not every backend counts them
+        backend = dist.distributed_c10d._get_default_group()._get_backend(device)
+        return int(backend._get_sequence_number_for_group())  # type: ignore[attr-defined]
+    return 0
 
 
 def wait_until_all_interrupted(step_seconds: float) -> bool:

@@ -14,16 +14,17 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import honor_type
 from torch import Tensor
 
-from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.balance.heads import STOCK, is_defined_in, is_method_defined_in
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation_rounds import PADDING, Result, SharedRounds, get_main_input, list_leaves
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.known_evaluation import Freedom, find_freedom, sample_weights
+from hf_decentral.trainer.known_evaluation import Freedom, Limit, find_limit, sample_weights
 from hf_decentral.workers.machines import get_machine
 
 _WEIGHT_TOLERANCE = 1e-3  # replicas on different hardware differ by rounding
@@ -32,52 +33,93 @@ _WEIGHT_TOLERANCE = 1e-3  # replicas on different hardware differ by rounding
 def run_evaluation_loop(
     trainer: PluginTrainer, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    """Run ``evaluation_loop`` so that the rows that pad the last batch do not count. Collective."""
-    plugin, gather = trainer.plugin, trainer._make_desync_detecting_gather("evaluate() or predict()")
-    if not trainer._is_plain_ddp:
-        data.check_same_eval_data(dataloader, gather)
+    """Run ``evaluation_loop`` so that the rows that pad the last batch do not count.
+
+    It communicates only if the stock loop does, since a script may run its own loop on one worker alone.
+    """
+    plugin, accelerator = trainer.plugin, trainer.accelerator
+    if not _has_stock_gather(trainer):
+        return loop(dataloader, *args, **kwargs)
     # Seq2SeqTrainer counts the rows that pad the last batch, so metrics would depend on the world size.
     trainer.gather_function = partial(
-        trainer.accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
+        accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
     )
-    is_replicated = plugin.processes > 1 and not get_sharding_backend_name(trainer.accelerator)
-    if not is_replicated or not is_method_defined_in(trainer, "evaluation_loop", ()):
+    if plugin.processes == 1 or not is_method_defined_in(trainer, "evaluation_loop", ()):
         return loop(dataloader, *args, **kwargs)
-    trl_metrics = trainer._deferred_metrics
-    freedom = find_freedom(
-        trainer, dataloader, trl_metrics is not None and trl_metrics.is_local_in_evaluation
-    )
-    gather = trainer._make_desync_detecting_gather("an evaluation")
-    sample = sample_weights(trainer) if freedom is Freedom.ANYWHERE else None
-    machines, freedoms, weights = zip(*gather((get_machine(), freedom, sample)), strict=True)
-    hosts = plugin.handler.config.hosts or machines
-    if len(set(hosts)) == 1 or min(freedoms) is Freedom.NONE:
-        return loop(dataloader, *args, **kwargs)
-    is_movable = min(freedoms) is Freedom.ANYWHERE and all(
-        (own - weights[0]).abs().max() < _WEIGHT_TOLERANCE for own in weights
-    )
-    rounds = SharedRounds(trainer, dataloader, gather, is_movable)
-    rounds.trl_metrics = trl_metrics if is_movable else None
     with ExitStack() as patches:
-        output = loop(_ReplayingLoader(trainer, dataloader, rounds, patches), *args, **kwargs)
+        if _is_loop_known_to_gather(trainer, dataloader):
+            if (rounds := _create_rounds(trainer, dataloader)) is None:
+                return loop(dataloader, *args, **kwargs)
+            loader = _ReplayingLoader(trainer, dataloader, patches, rounds)
+        else:
+            loader = _ReplayingLoader(trainer, dataloader, patches)
+        output = loop(loader, *args, **kwargs)
+    if (rounds := loader.rounds) is None:
+        return output
     if (costs := rounds.costs).batches:
-        batches = rounds.count * len(hosts) / hosts.count(hosts[trainer.accelerator.process_index])
-        metrics_seconds = time.perf_counter() - rounds.ended_at
+        batches, metrics_seconds = rounds.count / rounds.host_share, time.perf_counter() - rounds.ended_at
         plugin.report.record_evaluation(batches * costs.seconds / costs.batches + metrics_seconds)
     if rounds.has_recomputed:  # hardware rounds differently, but all must choose the same best checkpoint
         numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
-        output.metrics.update(gather(numbers)[0])
+        output.metrics.update(trainer._make_desync_detecting_gather("an evaluation")(numbers)[0])
     return output
 
 
-class _ReplayingLoader:
-    """Stands for the loader in the stock loop, and patches the Trainer for as long as that iterates."""
+def _has_stock_gather(trainer: PluginTrainer) -> bool:
+    """Return whether ``gather_function`` is Accelerate's; a script's own may keep results on their worker."""
+    function = getattr(trainer.gather_function, "func", trainer.gather_function)
+    given = (trainer.accelerator.gather, trainer.accelerator.gather_for_metrics)
+    return function in given or is_defined_in(function, ("accelerate.", *STOCK))
 
-    def __init__(self, trainer: PluginTrainer, loader: Any, rounds: SharedRounds, patches: ExitStack) -> None:
-        self._trainer, self._loader, self._rounds, self._patches = trainer, loader, rounds, patches
+
+def _is_loop_known_to_gather(trainer: PluginTrainer, loader: Any) -> bool:
+    """Return whether the stock loop communicates; an own ``prediction_step`` may return nothing to gather."""
+    is_sharded = bool(get_sharding_backend_name(trainer.accelerator))
+    is_stock_step = is_method_defined_in(trainer, "prediction_step", ("trl.",))
+    return is_sharded or is_stock_step or isinstance(loader, DataLoaderDispatcher)
+
+
+def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
+    """Agree on how far to depart from the stock loop; return None for not at all. Collective."""
+    if not trainer._is_plain_ddp:
+        data.check_same_eval_data(loader, trainer._make_desync_detecting_gather("evaluate() or predict()"))
+    if get_sharding_backend_name(trainer.accelerator):
+        return None
+    trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
+    own = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
+    sample = sample_weights(trainer) if own.freedom is Freedom.ANYWHERE else None
+    machines, limits, weights = zip(*gather((get_machine(), tuple(own), sample)), strict=True)
+    hosts = trainer.plugin.handler.config.hosts or machines
+    if len(set(hosts)) == 1:
+        return None
+    limit = min(Limit(Freedom(freedom), reason) for freedom, reason in limits)
+    if limit.freedom is Freedom.ANYWHERE and not all(
+        (each - weights[0]).abs().max() < _WEIGHT_TOLERANCE for each in weights
+    ):
+        limit = Limit(Freedom.AHEAD, "the workers' weights differ. Call set_seed() before building the model")
+    limit.announce()
+    if limit.freedom is Freedom.NONE:
+        return None
+    rounds = SharedRounds(trainer, loader, gather, is_movable=limit.freedom is Freedom.ANYWHERE)
+    rounds.trl_metrics = trl_metrics if limit.freedom is Freedom.ANYWHERE else None
+    rounds.host_share = hosts.count(hosts[trainer.accelerator.process_index]) / len(hosts)
+    return rounds
+
+
+class _ReplayingLoader:
+    """Stands for the loader in the stock loop, and patches the Trainer for as long as that iterates.
+
+    Without ``rounds``, it leaves batches to the stock loop until that has gathered, and creates them then.
+    """
+
+    def __init__(
+        self, trainer: PluginTrainer, loader: Any, patches: ExitStack, rounds: SharedRounds | None = None
+    ) -> None:
+        self._trainer, self._loader, self._patches, self.rounds = trainer, loader, patches, rounds
         self._results: list[Result] = []
         self._gathered: list[object] = []  # what already holds all workers' rows
-        self.dataset = loader.dataset
+        self._first_round = 0
+        self.dataset = getattr(loader, "dataset", None)
 
     def __len__(self) -> int:
         return len(self._loader)
@@ -85,7 +127,32 @@ class _ReplayingLoader:
     def __iter__(self) -> Iterator[Any]:
         self._trainer.callback_handler.eval_dataloader = self._loader
         iterator = iter(self._loader)
-        batches = self._rounds.read_batches(iterator)
+        if self.rounds is None:
+            yield from self._iterate_until_gathered(iterator)
+        if self.rounds is None:
+            yield from iterator
+        else:
+            yield from self._replay_rounds(self.rounds, iterator)
+
+    def _iterate_until_gathered(self, iterator: Iterator[Any]) -> Iterator[Any]:
+        gather, has_gathered = self._trainer.gather_function, False
+
+        def record_gather(value: object) -> object:
+            nonlocal has_gathered
+            has_gathered = True
+            return gather(value)
+
+        for inputs in iterator:
+            with self._patches:
+                self._set(gather_function=record_gather)
+                yield inputs
+            self._first_round += 1
+            if has_gathered:
+                self.rounds = _create_rounds(self._trainer, self._loader)
+                return
+
+    def _replay_rounds(self, rounds: SharedRounds, iterator: Iterator[Any]) -> Iterator[Any]:
+        self._rounds, batches = rounds, rounds.read_batches(iterator, self._first_round)
         if (first := next(batches, None)) is None:
             return
         self._computed = self._rounds.compute_rounds(first, batches)
@@ -113,7 +180,7 @@ class _ReplayingLoader:
 
     def _replay_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Result:
         """Return the round's loss, logits and labels."""
-        if self._batch.round == 0:  # only now are the loop's model and arguments known
+        if self._batch.round == self._first_round:  # only now are the loop's model and arguments known
             self._patches.close()
             step = self._trainer.prediction_step
             self._rounds.step = lambda given: step(model, given, *args, **kwargs)

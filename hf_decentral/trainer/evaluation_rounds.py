@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, islice
 from typing import Any, cast
 
@@ -14,12 +15,13 @@ import torch
 from accelerate.utils import recursively_apply, send_to_device
 from torch import Tensor
 
+from hf_decentral.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.launched import read_launch_info
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.evaluation_plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.known_evaluation import keeps_labels
+from hf_decentral.trainer.known_evaluation import KEEPS_RESULTS, Freedom, Limit, keeps_labels
 from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
@@ -41,6 +43,7 @@ class Batch:
     inputs: Any
     is_last: bool
     is_copy: bool = False  # its own rank computes it too
+    may_communicate: bool = True  # False while workers compute different rounds, or other ranks' batches
     items: float | None = None
     width: int = 0
     result: Result | None = None
@@ -80,25 +83,31 @@ class SharedRounds:
     Each worker reads only its own loader, and sends the inputs that another is to compute. So random
     collators and streams yield the stock batches.
 
+    A pass may communicate only if all workers compute their own batch of one round. Any other pass ends
+    before its collective is sent, and its own rank repeats it. From then on no batch moves.
+
     Attributes:
         step: computes a batch's loss, logits and labels; set it before :meth:`compute_rounds`.
         trl_metrics: the deferred metrics of a TRL trainer, if batches may move.
+        host_share: the part of all workers that is on this host.
     """
 
     step: Callable[[Any], Result]
     trl_metrics: Any = None
+    host_share = 1.0
 
     def __init__(self, trainer: PluginTrainer, loader: Any, gather: Gather, is_movable: bool) -> None:
         self._trainer, self._loader, self._gather, self._is_movable = trainer, loader, gather, is_movable
         self._rank, self._device = trainer.accelerator.process_index, trainer.args.device
         self._preprocess, self._keeps_labels = trainer.preprocess_logits_for_metrics, keeps_labels(trainer)
         self._has_ended, self._needs_labels, self._is_sendable = False, True, True
+        self._obstacle = ""  # what this worker has seen that keeps batches from moving
         self.costs, self.has_recomputed = Costs(), False
         self.count, self.ended_at = 0, 0.0
 
-    def read_batches(self, iterator: Iterator[Any]) -> Iterator[Batch]:
+    def read_batches(self, iterator: Iterator[Any], first_round: int) -> Iterator[Batch]:
         """Yield this worker's batches, and leave the loader active, since Accelerate asks it for the end."""
-        for index, inputs in enumerate(iterator):
+        for index, inputs in enumerate(iterator, first_round):
             self.count, self._has_ended = index + 1, self._loader.end_of_dataloader
             yield Batch(index, self._rank, inputs, self._has_ended)
             if self._has_ended:
@@ -109,11 +118,7 @@ class SharedRounds:
         """Yield each own batch with its round's results, or only its own if they are left to the Trainer."""
         waiting = list(self._exchange_inputs([first], Plan(Delivery.TOGETHER, 1)))
         self._needs_labels = first.items is not None or first.width > 0
-        random_state = self._get_random_state()
-        first.result = self._compute(first)  # for its time and size
-        self._is_sendable = all(isinstance(leaf, Tensor) for leaf in list_leaves(first.result))
-        self._is_movable &= random_state.equal(self._get_random_state())  # ViTMAE draws masks even now
-        self._is_movable &= all(isinstance(leaf, Tensor | int | str) for leaf in list_leaves(first.inputs))
+        self._compute_first(first)
         while waiting or not self._has_ended:
             plan = self._agree_on_plan()
             batches, waiting = self._exchange_inputs(chain(waiting, islice(rest, plan.rounds)), plan), []
@@ -125,6 +130,29 @@ class SharedRounds:
                 yield batch, self._compute_round(batch)
         self.ended_at = time.perf_counter()
 
+    def _compute_first(self, first: Batch) -> None:
+        """Compute the first batch as the stock loop does, to see its costs and whether batches can move."""
+        random_state, calls = self._get_random_state(), count_backend_calls(self._device)
+        first.result = self._compute(first)
+        self._is_sendable = all(isinstance(leaf, Tensor) for leaf in list_leaves(first.result))
+        if not self._obstacle and calls != count_backend_calls(self._device):
+            self._obstacle = "the model communicates in its pass"
+        if not random_state.equal(self._get_random_state()):  # ViTMAE draws masks even now
+            self._obstacle = "the model draws random numbers"
+        if not all(isinstance(leaf, Tensor | int | str) for leaf in list_leaves(first.inputs)):
+            self._obstacle = "the inputs hold more than tensors, integers and strings"
+
+    def _handle_collective(self, batch: Batch, name: str) -> None:
+        self._obstacle = f"the model communicates ({name}) in its pass"
+        if not batch.may_communicate:
+            raise PassInterrupted
+
+    def _stop_moving_if_hindered(self, obstacles: Sequence[str]) -> None:
+        """Keep all further batches on their worker, if any worker has seen an obstacle."""
+        if self._is_movable and (cause := max(obstacles)):
+            self._is_movable = False
+            Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}").announce()
+
     def _get_random_state(self) -> Tensor:
         module = torch if self._device.type == "cpu" else torch.get_device_module(self._device)
         return cast(Tensor, module.get_rng_state())
@@ -133,20 +161,21 @@ class SharedRounds:
         handler = self._trainer.plugin.handler
         own = (
             self.costs,
-            self._is_movable,
+            self._obstacle,
             self._is_sendable,
             handler.tally.link,
             read_launch_info().round_trip,
         )
-        costs, movable, sendable, links, round_trips = zip(*self._gather(own), strict=True)
+        costs, obstacles, sendable, links, round_trips = zip(*self._gather(own), strict=True)
+        self._stop_moving_if_hindered(obstacles)
         link, size = links[0], max(each.result_bytes // each.batches for each in costs)
-        if link is None and all(movable) and size > _SMALL_BYTES:  # before train()
+        if link is None and self._is_movable and size > _SMALL_BYTES:  # before train()
             link = handler.tally.link = measure_link_bandwidth(
                 ring_all_reduce_mean_, len(costs), size, get_comm_device(self._device)
             )
         rate = link.bits_per_second if link else _ASSUMED_RATE
         max_seconds = min(_MAX_SECONDS, handler.config.comm_timeout / 4)
-        plan = make_plan(costs, rate, all(movable), max_seconds, max(round_trips))
+        plan = make_plan(costs, rate, self._is_movable, max_seconds, max(round_trips))
         return plan if all(sendable) else Plan(Delivery.EACH_ROUND, plan.rounds)
 
     def _gather_by_round(self, values: list[Any]) -> Iterator[tuple[Any, ...]]:
@@ -181,6 +210,7 @@ class SharedRounds:
         for batch, parts in zip(ahead, self._gather_by_round(own), strict=True):
             items, widths, inputs = zip(*parts, strict=True)
             batch.items, batch.width = None if None in items else sum(items), max(widths)
+            batch.may_communicate = not (to_all or takers)
             batch.others = [
                 replace(batch, rank=k, inputs=given, result=None, is_copy=to_all)
                 for k, given in enumerate(inputs)
@@ -193,18 +223,48 @@ class SharedRounds:
     def _exchange_results(self, batches: Iterable[Batch]) -> Iterator[tuple[Batch, list[Result]]]:
         done, own = [], []
         for batch in batches:
-            results = {b.rank: send_to_device(self._compute(b), "cpu") for b in (batch, *batch.others)}
-            own.append({rank: result for rank, result in results.items() if result})
+            own.append(self._compute_by_rank((batch, *batch.others)))
             done.append(_offload_inputs(batch))
-        for batch, parts in zip(done, self._gather_by_round(own), strict=True):
-            by_rank = {rank: result for part in parts for rank, result in part.items()}
-            yield batch, [by_rank[rank] for rank in range(len(parts))]
+        rounds, workers = self._gather_results(own), self._trainer.accelerator.num_processes
+        if unfinished := [pair for pair in zip(done, rounds, strict=True) if len(pair[1]) < workers]:
+            own = [self._compute_by_rank(self._list_missing(batch, found)) for batch, found in unfinished]
+            for (_, found), late in zip(unfinished, self._gather_results(own), strict=True):
+                found.update(late)
+        for batch, found in zip(done, rounds, strict=True):
+            yield batch, [found[rank] for rank in range(workers)]
+
+    def _gather_results(self, own: list[dict[int, Result]]) -> list[dict[int, Result]]:
+        """Return each round's results by rank, whoever has computed them."""
+        return [
+            {rank: result for part in parts for rank, result in part.items()}
+            for parts in self._gather_by_round(own)
+        ]
+
+    def _compute_by_rank(self, batches: Iterable[Batch], offloads: bool = True) -> dict[int, Result]:
+        """Return the results of one round's batches, except those that were given away or interrupted."""
+        results = {}
+        for batch in batches:
+            with suppress(PassInterrupted):
+                if result := self._compute(batch):
+                    results[batch.rank] = send_to_device(result, "cpu") if offloads else result
+                del result  # so that the device holds one batch's logits at a time
+        return results
+
+    def _list_missing(self, batch: Batch, results: Mapping[int, Result]) -> list[Batch]:
+        """Return this worker's batch if its round lacks that result, for a pass that may communicate."""
+        self._stop_moving_if_hindered([self._obstacle or "the model communicates in its pass"])
+        return [] if batch.rank in results else [replace(batch, may_communicate=True)]
 
     def _compute_round(self, batch: Batch) -> list[Result]:
         args, batches = self._trainer.args, sorted((batch, *batch.others), key=lambda b: b.rank)
         # Otherwise the Trainer keeps all results on the device anyway.
-        offloads = batch.others and (args.batch_eval_metrics or args.eval_accumulation_steps)
-        return [send_to_device(self._compute(b), "cpu") if offloads else self._compute(b) for b in batches]
+        offloads = bool(batch.others and (args.batch_eval_metrics or args.eval_accumulation_steps))
+        results = self._compute_by_rank(batches, offloads)
+        if len(results) == len(batches):
+            return list(results.values())
+        # Every worker has run the same batches, so all were interrupted, and leave this round to the Trainer.
+        results |= self._compute_by_rank(self._list_missing(batch, results), offloads=False)
+        return [send_to_device(results[batch.rank], self._device)]
 
     def _compute(self, batch: Batch) -> Result:
         """Return a batch's result as its rank would compute it in the stock loop."""
@@ -214,8 +274,10 @@ class SharedRounds:
         trainer, began = self._trainer, time.perf_counter()
         self._loader.end_of_dataloader = batch.is_last
         inputs = batch.copy_inputs_to(self._device)
-        self.costs.input_bytes += _count_bytes(inputs)
+        input_bytes = _count_bytes(inputs)
         with ExitStack() as stack:
+            if self._is_movable or not batch.may_communicate:
+                stack.enter_context(watch_collectives(partial(self._handle_collective, batch)))
             if batch.items is not None:
                 items = torch.tensor(batch.items, device=self._device)
                 stack.enter_context(
@@ -229,6 +291,7 @@ class SharedRounds:
             logits = self._preprocess(logits, labels)
         result = loss, logits, labels, get_main_input(trainer, inputs)
         self.costs.batches += 1
+        self.costs.input_bytes += input_bytes
         self.costs.seconds += read_clock_after_device_sync(self._device) - began
         self.costs.result_bytes += _count_bytes(result)
         return result

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import NamedTuple
 
 import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch import Tensor, nn
 
-from hf_decentral.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.log import warn_once
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.own_code import name_own_callback, name_own_layer
 from hf_decentral.workers.checksums import list_plain_tensors
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
-_LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.")
 _SAMPLED = 16
+KEEPS_RESULTS = "This keeps DDP's results, but the slowest worker sets the time"
+_SHRINK = "If sending logits is slow, shrink them with preprocess_logits_for_metrics"
 
 
 class Freedom(IntEnum):
@@ -25,38 +29,58 @@ class Freedom(IntEnum):
     ANYWHERE = 2  # a batch's result depends only on its inputs and the weights
 
 
+class Limit(NamedTuple):
+    """A freedom; if it is not the greatest, ``reason`` has the cause and then what the user can do."""
+
+    freedom: Freedom
+    reason: str = ""
+
+    def announce(self) -> None:
+        """Tell the user once what an evaluation between machines does without."""
+        if self.freedom is Freedom.NONE:
+            warn_once(f"evaluation: workers exchange the results of each batch, because {self.reason}.")
+        elif self.freedom is Freedom.AHEAD:
+            warn_once(f"evaluation: batches stay on their worker, because {self.reason}.")
+
+
 def keeps_labels(trainer: PluginTrainer) -> bool:
     """Return whether ``prediction_step`` works on the labels as the loader yields them."""
     return all(is_method_defined_in(trainer, name, ("trl.",)) for name in _LABEL_METHODS)
 
 
-def find_freedom(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Freedom:
+def find_limit(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Limit:
     """Return what is safe on this worker; ``is_local_trl`` says that TRL's methods call no collective."""
-    if not isinstance(loader, DataLoaderShard | DataLoaderDispatcher) or trainer.args.eval_use_gather_object:
-        return Freedom.NONE
-    known = ("trl.",) if is_local_trl else ()
-    is_stock = all(is_method_defined_in(trainer, name, known) for name in (*_LABEL_METHODS, "compute_loss"))
-    if is_stock and trainer.compute_loss_func is None and _has_known_layers(_join_models(trainer)):
-        # The script's function may keep state or call a collective, so it gets only its worker's batches.
-        is_pinned = trainer.preprocess_logits_for_metrics is not None or _has_special_generation(trainer)
-        return Freedom.AHEAD if is_pinned else Freedom.ANYWHERE
-    # Unknown code may leave something behind in each step, for the script to read right after it.
-    callbacks = trainer.callback_handler.callbacks
-    is_watched = not all(is_method_defined_in(callback, "on_prediction_step", ()) for callback in callbacks)
-    return Freedom.NONE if is_watched or trainer.args.batch_eval_metrics else Freedom.AHEAD
+    if not isinstance(loader, DataLoaderShard | DataLoaderDispatcher):
+        return Limit(Freedom.NONE, "Accelerate has not prepared its loader. Use get_eval_dataloader()")
+    if trainer.args.eval_use_gather_object:
+        return Limit(Freedom.NONE, "eval_use_gather_object is set. Leave it out if all results are tensors")
+    if own := _name_unknown_code(trainer, is_local_trl):
+        # Unknown code may leave something behind in each step, for the script to read right after it.
+        if reader := name_own_callback(trainer, "on_prediction_step") or (
+            "batch_eval_metrics" if trainer.args.batch_eval_metrics else ""
+        ):
+            return Limit(Freedom.NONE, f"{reader} may read what {own} leaves. Remove either to avoid that")
+        return Limit(Freedom.AHEAD, f"{own} may keep state or need other workers. {_SHRINK}")
+    # The script's function may keep state, so it gets only its worker's batches.
+    if trainer.preprocess_logits_for_metrics is not None:
+        return Limit(Freedom.AHEAD, f"preprocess_logits_for_metrics may keep state. {KEEPS_RESULTS}")
+    if _has_special_generation(trainer):
+        cause = "generate() samples, waits for other workers, or is given objects"
+        return Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}")
+    return Limit(Freedom.ANYWHERE)
+
+
+def _name_unknown_code(trainer: PluginTrainer, is_local_trl: bool) -> str:
+    """Return the first part of a pass that is not known to depend only on its inputs, or an empty string."""
+    for name in (*_LABEL_METHODS, "compute_loss"):
+        if not is_method_defined_in(trainer, name, ("trl.",) if is_local_trl else ()):
+            return f"the trainer's {name}()"
+    return "compute_loss_func" if trainer.compute_loss_func else name_own_layer(_join_models(trainer))
 
 
 def _join_models(trainer: PluginTrainer) -> nn.Module:
     models = trainer.model, getattr(trainer, "ref_model", None)
     return nn.ModuleList(model for model in models if isinstance(model, nn.Module))
-
-
-def _has_known_layers(model: nn.Module) -> bool:
-    return all(
-        is_defined_in(function, _LIBRARIES)
-        for layer in model.modules()
-        for function in (layer.forward, *layer._forward_hooks.values(), *layer._forward_pre_hooks.values())
-    )
 
 
 def _has_special_generation(trainer: PluginTrainer) -> bool:

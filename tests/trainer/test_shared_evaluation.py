@@ -3,6 +3,8 @@
 import os
 import weakref
 from dataclasses import replace
+from functools import partial
+from itertools import product
 from unittest.mock import patch
 
 import pytest
@@ -11,15 +13,16 @@ import transformers
 from accelerate.utils import operations
 from datasets import Dataset
 from tokenizers.pre_tokenizers import WhitespaceSplit
+from torch.distributed import _functional_collectives as functional_collectives
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import IterableDataset
 
 from hf_decentral import trainer as ours
-from hf_decentral.trainer import evaluation_rounds
+from hf_decentral.trainer import evaluation_rounds, known_evaluation
 from hf_decentral.trainer.evaluation_plan import Costs, Delivery, make_plan
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.balance.test_heads import build, make_tokenizer, trl
-from tests.processes import run_cases
+from tests.processes import run, run_cases
 from tests.trainer.runs import VOCABULARY, Rows, model, settings
 
 WORKERS, ROWS, ROUNDS = 3, 27, 5  # the last round has a full, a half and a repeated batch
@@ -60,7 +63,45 @@ class GathersInLoss:
         return self.accelerator.gather_for_metrics(loss.repeat(2)).mean(), outputs
 
 
+class ReturnsItsOwnLoss:
+    def prediction_step(self, *args, **kwargs):
+        loss, *others = super().prediction_step(*args, **kwargs)
+        return 2 * loss, *others
+
+
+def add_collective(net, rounds, all_reduce=torch.distributed.all_reduce):
+    """Divide the loss by all workers' labels in these rounds, as the loss of an object detector does."""
+    function = net.loss_function
+
+    def compute_loss(logits, labels, **kwargs):
+        loss, count = function(logits, labels, **kwargs), labels.ne(-100).sum()
+        if labels[0, 0] // 5 in rounds:
+            all_reduce(count)
+        return loss / count
+
+    net.loss_function = compute_loss  # no layer, so it is as invisible as a library's loss
+
+
+def list_rows_by_round():
+    """Return rows whose first token, divided by 5, is their round."""
+    rows = list_rows(2 * WORKERS * ROUNDS)
+    for index, row in enumerate(rows):
+        row["input_ids"][0] = 5 * (index // (2 * WORKERS))
+    return rows
+
+
+def all_reduce_in_cpp(count):
+    count.copy_(functional_collectives.all_reduce(count, "sum", torch.distributed.group.WORLD))
+
+
+def use_a_hub_kernel(net):
+    """Replace a layer's forward as the package kernels does."""
+    layer = net.transformer.ln_f
+    vars(layer).update(forward=lambda x: torch.nn.LayerNorm.forward(layer, x), _kernel_repo=object())
+
+
 MOVABLE = {
+    "kernel": {"change": use_a_hub_kernel},
     "logits": {"args": {"include_for_metrics": ["inputs", "loss"]}},
     "loss": {"args": {"prediction_loss_only": True}},
     "by batch": {"args": {"batch_eval_metrics": True, "include_for_metrics": ["loss"]}},
@@ -73,8 +114,24 @@ PINNED = {
     "sampling": {"generate": {"max_length": 4, "do_sample": True}},
     "collective": {"bases": (GathersInLoss,)},
     "other weights": {"noise": 0.1},
+    "own hook": {"change": lambda net: net.lm_head.register_forward_hook(lambda *_: None)},
+    "communicating loss": {"change": partial(add_collective, rounds=range(VOCABULARY))},
+    "compiled collective": {
+        "change": partial(add_collective, rounds=range(VOCABULARY), all_reduce=all_reduce_in_cpp)
+    },
+}
+CAUSES = {
+    "argmax": "preprocess_logits_for_metrics",
+    "sampling": "generate()",
+    "collective": "compute_loss()",
+    "other weights": "set_seed()",
+    "own hook": "a hook of Linear",
+    "own step": "prediction_step()",
+    **dict.fromkeys(("communicating loss", "compiled collective", "rare collective"), "communicates"),
 }
 CASES = MOVABLE | PINNED | {
+    "rare collective": {"change": partial(add_collective, rounds=(2, 4)), "data": list_rows_by_round},
+    "own step": {"bases": (ReturnsItsOwnLoss,)},
     "stream": {"data": Stream},
     "one row": {"data": lambda: list_rows(1)},
     "drop last": {"args": {"dataloader_drop_last": True}},
@@ -90,6 +147,7 @@ def _make_trainer(rank, folder, case, package, prefix="", **more):
         net, prefix = transformers.T5ForConditionalGeneration(config), f"{prefix}Seq2Seq"
         args["predict_with_generate"] = True
     net.lm_head.weight.data[0] += rank * case.get("noise", 0)
+    case.get("change", id)(net)
     kind = type("Trainer", (*case.get("bases", ()), getattr(package, f"{prefix}Trainer")), {})
     args = getattr(package, f"{prefix}TrainingArguments")(**args)
     return kind(net, args, case.get("collate", collate), preprocess_logits_for_metrics=case.get("preprocess"))
@@ -109,7 +167,7 @@ def _predict(rank, trainer, case):
     return [*output[:2], output.metrics["test_loss"], output.metrics.get("test_calls"), seen, torch.rand(1)]
 
 
-def _observe(rank, trainer, case, condition, run=_predict):
+def _observe(rank, trainer, case, condition, evaluate=_predict):
     (costs, rate, seconds), handler, made, alive = CONDITIONS[condition], trainer.plugin.handler, [], []
     compute, exchanges = evaluation_rounds.SharedRounds._compute, []
 
@@ -131,7 +189,7 @@ def _observe(rank, trainer, case, condition, run=_predict):
         patch.object(handler, "gather", count_exchanges(handler.gather)),
         patch.object(operations, "_gpu_gather", count_exchanges(operations._gpu_gather)),
     ):
-        result = run(rank, trainer, case)
+        result = evaluate(rank, trainer, case)
     return {"result": result, "batches": len(made), "alive": max(alive), "exchanges": len(exchanges)}
 
 
@@ -170,19 +228,21 @@ def _compare(rank, folder, name):
     strategy = {"topology": "allreduce", "averaging": case.get("averaging", "int4"), "hosts": "1,1,1"}
     trainer = _make_trainer(rank, folder, case, ours, "Decentralized", **strategy)
     conditions = CONDITIONS if name in ("logits", "argmax", "by batch", "stream") else MOVING
-    found |= {condition: _observe(rank, trainer, case, condition) for condition in conditions}
-    return found | {"measured": {"result": _predict(rank, trainer, case)}}
+    with patch.object(known_evaluation, "warn_once") as warn:
+        found |= {condition: _observe(rank, trainer, case, condition) for condition in conditions}
+    said = {call.args[0] for call in warn.call_args_list}
+    return found | {"measured": {"result": _predict(rank, trainer, case), "said": said}}
 
 
 def _without_padding_rows(stock):
     """The stock Seq2SeqTrainer would keep them."""
     loop = stock.evaluation_loop
 
-    def run(*args, **kwargs):
+    def run_loop(*args, **kwargs):
         stock.gather_function = stock.accelerator.gather_for_metrics
         return loop(*args, **kwargs)
 
-    return run
+    return run_loop
 
 
 @pytest.fixture(scope="module")
@@ -214,6 +274,47 @@ def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs,
 def test_a_batch_that_depends_on_its_worker_stays_there(runs, name):
     assert {worker[condition]["batches"] for worker in runs[name] for condition in MOVING} == {ROUNDS}
     assert name != "argmax" or runs[name][0]["slow host"]["exchanges"] <= 6  # the case of small results
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", CASES)
+def test_one_line_says_why_batches_stay(runs, name):
+    said = runs[name][0]["measured"]["said"]
+    assert len(said) == (name in CAUSES) and all(CAUSES[name] in line for line in said)
+
+
+@pytest.mark.processes
+def test_an_own_prediction_step_shares_exchanges_after_the_first_round(runs):
+    assert {worker["slow host"]["batches"] for worker in runs["own step"]} == {ROUNDS - 1}
+
+
+class ReturnsNothing:
+    def prediction_step(self, *args, **kwargs):
+        return None, None, None
+
+
+class LoopsAlone:
+    def evaluation_loop(self, loader, *args, **kwargs):
+        return transformers.trainer_utils.EvalLoopOutput(None, None, {}, len(loader.dataset))
+
+
+def _evaluate_on_one_worker(rank, folder):
+    for averaging, bases in product(("plain", "int4"), ((ReturnsNothing,), (LoopsAlone,), ())):
+        case = {
+            "bases": bases,
+            "args": {"prediction_loss_only": True, "average_tokens_across_devices": False},
+        }
+        strategy = {"topology": "allreduce", "averaging": averaging, "hosts": "1,1", "comm_timeout": 20}
+        trainer = _make_trainer(rank, folder, case, ours, "Decentralized", **strategy)
+        if not bases:
+            trainer.gather_function = lambda value: value
+        if not rank:
+            assert ("eval_loss" in trainer.evaluate(list_rows())) == (not bases)
+        torch.distributed.barrier()
+
+
+def test_an_evaluation_without_stock_collectives_may_run_on_one_worker(tmp_path):
+    run(2, _evaluate_on_one_worker, str(tmp_path))
 
 
 @pytest.mark.processes
