@@ -23,6 +23,7 @@ from hf_decentral.balance.collectives import PassInterrupted
 from hf_decentral.balance.losses import SplitRule, count_labels
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
+from hf_decentral.log import warn_once
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
@@ -31,6 +32,7 @@ from hf_decentral.plugin.balance import (
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
+from hf_decentral.trainer.own_code import name_own_callback
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
 _WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training")
@@ -50,7 +52,8 @@ class BalancedTrainerPatches:
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = cast(PluginTrainer, trainer)
-        self._launches = Membership.from_settings(self._trainer.plugin.settings).launches
+        self._membership = Membership.from_settings(self._trainer.plugin.settings)
+        self._launches = self._membership.launches
         self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
@@ -85,6 +88,8 @@ class BalancedTrainerPatches:
         try:
             self._loss = loss = TrainerLoss(trainer, trainer.model, trainer.plugin.settings.balance_loss)
             rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
+            if accumulation > 1:
+                self._check_no_callback_between_passes()
             if trainer._train_batch_size == accumulation == 1 and not rule.reason:
                 rule = SplitRule(rule.limits, "a worker has only one row in a step")
             warn = trainer.plugin.report.warn_of_balancing_fallback
@@ -94,6 +99,21 @@ class BalancedTrainerPatches:
         except CannotBalanceError as reason:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
+
+    def _check_no_callback_between_passes(self) -> None:
+        """Keep DDP's passes for ``on_substep_end``, which would come before any pass has run. Collective."""
+        trainer = self._trainer
+        gather = trainer._make_desync_detecting_gather("the next batches of the data")
+        # A script may add its callback on one worker only.
+        if not (callback := max(gather(name_own_callback(trainer, "on_substep_end")))):
+            return
+        advice = "move that code to on_pre_optimizer_step() or on_step_end()"
+        if not self._membership.can_change:
+            raise CannotBalanceError(
+                f"{callback} may read each micro-batch's gradients. To balance, {advice}"
+            )
+        # Machines that join at any time cannot agree on this, so none of them departs from the others.
+        warn_once(f"balance: {callback} sees no gradients with --elastic. If it reads them, {advice}.")
 
     def _get_batch_samples(
         self, original: Callable[..., _Samples], iterator: Iterator[object], number: int, device: torch.device

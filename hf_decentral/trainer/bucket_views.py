@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable
+from typing import cast
 
-from hf_decentral.balance.heads import is_method_defined_in
+from transformers import Trainer
+
+from hf_decentral.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.codecs.formats import is_quantized
 from hf_decentral.handlers.all_reduce import AllReduceHandler
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.own_code import LIBRARIES, name_own_callback, name_own_layer
 
-_KNOWN_PACKAGES = ("torch.", "accelerate.", "transformers.", "trl.", "hf_decentral.")
-_METHODS = "training_step", "compute_loss", "create_optimizer"
-_EVENTS = "on_pre_optimizer_step", "on_optimizer_step"  # those in which a callback sees averaged gradients
+# What a script can override, and the Trainer calls while gradients exist; or what creates such code.
+_METHODS = (
+    "_inner_training_loop", "_run_epoch", "training_step", "compute_loss", "floating_point_ops",
+    "_track_num_input_tokens", "_clip_grad_norm", "_get_grad_norm", "_get_learning_rate", "create_optimizer",
+    "create_scheduler", "create_optimizer_and_scheduler",
+)  # fmt: skip
+_EVENTS = "on_pre_optimizer_step", "on_optimizer_step"
+_METHODS_IF_ACCUMULATING = "_prepare_inputs", "_prepare_input", "compute_loss_context_manager"
 
 
-def use_bucket_views_if_safe(trainer: Any) -> None:
+def use_bucket_views_if_safe(trainer: Trainer) -> None:
     """Turn on ``gradient_as_bucket_view``, unless a script's own code handles gradients.
 
     That code may keep a gradient beyond ``zero_grad()``, and the next backward pass would overwrite it.
     """
-    plugin, ddp = trainer.plugin, trainer.accelerator.ddp_handler
+    plugin, ddp = cast(PluginTrainer, trainer).plugin, trainer.accelerator.ddp_handler
     if ddp is None or type(plugin.handler) is not AllReduceHandler or not is_quantized(plugin.averaging):
         return
     # A second train() may have other callbacks, so it decides again from what the script has asked for.
@@ -26,10 +36,40 @@ def use_bucket_views_if_safe(trainer: Any) -> None:
     ddp.gradient_as_bucket_view = is_asked_for or _has_only_known_code(trainer)
 
 
-def _has_only_known_code(trainer: Any) -> bool:
-    if not all(is_method_defined_in(trainer, name, _KNOWN_PACKAGES) for name in _METHODS):
+def _has_only_known_code(trainer: Trainer) -> bool:
+    """Return whether none of the script's code runs between a step's first gradient and ``zero_grad()``."""
+    if name_own_callback(trainer, *_EVENTS) or not _has_library_methods(trainer, _METHODS):
         return False
-    code = [getattr(own, event, None) for own in trainer.callback_handler.callbacks for event in _EVENTS]
-    code += [getattr(trainer.optimizer, "optimizer", trainer.optimizer)]
+    if not _has_library_methods(trainer.model, ("zero_grad",)):
+        return False
+    if trainer.args.gradient_accumulation_steps > 1 and _has_own_code_between_passes(trainer):
+        return False
+    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+    code = [optimizer, getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)]
     code += (trainer.optimizer_cls_and_kwargs or ())[:1]
-    return all(str(getattr(x, "__module__", "")).startswith(_KNOWN_PACKAGES) for x in filter(None, code))
+    code += _list_hooks([optimizer], "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+    code += _list_hooks(trainer.model.modules(), "_backward_hooks", "_backward_pre_hooks")
+    code += _list_hooks(trainer.model.parameters(), "_backward_hooks", "_post_accumulate_grad_hooks")
+    return all(map(_is_from_library, filter(None, code)))
+
+
+def _has_own_code_between_passes(trainer: Trainer) -> bool:
+    """Return whether the script's code can see the gradients of a step's earlier micro-batches."""
+    own = name_own_callback(trainer, "on_substep_end") or name_own_layer(trainer.model)
+    return bool(own or trainer.compute_loss_func) or not _has_library_methods(
+        trainer, _METHODS_IF_ACCUMULATING
+    )
+
+
+def _has_library_methods(target: object, names: Iterable[str]) -> bool:
+    return all(is_method_defined_in(target, name, LIBRARIES) for name in names)
+
+
+def _list_hooks(owners: Iterable[object], *kinds: str) -> list[object]:
+    return [
+        hook for owner in owners for kind in kinds for hook in (getattr(owner, kind, None) or {}).values()
+    ]
+
+
+def _is_from_library(code: object) -> bool:
+    return code.__module__.startswith(LIBRARIES) if isinstance(code, type) else is_defined_in(code, LIBRARIES)
