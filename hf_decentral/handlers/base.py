@@ -150,6 +150,7 @@ class SyncHandler:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
         from hf_decentral.allreduce.look_ahead import configure_look_ahead, zero_look_ahead_offsets
 
+        _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
         share = self.config.look_ahead_share
@@ -396,6 +397,17 @@ class SyncHandler:
         # An optimizer's comes first: it knows in which round the others wait.
         transports = (handle.transport for handle in self.handles)
         return next((own for own in transports if isinstance(own, ProcessTransport)), self._transport)
+
+
+def _expose_inner_step_hooks(optimizer: Any) -> None:
+    """Let a wrapper without step hooks, as DeepSpeed's optimizers are, register them on the one inside."""
+    inner = optimizer
+    while not hasattr(inner, "_optimizer_step_pre_hooks") and hasattr(inner, "optimizer"):
+        inner = inner.optimizer
+    if inner is not optimizer:
+        for when in ("pre", "post"):
+            for name in (f"register_step_{when}_hook", f"_optimizer_step_{when}_hooks"):
+                setattr(optimizer, name, getattr(inner, name))
 
 
 def gather_from_all_ranks(value: Any) -> list[Any]:
