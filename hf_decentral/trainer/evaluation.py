@@ -81,14 +81,15 @@ def _is_loop_known_to_gather(trainer: PluginTrainer, loader: Any) -> bool:
 
 def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     """Agree on how far to depart from the stock loop; return None for not at all. Collective."""
-    if not trainer._is_plain_ddp:
-        data.check_same_eval_data(loader, trainer._make_desync_detecting_gather("evaluate() or predict()"))
     if get_sharding_backend_name(trainer.accelerator):
+        if not trainer._is_plain_ddp:
+            _gather_and_compare_data(trainer, loader, None)
         return None
     trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
     own = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
-    sample = sample_weights(trainer) if own.freedom is Freedom.ANYWHERE else None
-    machines, limits, weights = zip(*gather((get_machine(), tuple(own), sample)), strict=True)
+    report = get_machine(), tuple(own), sample_weights(trainer) if own.freedom is Freedom.ANYWHERE else None
+    reports = gather(report) if trainer._is_plain_ddp else _gather_and_compare_data(trainer, loader, report)
+    machines, limits, weights = zip(*reports, strict=True)
     hosts = trainer.plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1:
         return None
@@ -104,6 +105,19 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     rounds.trl_metrics = trl_metrics if limit.freedom is Freedom.ANYWHERE else None
     rounds.host_share = hosts.count(hosts[trainer.accelerator.process_index]) / len(hosts)
     return rounds
+
+
+def _gather_and_compare_data(trainer: PluginTrainer, loader: Any, value: object) -> list[Any]:
+    """Return all workers' values, and check in the same message that their data has one size. Collective."""
+    gather, values = trainer._make_desync_detecting_gather("evaluate() or predict()"), []
+
+    def gather_sizes(size: str) -> list[str]:
+        sizes, gathered = zip(*gather((size, value)), strict=True)
+        values.extend(gathered)
+        return list(sizes)
+
+    data.check_same_eval_data(loader, gather_sizes)
+    return values
 
 
 class _ReplayingLoader:

@@ -16,6 +16,7 @@ from hf_decentral.trainer.own_code import name_own_callback, name_own_layer
 from hf_decentral.workers.checksums import list_plain_tensors
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
+_PASS_METHODS = (*_LABEL_METHODS, "compute_loss")
 _SAMPLED = 16
 KEEPS_RESULTS = "This keeps DDP's results, but the slowest worker sets the time"
 _SHRINK = "If sending logits is slow, shrink them with preprocess_logits_for_metrics"
@@ -30,17 +31,17 @@ class Freedom(IntEnum):
 
 
 class Limit(NamedTuple):
-    """A freedom; if it is not the greatest, ``reason`` has the cause and then what the user can do."""
+    """A freedom; a ``reason`` has the cause of its limit, and then what the user can do."""
 
     freedom: Freedom
     reason: str = ""
 
     def announce(self) -> None:
         """Tell the user once what an evaluation between machines does without."""
-        if self.freedom is Freedom.NONE:
-            warn_once(f"evaluation: workers exchange the results of each batch, because {self.reason}.")
-        elif self.freedom is Freedom.AHEAD:
-            warn_once(f"evaluation: batches stay on their worker, because {self.reason}.")
+        if self.reason:
+            is_stock = self.freedom is Freedom.NONE
+            effect = "workers exchange each batch's results" if is_stock else "batches stay on their worker"
+            warn_once(f"evaluation: {effect}, because {self.reason}.")
 
 
 def keeps_labels(trainer: PluginTrainer) -> bool:
@@ -54,13 +55,16 @@ def find_limit(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Li
         return Limit(Freedom.NONE, "Accelerate has not prepared its loader. Use get_eval_dataloader()")
     if trainer.args.eval_use_gather_object:
         return Limit(Freedom.NONE, "eval_use_gather_object is set. Leave it out if all results are tensors")
-    if own := _name_unknown_code(trainer, is_local_trl):
+    own = _name_own_code(trainer)
+    is_stock = all(is_method_defined_in(trainer, name, ()) for name in _PASS_METHODS)
+    if own or not (is_stock or is_local_trl):
         # Unknown code may leave something behind in each step, for the script to read right after it.
-        if reader := name_own_callback(trainer, "on_prediction_step") or (
-            "batch_eval_metrics" if trainer.args.batch_eval_metrics else ""
-        ):
-            return Limit(Freedom.NONE, f"{reader} may read what {own} leaves. Remove either to avoid that")
-        return Limit(Freedom.AHEAD, f"{own} may keep state or need other workers. {_SHRINK}")
+        reader = name_own_callback(trainer, "on_prediction_step")
+        if reader := reader or ("batch_eval_metrics" if trainer.args.batch_eval_metrics else ""):
+            cause = f"{reader} may read what {own or 'TRL'} leaves behind"
+            return Limit(Freedom.NONE, f"{cause}. Leave it out to save those round trips")
+        # Where TRL's gathers can be avoided, trl_causes.py says how.
+        return Limit(Freedom.AHEAD, own and f"{own} may keep state or need other workers. {_SHRINK}")
     # The script's function may keep state, so it gets only its worker's batches.
     if trainer.preprocess_logits_for_metrics is not None:
         return Limit(Freedom.AHEAD, f"preprocess_logits_for_metrics may keep state. {KEEPS_RESULTS}")
@@ -70,10 +74,10 @@ def find_limit(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Li
     return Limit(Freedom.ANYWHERE)
 
 
-def _name_unknown_code(trainer: PluginTrainer, is_local_trl: bool) -> str:
-    """Return the first part of a pass that is not known to depend only on its inputs, or an empty string."""
-    for name in (*_LABEL_METHODS, "compute_loss"):
-        if not is_method_defined_in(trainer, name, ("trl.",) if is_local_trl else ()):
+def _name_own_code(trainer: PluginTrainer) -> str:
+    """Return the first part of a pass that no library defines, or an empty string."""
+    for name in _PASS_METHODS:
+        if not is_method_defined_in(trainer, name, ("trl.",)):
             return f"the trainer's {name}()"
     return "compute_loss_func" if trainer.compute_loss_func else name_own_layer(_join_models(trainer))
 

@@ -265,8 +265,8 @@ def test_batches_go_where_they_are_quickest_without_exchanges_of_their_own(runs,
     expected = {"slow host": [7, 1, 7], "slow link": [WORKERS * ROUNDS] * 3}
     for condition, batches in expected.items():
         assert [worker[condition]["batches"] for worker in runs[name]] == batches
-        # Two checks, the first round's labels, the plan, the inputs, and the results or metrics.
-        assert runs[name][0][condition]["exchanges"] <= 6
+        # The checks, the first round's labels, the plan, the inputs, and the results or metrics.
+        assert runs[name][0][condition]["exchanges"] <= 5
 
 
 @pytest.mark.processes
