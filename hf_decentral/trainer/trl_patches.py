@@ -73,7 +73,7 @@ def _warn_when_loss_gathers(trainer: PluginTrainer, explain: Callable[[], str]) 
     patched, has_warned = vars(trainer).get("compute_loss"), False
 
     def compute_loss(*args: object, **kwargs: object) -> object:
-        compute = patched or partial(type(trainer).compute_loss, trainer)
+        compute: _Method = patched or partial(type(trainer).compute_loss, trainer)
         if has_warned or not (cause := explain()):
             return compute(*args, **kwargs)
         gather = partial(warn_and_gather, cause, trainer.accelerator.gather)

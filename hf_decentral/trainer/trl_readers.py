@@ -11,10 +11,11 @@ from typing import Any, NamedTuple
 
 from transformers import Trainer
 
-from hf_decentral.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.balance.heads import is_defined_in, is_method_defined_in
+from hf_decentral.trainer.own_code import LIBRARIES, name_own_callback
 
 # The last two are those of context managers and static methods; what these wrap is checked too.
-_LIBRARIES = ("trl.", "torch.", "accelerate.", "peft.", "contextlib", "builtins")
+_LIBRARIES = (*LIBRARIES, "contextlib", "builtins")
 _IN_ANY_PASS = (
     "compute_loss", "_prepare_inputs", "_prepare_input", "compute_loss_context_manager",
     "autocast_smart_context_manager", "_generate_and_score_completions", "_get_per_token_logps_and_entropies",
@@ -67,12 +68,14 @@ def find_reader(trainer: Trainer, trl_class: type, is_training: bool) -> Reader:
 
 def list_overrides(trainer: Trainer, names: Iterable[str]) -> Iterator[str]:
     """Yield those of a trainer's methods that the script has replaced, named as in messages."""
-    return (_name(trainer, name) for name in names if not is_method_defined_in(trainer, name, _LIBRARIES))
+    own = (name for name in names if not is_method_defined_in(trainer, name, _LIBRARIES))
+    return (f"{type(trainer).__name__}.{name}()" for name in own)
 
 
 def _list_code_between_passes(trainer: Trainer, is_training: bool) -> Iterator[str]:
     yield from list_overrides(trainer, _IN_TRAINING_PASS if is_training else _IN_EVALUATION_PASS)
-    yield from _list_callbacks(trainer, ["on_substep_end" if is_training else "on_prediction_step"])
+    if callback := name_own_callback(trainer, "on_substep_end" if is_training else "on_prediction_step"):
+        yield callback
     yield from _list_functions(trainer, ["compute_loss_func"])
     if not is_training:
         yield from _list_functions(trainer, ["preprocess_logits_for_metrics"])
@@ -80,7 +83,8 @@ def _list_code_between_passes(trainer: Trainer, is_training: bool) -> Iterator[s
 
 
 def _list_code_between_steps(trainer: Trainer, trl_class: type) -> Iterator[str]:
-    yield from _list_callbacks(trainer, _EVENTS_BETWEEN_STEPS)
+    if callback := name_own_callback(trainer, *_EVENTS_BETWEEN_STEPS):
+        yield callback
     names = (name for name in dir(trl_class) if not name.startswith("__") and name not in _NOT_BETWEEN_STEPS)
     yield from list_overrides(trainer, (name for name in names if callable(getattr(trl_class, name))))
     yield from _list_functions(trainer, ["data_collator", "lr_scheduler"])
@@ -88,23 +92,12 @@ def _list_code_between_steps(trainer: Trainer, trl_class: type) -> Iterator[str]
         yield "the script's lr_scheduler"
 
 
-def _list_callbacks(trainer: Trainer, events: Iterable[str]) -> Iterator[str]:
-    for event in events:
-        for callback in trainer.callback_handler.callbacks:
-            if not is_method_defined_in(callback, event, _LIBRARIES):
-                yield _name(callback, event)
-
-
 def _list_functions(trainer: Trainer, names: Iterable[str]) -> Iterator[str]:
     return (f"the script's {name}" for name in names if not _is_library(getattr(trainer, name, None)))
 
 
 def _is_library(code: object) -> bool:
-    return code is None or is_defined_in(code, (*STOCK, *_LIBRARIES))
-
-
-def _name(owner: object, method: str) -> str:
-    return f"{type(owner).__name__}.{method}()"
+    return code is None or is_defined_in(code, _LIBRARIES)
 
 
 class WatchedAttribute:
