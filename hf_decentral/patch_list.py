@@ -53,7 +53,10 @@ PATCHES = {
         Patch("plugin.wrapping", "forward no_sync", _PLUGINS),  # on the model that stands in for DDP
         Patch("run.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
-    "torch.nn:Module": [Patch("run.patches", "eval state_dict __getstate__", _SCRIPTS)],
+    "torch.nn:Module": [
+        Patch("run.patches", "eval state_dict __getstate__", _SCRIPTS),
+        Patch("trainer.consensus", "state_dict", "torch has a global hook for it"),
+    ],
     "torch.optim:Optimizer": [
         Patch("allreduce.look_ahead", "register_step_pre_hook", "step hooks can be ordered"),
         Patch("run.optimizer", "__class__ step", _SCRIPTS),
@@ -86,7 +89,7 @@ PATCHES = {
         Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler save_model", _DISKS, "raise"),
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
         Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
-        Patch("trainer.checkpoints", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
+        Patch("trainer", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
         Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
         Patch("trainer.elastic", "get_train_dataloader training_step is_world_process_zero", _PLUGINS),
     ],

@@ -10,7 +10,7 @@ from typing import Any
 
 from accelerate import DistributedType
 
-from hf_decentral.checkpoint import workers
+from hf_decentral.checkpoint import edits, workers
 from hf_decentral.checkpoint.directory import CheckpointDir
 from hf_decentral.checkpoint.disks import find_writer_of_each_rank
 from hf_decentral.checkpoint.folder import (
@@ -22,10 +22,12 @@ from hf_decentral.checkpoint.folder import (
     parse_file_rank,
     read_manifest,
 )
+from hf_decentral.checkpoint.missing import MISSING_NOTE, list_missing_files
 from hf_decentral.checkpoint.position import read_position
 from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.errors import CheckpointError
+from hf_decentral.log import warn_once
 from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)
@@ -34,21 +36,35 @@ _SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.ME
 
 @dataclass(frozen=True)
 class _LocalCopy:
-    """What one rank sees of a checkpoint. ``sizes`` is by file name, and empty unless it is complete."""
+    """What one rank sees of a checkpoint.
+
+    Attributes:
+        sizes: by file name; empty unless the checkpoint is complete.
+        origin: the run and the call of ``train()`` that saved it.
+        edited: the CRC-32 of each file that was rewritten since.
+    """
 
     name: str
     manifest: dict[str, Any]
     sizes: dict[str, int]
-    call: int
+    origin: tuple[int, int]
+    edited: dict[str, int]
 
     @classmethod
     def read(cls, folder: Path) -> _LocalCopy:
         try:
             paths = sorted(folder.rglob("*")) if is_checkpoint_complete(folder) else []
             sizes = {p.relative_to(folder).as_posix(): p.stat().st_size for p in paths if p.is_file()}
+            edited = edits.find_edited_files(folder) if sizes else {}
         except OSError:  # loading reports it, on every rank
-            sizes = {}
-        return cls(folder.name, read_manifest(folder), sizes, read_position(folder).call or 1)
+            sizes, edited = {}, {}
+        sizes.pop(MISSING_NOTE, None)  # it describes one disk
+        position = read_position(folder)
+        return cls(folder.name, read_manifest(folder), sizes, (position.run, position.call or 1), edited)
+
+    def get_checksum(self, name: str) -> int | None:
+        """Return the CRC-32 that a file must have, if that is known."""
+        return self.edited.get(name, self.manifest.get("crc32", {}).get(name))
 
     def includes(self, name: str) -> bool:
         """Return whether a file was saved on this disk. If it is gone, the copy is damaged, not partial."""
@@ -61,8 +77,8 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
     After a cut link, each half may hold its own save of a step. That of the lowest rank then wins.
     """
     # An earlier train() may have used this name too.
-    call = max((copy.call for copy in copies if copy.sizes), default=0)
-    held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes and copy.call == call}
+    origin = max((copy.origin for copy in copies if copy.sizes), default=None)
+    held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes and copy.origin == origin}
     was_cut = any(RESCUED in copy.manifest for copy in held.values())
     saves = list(held.values())
     if all(copy.manifest for copy in saves):  # one machine's part of a scheduled sharded save is not enough
@@ -95,11 +111,12 @@ def find_latest_checkpoint(
     """
     gather = plugin.handler.gather
     common = directory.find_latest_on_all_ranks(gather, is_usable)
-    own = [(number, path.name) for number, path in directory.list_complete_checkpoints().items()]
-    oldest = directory.parse_checkpoint_number(common) if common else None
-    for number, name in sorted(set().union(*gather(own)), reverse=True):
+    own = [
+        (directory.get_recency(path), path.name) for path in directory.list_complete_checkpoints().values()
+    ]
+    for recency, name in sorted(set().union(*gather(own)), reverse=True):
         folder = directory.folder / Path(name).name
-        if oldest is not None and number <= oldest:
+        if common and recency <= directory.get_recency(common):
             break
         held = _select_one_save(gather(_LocalCopy.read(folder)))
         if held and not (common and (_lacks_worker_files(held) or _is_foreign(plugin, held))):
@@ -127,8 +144,26 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path) -> None:
     workers.record_lost_worker_files(manifest, _lacks_worker_files(held))
     is_exact = not manifest or workers.has_same_world_size(plugin, manifest)
     needed = [_list_needed_files(rank, held, is_exact) for rank in ranks]
-    if not any(needed):
-        return
+    if any(needed):
+        _send_needed_files(plugin, folder, held, needed)
+
+
+def warn_of_missing_files(folder: Path) -> None:
+    """Warn if a script had written files of a checkpoint only on a disk that has not sent them."""
+    if missing := list_missing_files(folder):
+        warn_once(
+            f"{folder} is not complete on {get_machine()[0]}. It lacks {', '.join(missing)}, which the "
+            "script wrote only on another machine. If it loads that, stop the run and copy it from there."
+        )
+
+
+def _send_needed_files(
+    plugin: CheckpointablePlugin,
+    folder: Path,
+    held: dict[int, _LocalCopy],
+    needed: list[dict[str, FileSource]],
+) -> None:
+    gather, ranks, manifest = plugin.handler.gather, range(len(needed)), held[min(held)].manifest
     if plugin.accelerator.is_main_process:
         names = {name for files in needed for name in files} - {MANIFEST, "training_args.bin"}
         if unsent := sorted(name for name in names if not is_sendable(name)):
@@ -150,21 +185,43 @@ def _forget_files(manifest: dict[str, Any]) -> dict[str, Any]:
 
 def _list_needed_files(rank: int, held: dict[int, _LocalCopy], is_exact: bool) -> dict[str, FileSource]:
     """Return the files that ``rank`` reads in a resume and does not have, each with a rank that has it."""
-    holders: dict[str, int] = {}
+    holders = _find_shared_file_holders(held.get(rank), held)
     if rank not in held:
         sizes = held[min(held)].sizes
         # Where replicas are equal, only one worker's file on each disk holds the weights.
         states = [name for name in sizes if name == WORKER.format(parse_file_rank(name))]
         donor = parse_file_rank(max(states, key=sizes.__getitem__, default=""))
-        holders = {name: min(held) for name in sizes if parse_file_rank(name) in (None, donor)}
+        holders |= {name: min(held) for name in sizes if donor is not None and parse_file_rank(name) == donor}
     for holder, copy in held.items() if is_exact else ():
         for name in copy.sizes:
             if parse_file_rank(name) == rank and not (rank in held and held[rank].includes(name)):
                 holders.setdefault(name, holder)
     return {
-        name: FileSource(k, held[k].sizes[name], held[k].manifest.get("crc32", {}).get(name))
-        for name, k in holders.items()
+        name: FileSource(k, held[k].sizes[name], held[k].get_checksum(name)) for name, k in holders.items()
     }
+
+
+def _find_shared_file_holders(own: _LocalCopy | None, held: dict[int, _LocalCopy]) -> dict[str, int]:
+    """Return the shared files that a copy lacks or has in an outdated form, each with a rank that has it.
+
+    A script that expects one disk writes, edits and deletes on the first rank, so that rank's copy decides.
+    """
+    first, holders = held[min(held)], dict[str, int]()
+    for rank, copy in held.items():
+        for name in copy.sizes:
+            was_deleted = name not in first.sizes and (first.includes(name) or name in edits.OPTIMIZER_FILES)
+            if parse_file_rank(name) is None and not was_deleted:
+                holders.setdefault(name, rank)
+    edited = {name: rank for rank, copy in reversed(held.items()) for name in copy.edited}
+    holders |= {name: edited[name] for name in holders if name in edited}
+
+    def is_outdated(name: str, rank: int) -> bool:
+        if own is None or name not in own.sizes:
+            return True
+        is_newer = name in edited and edits.is_loaded_by_trainer(name)
+        return is_newer and own.get_checksum(name) != held[rank].get_checksum(name)
+
+    return {name: rank for name, rank in holders.items() if is_outdated(name, rank)}
 
 
 def _make_copy_by_hand_error(

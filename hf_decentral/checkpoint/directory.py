@@ -22,7 +22,7 @@ from hf_decentral.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.checkpoint.position import read_position
+from hf_decentral.checkpoint.position import ScriptPosition, read_position
 
 TRAINER_PREFIX = "checkpoint-"
 ACCELERATE_PREFIX = "checkpoints/checkpoint_"
@@ -37,13 +37,14 @@ class CheckpointDir:
     Args:
         root: the run's output directory, which need not exist.
         prefix: the path from ``root`` up to the number.
+        by_run: whether a Trainer's later run counts as newer than an earlier run's higher step.
 
     Attributes:
         folder: the directory that directly contains the checkpoints.
     """
 
-    def __init__(self, root: str | Path, prefix: str) -> None:
-        self.root, self._prefix = Path(root), prefix
+    def __init__(self, root: str | Path, prefix: str, by_run: bool = False) -> None:
+        self.root, self._prefix, self._by_run = Path(root), prefix, by_run
         self.folder, self._stem = (self.root / prefix).parent, Path(prefix).name
 
     def get_checkpoint_path(self, number: int, digits: int = 1) -> Path:
@@ -54,6 +55,11 @@ class CheckpointDir:
         """Return the number in a checkpoint's name, or None for any other name."""
         digits = path.name.removeprefix(self._stem)
         return int(digits) if digits != path.name and digits.isdecimal() else None
+
+    def get_recency(self, path: Path) -> tuple[int, int, int]:
+        """Return a key that is highest for the latest checkpoint. It ends with the checkpoint's number."""
+        position = read_position(path) if self._by_run else ScriptPosition()
+        return position.run, position.call or 1, self.parse_checkpoint_number(path) or 0
 
     def list_all_checkpoints(self) -> dict[int, Path]:
         """Return all checkpoints by number, oldest first, including incomplete ones."""
@@ -123,8 +129,8 @@ class CheckpointDir:
 
         Hosts without a shared disk may have stopped at different ones.
         """
-        usable = filter(is_usable, self.list_all_checkpoints().values())
-        own = {(path.name, read_manifest(path).get("token")): path for path in usable}
+        usable = sorted(filter(is_usable, self.list_all_checkpoints().values()), key=self.get_recency)
+        own = {(p.name, read_manifest(p).get("token"), *self.get_recency(p)): p for p in usable}
         common = set.intersection(*map(set, gather(list(own))))
         return next((path for key, path in reversed(own.items()) if key in common), None)
 

@@ -35,15 +35,18 @@ from hf_decentral.checkpoint.disks import Gather, elect_one_writer_per_disk
 from hf_decentral.errors import CheckpointError, DecentralizedError, join_worker_messages
 
 MANIFEST = "decentral.json"
+OWN_PREFIX = "decentral"  # of the files that this package adds
 JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enable_jit_checkpoint
 WORKER = "decentral_worker_{}.pt"
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
 RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
 SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files that make up one replica
+LACKS = "lacks"  # in the manifest of a rescue: the files of scheduled saves that it could not write
+SKIPPED = "skipped"  # in that of a rescue before any scheduled save: the script's methods that did not run
 RECEIVED = "received"  # in the manifest: the files that came from another machine
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
-_TRAINER_STATE = "trainer_state.json"
-_WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
+TRAINER_STATE = "trainer_state.json"
+WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
@@ -143,7 +146,7 @@ class CheckpointWriter:
             raise OSError(f"{self.target} is a file, not a folder")
         self.recover_interrupted_save()
         shutil.rmtree(self._new, ignore_errors=True)
-        has_state = any((self.target / name).exists() for name in (_TRAINER_STATE, JIT_MARKER))
+        has_state = any((self.target / name).exists() for name in (TRAINER_STATE, JIT_MARKER))
         is_checkpoint = has_state or was_written_by_hf_decentral(self.target)
         self._is_kept = self._is_stock and self.target.exists() and not is_checkpoint
         if self._is_kept:
@@ -212,6 +215,18 @@ class CheckpointWriter:
                     self.roll_back()
             raise
 
+    def set_marker(self, is_present: bool) -> None:
+        """Add or remove the token, which a script must not copy along with the folder. Only for a writer."""
+        with suppress(FileNotFoundError):  # the script has moved the folder
+            if not self._is_stock:
+                (self.path / self._token).touch() if is_present else (self.path / self._token).unlink()
+
+    def leave_as_stock(self) -> None:
+        """Have the commit add no manifest, since the script has moved the folder on some disk."""
+        if self.is_writer:
+            self.set_marker(False)
+        self._is_stock = True
+
     def has_shared_files(self) -> bool:
         """Return whether the new folder holds more than the token and single ranks' files."""
         return any(p.name != self._token and parse_file_rank(p.name) is None for p in self.path.glob("*"))
@@ -221,7 +236,7 @@ class CheckpointWriter:
         if self._placed and self.target.exists():
             self.target.rename(self._new)
         if self._is_kept:  # it must not count as complete
-            (self.target / _TRAINER_STATE).unlink(missing_ok=True)
+            (self.target / TRAINER_STATE).unlink(missing_ok=True)
         if self._moved:
             self._previous.rename(self.target)
         shutil.rmtree(self._new, ignore_errors=True)
@@ -265,10 +280,10 @@ class CheckpointWriter:
         manifest, names = read_manifest(self._previous), set(user_files.list_entries(self._previous))
         ours = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
         if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
-            ours |= set(filter(_WEIGHTS.fullmatch, names))
+            ours |= set(filter(WEIGHTS.fullmatch, names))
         # A folder that a script has made has no stock state, and a subclass's partial save outdates none.
-        was_stock = not manifest and {_TRAINER_STATE, JIT_MARKER} & names
-        if was_stock and (self.target / _TRAINER_STATE).exists():
+        was_stock = not manifest and {TRAINER_STATE, JIT_MARKER} & names
+        if was_stock and (self.target / TRAINER_STATE).exists():
             ours |= user_files.select_stock_files(names, self.target)
         user_files.move_entries(names - ours, self._previous, self.target)
         while self._previous.exists():
@@ -314,7 +329,7 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
             (target / MANIFEST).unlink(missing_ok=True)
             for path in list(target.iterdir()):
                 is_listed = path.name in earlier.get("files", ()) or path.match(_TOKEN_GLOB)
-                if is_listed or parse_file_rank(path.name) is not None or _WEIGHTS.fullmatch(path.name):
+                if is_listed or parse_file_rank(path.name) is not None or WEIGHTS.fullmatch(path.name):
                     path.unlink(missing_ok=True)
         for path in files:
             there = target / path.relative_to(staged)
@@ -372,12 +387,15 @@ def compute_checksum(path: Path) -> int:
     return value
 
 
-def verify_file_checksums(folder: Path, rank_files: Collection[str], is_local_main: bool) -> None:
+def verify_file_checksums(
+    folder: Path, rank_files: Collection[str], is_local_main: bool, changed: Collection[str] = ()
+) -> None:
     """Check the size and CRC-32 of the checkpoint files that this rank needs.
 
     Args:
         rank_files: the names of this rank's own files. Files that all ranks share are checked too.
         is_local_main: True on the first rank of each host. The others check only the shared files' sizes.
+        changed: files that were edited or deleted on purpose.
 
     Raises:
         UnusableCheckpointError: a file is missing or damaged.
@@ -388,6 +406,8 @@ def verify_file_checksums(folder: Path, rank_files: Collection[str], is_local_ma
     sums = manifest.get("crc32", {})  # older checkpoints have no checksums
     for name, size in manifest.get("files", {}).items():
         path, common = folder / name, not name.startswith("decentral_") or name in manifest.get(SHARDS, ())
+        if name in changed:
+            continue
         if not path.is_file():
             if common or name in rank_files:
                 raise UnusableCheckpointError(f"{name} is missing")
@@ -426,7 +446,7 @@ def is_checkpoint_complete(folder: Path) -> bool:
     if was_written_by_hf_decentral(folder):
         return has_manifest(folder)
     try:  # the stock Trainer writes its state last, and not atomically
-        json.loads((folder / _TRAINER_STATE).read_text(encoding="utf-8"))
+        json.loads((folder / TRAINER_STATE).read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
     return not (folder / JIT_MARKER).exists()

@@ -7,6 +7,7 @@ a stock Trainer ignores it.
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,12 +23,17 @@ class ScriptPosition(NamedTuple):
         is_before_epoch_end: whether ``on_epoch_end`` has not been called since its step.
         is_scheduled: whether an undisturbed run would have saved it too.
         is_finite: False if its weights are known not to be finite. A manifest, if there is one, says instead.
+        run: counts the ``train()`` calls that have used its folder, over all launches; 0 if unknown. A new
+            run may stop at a lower step than an earlier one, and file times do not survive a copy.
+        stages: a checksum of the settings of each counted call, up to its own.
     """
 
     call: int = 0
     is_before_epoch_end: bool = False
     is_scheduled: bool = True
     is_finite: bool = True
+    run: int = 0
+    stages: Sequence[str] = ()
 
     def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:
         """Return the result of ``TrainerControl.state()`` with this record."""

@@ -136,11 +136,14 @@ def _verify_and_install(
         sums = {name: source.crc32 for name, source in files.items() if source.crc32 is not None}
         sizes = {name: source.size for name, source in files.items()}
         content = manifest | {
-            "files": sizes | manifest.get("files", {}),
+            "files": manifest.get("files", {}) | sizes,
             "crc32": manifest.get("crc32", {}) | sums,
             RECEIVED: sorted({*manifest.get(RECEIVED, ()), *files}),
         }
         (staged / MANIFEST).write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
-        if not is_addition:  # an addition is verified with the rest, when it is loaded
-            verify_file_checksums(staged, files, is_local_main=True)
+        if is_addition:  # it is verified with the rest, when it is loaded
+            shutil.copystat(folder / MANIFEST, staged / MANIFEST)  # files that are newer may be edited
+        else:
+            unsent = content["files"].keys() - files.keys()  # loading decides whether they are needed
+            verify_file_checksums(staged, files, True, unsent)
     install_checkpoint(staged, folder, is_addition)

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from accelerate import Accelerator
 
-from hf_decentral.checkpoint import snapshot
+from hf_decentral.checkpoint import edits, snapshot
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import (
     REPLICAS,
@@ -146,7 +146,16 @@ def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
     worker = choose_rank_to_load_from(plugin, folder)
     own = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
-    verify_file_checksums(folder, own, is_local_main=plugin.accelerator.is_local_main_process)
+    edited, deleted = sorted(edits.find_edited_files(folder)), edits.list_deleted_files(folder)
+    verify_file_checksums(folder, own, plugin.accelerator.is_local_main_process, [*edited, *deleted])
+    if edited:
+        is_ignored = plugin.handler.replicas_differ and any(map(edits.is_loaded_by_trainer, edited))
+        warn_once(
+            f"{folder} was edited after its save, and is loaded as it is now: {', '.join(edited)}."
+            + " Workers that gossip take their weights and optimizer from their own files." * is_ignored
+        )
+    if deleted:
+        warn_once(f"{folder} has lost files since its save, and is loaded without {', '.join(deleted)}.")
 
 
 def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -> None:

@@ -107,6 +107,11 @@ class Gossip(GossipStep):
         finally:
             self._suspended = before
 
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the model is inside :meth:`suspend`."""
+        return self._suspended
+
     # ---- counters and ownership ----
 
     @property

@@ -129,12 +129,6 @@ def format_changed_adam_flags(args: Any) -> str:
     return ", ".join(f"--{flag}" for flag in adam if getattr(args, flag) != getattr(TrainingArguments, flag))
 
 
-def warn_if_optim_unused(args: Any, script_optimizer: Any) -> None:
-    """Warn if ``--optim`` names one of our optimizers, but the script passes its own to the Trainer."""
-    if is_our_optimizer(args.optim) and script_optimizer:
-        warn_once(f"--optim {args.optim} is not used: the script passes its own optimizer to the Trainer.")
-
-
 def was_default_optimizer_replaced(args: Any) -> bool:
     """Return whether ``--algorithm`` replaced the default AdamW by an optimizer with incompatible state."""
     name = _get_optimizer_name(args.optim)

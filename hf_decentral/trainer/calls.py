@@ -6,20 +6,30 @@ or rotate out the interrupted call's checkpoints, which may be in the same folde
 
 from __future__ import annotations
 
+import atexit
 import os
 import uuid
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from transformers.trainer_utils import has_length
+
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.position import read_position
+from hf_decentral.checkpoint.position import ScriptPosition, read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.errors import SettingsError
+from hf_decentral.log import warn_once
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.saving import RESUME_LATEST
 
 REPEATED_PREFIX = "repeated-calls-"
+history = defaultdict[str, list[str]](list)  # by output_dir: the stage of each call that counts
 
 
 class ResumeRequest(NamedTuple):
@@ -35,42 +45,129 @@ class ResumeRequest(NamedTuple):
     detour: str = ""
 
 
-def read_resume_request(gather: Gather, output: Path, call: int, turn: int) -> ResumeRequest | None:
-    """Return what any worker's environment asks of this ``train()`` or a later one. Collective.
+class TrainCall(NamedTuple):
+    """One call of ``train()``.
+
+    Attributes:
+        number: its number among all of the script's calls, from 1.
+        position: what its checkpoints record of it.
+        asked: the environment's request, if that is for this call or a later one.
+        checkpoint: the one that it resumes from.
+    """
+
+    number: int = 0
+    position: ScriptPosition = ScriptPosition()
+    output: str = ""
+    asked: ResumeRequest | None = None
+    checkpoint: str | None = None
+
+    @property
+    def awaited(self) -> ResumeRequest | None:
+        """The request to resume a later call, while this one only runs again."""
+        return self.asked if self.asked and self.asked.call > self.number else None
+
+    def count(self) -> None:
+        """Count this call, once it has taken a step or has returned.
+
+        A script may try to resume, catch the error and start a new run. When it runs again, its first call
+        is the one to resume, so a call that has only raised does not count.
+        """
+        history[self.output] = list(self.position.stages)
+
+
+class _WorkerView(NamedTuple):
+    """What one worker knows at the start of a call."""
+
+    checkpoint: str
+    call: str
+    output: str
+    launch_id: str
+    stage: str
+    last_run: int
+
+
+@contextmanager
+def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> Iterator[TrainCall]:
+    """Yield the call of ``train()`` inside the context. Collective.
 
     Args:
-        turn: this call's number among those with its ``output_dir``, which checkpoints record. 0 ignores
-            the records, for hosts that decide each for itself.
+        follows_records: False ignores which call a checkpoint records, for hosts that each decide alone.
     """
-    own = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, ""), str(output), _make_run_id()
-    gathered: list[tuple[str, ...]] = gather(own)
-    path, number, _, run_id = next((request for request in gathered if request[0]), ("", "", "", ""))
+    gather, stages = trainer.plugin.handler.gather, history[str(output)]
+    saved = {
+        p: read_position(p)
+        for p in CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints().values()
+    }
+    variables = (os.environ.get(name, "") for name in (RESUME_VARIABLE, CALL_VARIABLE))
+    last_run = max((position.run for position in saved.values()), default=0)
+    views = gather(_WorkerView(*variables, str(output), _make_launch_id(), _hash_stage(trainer), last_run))
+    position = ScriptPosition(
+        call=len(stages) + 1, run=1 + max(view.last_run for view in views), stages=(*stages, views[0].stage)
+    )
+    call = TrainCall(1 + sum(map(len, history.values())), position, str(output))
+    call = call._replace(asked=_read_request(gather, views, output, call, saved if follows_records else {}))
+    atexit.unregister(_warn_of_unused_request)
+    yield call
+    call.count()
+    if call.awaited:
+        atexit.register(_warn_of_unused_request, call.awaited)
+
+
+def _hash_stage(trainer: PluginTrainer) -> str:
+    """Return a checksum of the settings in which the stages of a script tend to differ."""
+    args, rows = trainer.args, trainer.train_dataset
+    trained = None if trainer.model_init else sum(p.requires_grad for p in trainer.model.parameters())
+    settings = args.max_steps, args.num_train_epochs, args.learning_rate, args.seed, trained
+    return f"{zlib.crc32(repr((settings, has_length(rows) and len(rows))).encode()):08x}"  # type: ignore[arg-type]
+
+
+def _warn_of_unused_request(request: ResumeRequest) -> None:
+    warn_once(
+        f"{request.checkpoint} was not resumed: it is of train() number {request.call}, and the script "
+        f"has made fewer calls. To resume it in the first, set {CALL_VARIABLE}=1."
+    )
+
+
+def _read_request(
+    gather: Gather,
+    views: Sequence[_WorkerView],
+    output: Path,
+    call: TrainCall,
+    saved: dict[Path, ScriptPosition],
+) -> ResumeRequest | None:
+    """Return what any worker's environment asks of this ``train()`` or a later one. Collective."""
+    view = next((view for view in views if view.checkpoint), None)
+    if view is None:
+        return None
+    path, number = view.checkpoint, view.call
     if number and not (number.isdecimal() and int(number)):
         raise SettingsError(f"{CALL_VARIABLE} is {number!r}", "expected 1 or more", "leave it out")
-    if not path:
-        return None
     is_latest, wanted = path in RESUME_LATEST, int(number or 1)
-    if not is_latest and any(Path(path).parent == Path(folder) for _, _, folder, _ in gathered):
+    if not is_latest and any(Path(path).parent == Path(other.output) for other in views):
         path = str(output / Path(path).name)
-    local = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints() if turn else {}
+    directory = CheckpointDir(output, TRAINER_PREFIX, by_run=True)
     meant = [
-        (read_position(p).call, step, p.name) for step, p in local.items() if is_latest or str(p) == path
+        (directory.get_recency(p), p.name, record.call, tuple(record.stages))
+        for p, record in saved.items()
+        if is_latest or str(p) == path
     ]
-    found = set().union(*gather(meant))
-    last, _, name = max(found, default=(0, 0, ""))
-    recorded = call + last - turn  # the call that saved it, as this run of the script counts
-    was_stage_skipped = wanted > recorded == call  # the given number counts calls that this run skips
+    _, name, last, stages = max(set().union(*gather(meant)), default=((), "", 0, ()))
+    turn, stage = call.position.call, call.position.stages[-1]
+    if stages[turn:] and stage == stages[-1] and stage not in stages[turn - 1 : -1]:
+        last = turn  # this run of the script has skipped the stages in between
+    recorded = call.number + last - turn  # the call that saved it, as this run of the script counts
+    was_stage_skipped = wanted > recorded == call.number  # the given number counts calls that this run skips
     # A first call's checkpoint that is named without a number goes to the script's first call.
     follows_record = was_stage_skipped if number else is_latest or last > 1
     if last and follows_record:
         wanted = recorded
-    if last > 1 and wanted == recorded:  # the folder's highest step may be an earlier call's
+    if last > 1 and wanted == recorded:
         path = str(output / name)
-    is_at_risk = wanted > call and any(gather(Path(path).resolve().parent == output.resolve()))
-    detour = str(output / f"{REPEATED_PREFIX}{run_id}") if is_at_risk else ""
-    return ResumeRequest(wanted, path, detour) if wanted >= call else None
+    is_at_risk = wanted > call.number and any(gather(Path(path).resolve().parent == output.resolve()))
+    detour = str(output / f"{REPEATED_PREFIX}{view.launch_id}") if is_at_risk else ""
+    return ResumeRequest(wanted, path, detour) if wanted >= call.number else None
 
 
 @cache
-def _make_run_id() -> str:
+def _make_launch_id() -> str:
     return uuid.uuid4().hex[:8]

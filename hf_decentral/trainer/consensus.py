@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache, wraps
 from itertools import zip_longest
 from typing import Any
 
 from torch import nn
 from transformers import TrainerCallback
 
+from hf_decentral.log import warn_once
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.lockstep import make_desync_detecting_gather
+
+_BEFORE_FIRST_STEP = ("on_init_end", "on_train_begin")
+_state_dict_checks: list[Callable[[nn.Module], None]] = []
 
 
 class StepTimer(TrainerCallback):
@@ -44,11 +49,11 @@ class StepTimer(TrainerCallback):
 class WorkerMetrics:
     """Collects the workers' loss range, bytes sent and waiting time for the Trainer's next log entry.
 
-    ``losses`` holds each worker's mean loss since the last entry.
+    ``entry`` holds them from the end of a step until that entry is logged.
     """
 
     def __init__(self) -> None:
-        self.losses: list[float] = []
+        self.entry: dict[str, Any] = {}
         self._shares: list[float] = []  # of each worker, summed over the steps since the last entry
         self._steps = 0
         self._before = (0.0, 0.0)
@@ -68,18 +73,18 @@ class WorkerMetrics:
         self._shares = [a + b for a, b in zip_longest(self._shares, shares, fillvalue=0.0)]
         self._steps += 1
 
-    def collect_metrics(self, plugin: DecentralizedPlugin, with_consensus_distance: bool) -> dict[str, Any]:
-        """Return the workers' loss range, bytes sent and waiting time, to add to a log entry.
+    def collect(
+        self, plugin: DecentralizedPlugin, losses: list[float], with_consensus_distance: bool
+    ) -> None:
+        """Set :attr:`entry`, given each worker's mean loss since the last one.
 
         ``with_consensus_distance`` makes the call collective, and adds how far the workers' weights are from
         their mean. Once ``--topology auto`` has chosen a topology, the next entry also names it.
         """
-        shares = [total / self._steps for total in self._shares] or [1.0] * len(self.losses)
-        losses = [
-            loss / share for loss, share in zip(self.losses, shares, strict=True) if share
-        ] or self.losses
+        shares = [total / self._steps for total in self._shares] or [1.0] * len(losses)
+        losses = [loss / share for loss, share in zip(losses, shares, strict=True) if share] or losses
         metrics: dict[str, Any] = {"loss_worker_min": min(losses), "loss_worker_max": max(losses)}
-        self.losses, self._shares, self._steps = [], [], 0
+        self._shares, self._steps = [], 0
         if with_consensus_distance:
             metrics["consensus_distance"] = estimate_consensus_distance(plugin)
         metrics["sent_bytes"] = plugin.sent_bytes - self._before[0]
@@ -87,7 +92,7 @@ class WorkerMetrics:
         if plugin.auto is not None and plugin.auto.chosen not in (None, self._logged):
             self._logged = plugin.auto.chosen
             metrics |= {"topology": plugin.topology, "averaging": plugin.averaging}
-        return metrics
+        self.entry = metrics
 
 
 class WeightAverager:
@@ -118,6 +123,32 @@ class WeightAverager:
             finally:
                 self._inside = False
 
+    @contextmanager
+    def warn_if_read(self, model: nn.Module, event: str) -> Iterator[None]:
+        """Warn if a callback in this context takes the model's weights while the workers' differ."""
+        handler = self._plugin.handler
+
+        def check(module: nn.Module) -> None:
+            is_averaged = self._inside or any(handle.is_suspended for handle in handler.handles)
+            if is_averaged or all(map(handler.keeps_replicas_equal, handler.optimizers)):
+                return
+            if handler.exchanges_parameters(module) and self._synchronized != _get_parameter_versions(model):
+                warn_once(
+                    f"A callback's {event} took one worker's weights, by state_dict() or save_pretrained(). "
+                    "Under gossip the model is the mean of all workers. Save it in on_save or on_train_end, "
+                    "or call trainer.save_model(folder) on every worker."
+                )
+
+        if not handler.replicas_differ or event in _BEFORE_FIRST_STEP:
+            yield
+            return
+        _report_state_dict_calls()
+        _state_dict_checks.append(check)
+        try:
+            yield
+        finally:
+            _state_dict_checks.pop()
+
     def average_parameters(self, model: nn.Module) -> None:
         """Permanently replace every worker's weights by the mean. Collective."""
         self._plugin.average_parameters()
@@ -126,6 +157,20 @@ class WeightAverager:
     def mark_synchronized(self, model: nn.Module | None) -> None:
         """Record that all workers hold the same weights in ``model``; None clears the record."""
         self._synchronized = None if model is None else _get_parameter_versions(model)
+
+
+@cache
+def _report_state_dict_calls() -> None:
+    """Wrap ``Module.state_dict``. A hook on the model would be copied and pickled with it."""
+    original = nn.Module.state_dict
+
+    @wraps(original)
+    def state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if _state_dict_checks and "destination" not in kwargs:  # state_dict() passes it to submodules
+            _state_dict_checks[-1](module)
+        return original(module, *args, **kwargs)
+
+    nn.Module.state_dict = state_dict  # type: ignore[method-assign]
 
 
 def _get_parameter_versions(model: nn.Module) -> tuple[int, ...]:

@@ -31,8 +31,10 @@ from hf_decentral.trainer.balance import MicroBatchPlaceholder
 from hf_decentral.trainer.checkpoints import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.last_step import DUE_FLAGS, WeightSample
-from hf_decentral.trainer.resumed_step import do_due_work, restore_due_work
+from hf_decentral.trainer.loading import CheckpointLoader
+from hf_decentral.trainer.resumed_step import ResumedStep
 from hf_decentral.trainer.saving import RESUME_LATEST
+from hf_decentral.trainer.stopping import TrainerStops
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
@@ -74,8 +76,15 @@ class ElasticTrainerPatches:
     Each wrapper is named after the method that it wraps, and takes that method as its first argument.
     """
 
-    def __init__(self, trainer: PluginTrainer, handler: ElasticHandler) -> None:
-        self._trainer, self._handler = trainer, handler
+    def __init__(
+        self,
+        trainer: PluginTrainer,
+        handler: ElasticHandler,
+        loader: CheckpointLoader,
+        stops: TrainerStops,
+        resumed_step: ResumedStep,
+    ) -> None:
+        self._trainer, self._handler, self._stops, self._resumed_step = trainer, handler, stops, resumed_step
         for flag in REFUSED[ELASTIC]:
             if flag.startswith("--") and getattr(trainer.args, flag.removeprefix("--")):
                 raise make_elastic_refusal(flag)
@@ -91,8 +100,7 @@ class ElasticTrainerPatches:
         trainer.callback_handler.callbacks.insert(
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
-        trainer._decentral_checkpoints.is_whole_run = False
-        vars(trainer._decentral_checkpoints)["localize"] = self._localize_request
+        loader.restrict_to_host(self._localize_request)
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -173,7 +181,7 @@ class ElasticTrainerPatches:
         """Join the other hosts if not yet joined, then train from their step to the end of the epoch."""
         trainer = self._trainer
         if loop["epoch"] == 0 and loop["resume_from_checkpoint"]:
-            restore_due_work(trainer, Path(loop["resume_from_checkpoint"]))
+            self._resumed_step.restore_due_work(Path(loop["resume_from_checkpoint"]))
         while True:
             if joins := not self._handler.joined:
                 self._join_run(loop["train_dataloader"])
@@ -186,7 +194,7 @@ class ElasticTrainerPatches:
             )
             try:
                 if joins and trainer.state.global_step:
-                    do_due_work(trainer, trainer._decentral_stops.log_save_evaluate)
+                    self._resumed_step.do_due_work()
                 if epoch <= loop["epoch"] and not trainer.control.should_training_stop:
                     run_epoch(**loop)
                 return
@@ -250,9 +258,8 @@ class ElasticTrainerPatches:
             temporarily_set_attributes(self._handler, joined=False),
             temporarily_set_attributes(control, should_save=False),  # a due save stays due
             temporarily_set_attributes(trainer.state, log_history=history),
-            temporarily_set_attributes(trainer._decentral_checkpoints, postponed=frozenset(due)),
         ):
-            return trainer._decentral_stops.save_unscheduled(reason)
+            return self._stops.save_unscheduled(reason, due)
 
     def _find_last_saved_step(self) -> int:
         """Return the step of the last checkpoint that this host saved before it was restarted, or 0.
@@ -356,7 +363,7 @@ class ElasticTrainerPatches:
         rest = {
             "callbacks": callbacks,
             "due": due,
-            "in_epoch": self._trainer._decentral_checkpoints.is_before_epoch_end,
+            "in_epoch": self._stops.position.is_before_epoch_end,
         }
         return {name: getattr(self._trainer.state, name) for name in _PROGRESS} | rest
 
@@ -364,6 +371,6 @@ class ElasticTrainerPatches:
         """Load the progress and callback state that another host sent."""
         vars(self._trainer.state).update({name: state[name] for name in _PROGRESS})
         vars(self._trainer.control).update(state["due"])
-        self._trainer._decentral_checkpoints.is_before_epoch_end = state["in_epoch"]
+        self._stops.set_place_in_epoch(state["in_epoch"])
         for name, callback in self._get_stateful_callbacks().items():
             vars(callback).update(state["callbacks"].get(name, {}))

@@ -10,9 +10,7 @@ from torch import nn
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
 from hf_decentral.trainer.consensus import WorkerMetrics
-from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
@@ -24,10 +22,9 @@ class PluginTrainer(TrainerMixin):
 
     model: nn.Module
     plugin: DecentralizedPlugin
-    _decentral_checkpoints: TrainerCheckpoints
-    _decentral_stops: TrainerStops
     _is_plain_ddp: bool
     _use_averaged_weights: Callable[[str], AbstractContextManager[None]]
+    _save_stock_checkpoint: Callable[..., None]
     _deferred_metrics: DeferredMetrics | None
     _worker_metrics: WorkerMetrics
     _make_desync_detecting_gather: Callable[[str], Gather]

@@ -23,7 +23,9 @@ from transformers.trainer_callback import ExportableState, TrainerControl
 
 from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.patching import Overlay
+from hf_decentral.trainer import unsaved_parameters
 from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.saving import allow_save_pretrained_on_any_rank
 from hf_decentral.transport import interception
 from hf_decentral.workers.parameters import to_local
 
@@ -102,11 +104,12 @@ def write_model_and_optimizer(trainer: Any, folder: Path) -> None:
     ours = next(kind for kind in type(trainer).__mro__ if kind.__module__ == "hf_decentral.trainer.trainers")
     for name in ("_save", "_save_optimizer_and_scheduler", "_save_scaler"):
         try:
-            with _refuse_collectives():
+            with _refuse_collectives(), allow_save_pretrained_on_any_rank(trainer.model):
                 getattr(type(trainer), name)(alone, str(folder))
         except _CollectiveRefused:
             logger.warning("The Trainer's own %s() communicates, so the stock one saves this step.", name)
             getattr(ours, name)(alone, str(folder))
+    unsaved_parameters.write(trainer.optimizer, folder)
 
 
 class _CollectiveRefused(BaseException):

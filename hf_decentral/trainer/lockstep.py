@@ -6,12 +6,12 @@ exchange.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 from transformers import EarlyStoppingCallback, TrainerCallback
-from transformers.trainer_callback import CallbackHandler
+from transformers.trainer_callback import CallbackHandler, TrainerControl, TrainerState
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import MismatchError, PeerLost
@@ -29,8 +29,8 @@ _AGREED_AT = {
     "on_log": ("on_log",),
     "on_save": ("on_save",),
 }
-# Events that a user may also cause on one worker alone, outside of training.
-_ONLY_IN_COLLECTIVE_BLOCK = ("on_evaluate", "on_log", "on_save")
+# A script may raise these on some workers only, so workers agree later, where all are known to be.
+_AGREED_LATER = ("on_evaluate", "on_log", "on_save")
 
 
 def make_desync_detecting_gather(plugin: DecentralizedPlugin, operation: str) -> Gather:
@@ -72,12 +72,18 @@ class SyncedCallbackHandler(CallbackHandler):
     This needs communication only after events handled by a user's callback or by early stopping. The other
     callbacks of transformers make the same decision on every worker.
 
-    ``consensus`` returns a context in which the model holds the workers' average weights. ``on_save``
-    callbacks run in it, so that they see the weights that were saved.
+    Args:
+        consensus: returns a context in which the model holds the workers' average weights; None where they
+            are equal anyway. ``on_save`` callbacks run in it, so that they see the weights that were saved.
+        watch_weights: returns the context of each other event, given its name.
     """
 
     def __init__(
-        self, handler: CallbackHandler, gather: Gather, consensus: Callable[[], AbstractContextManager[None]]
+        self,
+        handler: CallbackHandler,
+        gather: Gather,
+        consensus: Callable[[], AbstractContextManager[None]] | None,
+        watch_weights: Callable[[str], AbstractContextManager[None]],
     ) -> None:
         super().__init__(
             handler.callbacks,
@@ -86,34 +92,26 @@ class SyncedCallbackHandler(CallbackHandler):
             handler.optimizer,
             handler.lr_scheduler,
         )
-        self._gather = gather
-        self._consensus = consensus
+        self._gather, self._consensus, self._watch_weights = gather, consensus, watch_weights
         self._events: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
-        self._in_collective_block = False
+        self._saved_together: int | None = None  # the step, until its on_save
 
-    @contextmanager
-    def allow_callback_collectives(self) -> Iterator[None]:
-        """Let log, evaluate and save events synchronize the workers' control flags inside this context.
+    def expect_save_event(self, step: int) -> None:
+        """Note that all workers have saved this step, so that its ``on_save`` may communicate."""
+        self._saved_together = step
 
-        All workers must enter it. Outside it, a script may trigger these events on one worker only.
-        """
-        before, self._in_collective_block = self._in_collective_block, True
-        try:
-            yield
-        finally:
-            self._in_collective_block = before
+    def agree_after(self, control: TrainerControl, *events: str) -> None:
+        """Synchronize the control flags if a callback handles one of these events. Collective."""
+        if self._events.intersection(events):
+            self._sync_control_flags(control)
 
     def call_event(self, event: str, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         """Call the callbacks, then synchronize the control flags if this event may have changed them."""
         if event == "on_train_begin":
             self._events = frozenset().union(*self._gather(self._list_events_to_sync()))
             self._deferred_flags = set()
-        # The mean costs an All-Reduce of the weights, so it is taken only for a callback that can see it.
-        shows_mean = (
-            event == "on_save" and self._in_collective_block and any(self._gather(self._has_save_callback()))
-        )
-        with self._consensus() if shows_mean else nullcontext():
+        with self._show_saved_weights(state) if event == "on_save" else self._watch_weights(event):
             control = super().call_event(event, args, state, control, **kwargs)
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
             control.should_training_stop = True  # a finished run was resumed, on a stream: no step is left
@@ -122,9 +120,16 @@ class SyncedCallbackHandler(CallbackHandler):
             self._deferred_flags |= {flag for flag in _FLAGS if getattr(control, flag)}
             for flag in self._deferred_flags:
                 setattr(control, flag, False)
-        if event in self._events and (self._in_collective_block or event not in _ONLY_IN_COLLECTIVE_BLOCK):
-            self._sync_control_flags(control)
+        if event not in _AGREED_LATER:
+            self.agree_after(control, event)
         return control
+
+    def _show_saved_weights(self, state: TrainerState) -> AbstractContextManager[None]:
+        follows_save, self._saved_together = self._saved_together == state.global_step, None
+        # The mean costs an All-Reduce of the weights, so it is taken only for a callback that can see it.
+        if self._consensus and follows_save and any(self._gather(self._has_save_callback())):
+            return self._consensus()
+        return self._watch_weights("on_save")
 
     def _has_save_callback(self) -> bool:
         methods = (getattr(callback.on_save, "__func__", None) for callback in self.callbacks)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -19,11 +19,16 @@ from hf_decentral.trainer.interface import PluginTrainer
 
 
 @contextmanager
-def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> Iterator[list[float]]:
+def gather_log_figures_once(
+    trainer: Trainer, loss: Tensor, gather: Gather, on_stock_gather: Callable[[], None]
+) -> Iterator[list[float]]:
     """Yield each process's summed loss. Collective.
 
     Inside the context, the stock Trainer's gathers of that loss and of the operation count are answered from
     the same message. Each would take a round trip for every other process.
+
+    Args:
+        on_stock_gather: is called when the stock Trainer's own code asks for the loss.
     """
     if metrics := getattr(trainer, "_deferred_metrics", None):  # those of TRL
         gather = partial(metrics.exchange_with, gather)
@@ -31,6 +36,7 @@ def gather_log_figures_once(trainer: Trainer, loss: Tensor, gather: Gather) -> I
     stock, version, is_counted = dict(vars(transformers.trainer)), loss._version, False
 
     def gather_loss(tensors: object, *args: Any, **kwargs: Any) -> Any:
+        on_stock_gather()
         if tensors is not loss or loss._version != version:  # a subclass may have changed it
             return stock["nested_gather"](tensors, *args, **kwargs)
         return loss.new_tensor(losses)

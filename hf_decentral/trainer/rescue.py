@@ -13,12 +13,24 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
-from hf_decentral.checkpoint.folder import RESCUED, SHARDS, CheckpointWriter
+from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.checkpoint.folder import (
+    LACKS,
+    RESCUED,
+    SHARDS,
+    SKIPPED,
+    CheckpointWriter,
+    install_checkpoint,
+    read_manifest,
+)
+from hf_decentral.checkpoint.missing import list_missing_files, list_shared_files
+from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
 from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
@@ -26,13 +38,17 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer import rescued_shards
-from hf_decentral.trainer.checkpoints import SaveGroup, SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.calls import TrainCall
+from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.last_step import StepProgress, WeightSample, write_model_and_optimizer
+from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.transport.lost import is_connection_error
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import all_finite, get_params, to_local
 
 Method = Callable[..., Any]
+PARTIAL_PREFIX = "partial-"
 _POLL_SECONDS = 0.25
 _UPDATE_SECONDS = 30.0  # a longer update is taken to be waiting for the lost worker
 
@@ -42,13 +58,18 @@ class LastStepRescuer:
     collective.
 
     Args:
-        checkpoint: the one that this training resumes from.
+        get_position: returns the script's present place.
     """
 
     def __init__(
-        self, trainer: Any, checkpoints: TrainerCheckpoints, folder: RescueFolder, checkpoint: str | None
+        self,
+        trainer: PluginTrainer,
+        checkpoints: TrainerCheckpoints,
+        folder: RescueFolder,
+        call: TrainCall,
+        get_position: Callable[[], ScriptPosition],
     ) -> None:
-        self._checkpoints = checkpoints
+        self._checkpoints, self._call, self._get_position = checkpoints, call, get_position
         self._trainer, self._folder, self._device = trainer, folder, trainer.args.device
         gathered = trainer.plugin.handler.gather((uuid.uuid4().hex, torch.initial_seed()))
         self._run_id = gathered[0][0]
@@ -58,11 +79,11 @@ class LastStepRescuer:
         obstacle = _find_obstacle(trainer, bool(self._pids))
         # Until this call has a checkpoint, the run resumes from an earlier call's.
         last = folder.read_statuses().get(os.getpid(), WorkerSaveStatus())
-        if awaited := checkpoints.awaited:
+        if awaited := call.awaited:
             obstacle = "an earlier train() was running again"
             last = WorkerSaveStatus(awaited.checkpoint, call=awaited.call)
-        elif checkpoint:
-            last = WorkerSaveStatus(checkpoint, call=checkpoints.call)
+        elif call.checkpoint:
+            last = WorkerSaveStatus(call.checkpoint, call=call.number)
         problem = obstacle or "no worker that held it was left"
         self._status = replace(last, is_ready=not obstacle, is_rescued=False, problem=problem, staged="")
         self._lock = threading.Condition()  # held throughout a rescue, so that no update can start
@@ -71,6 +92,24 @@ class LastStepRescuer:
         modules = [type(callback).__module__ for callback in trainer.callback_handler.callbacks]
         self._has_own_callbacks = not all(module.startswith("transformers.") for module in modules)
         self._updated: torch.cuda.Event | None = None
+        self._skipped = _list_skipped_methods(trainer)
+        self._expected_files: set[str] | None = None  # those of a scheduled save, once one is known
+        if self._skipped and call.checkpoint and not self._is_sharded:
+            self._expect_files_of(Path(call.checkpoint))
+
+    def _expect_files_of(self, checkpoint: Path) -> None:
+        manifest = read_manifest(checkpoint)
+        if not {SKIPPED, SHARDS} & manifest.keys():
+            files = list_shared_files(checkpoint) | {
+                *list_missing_files(checkpoint),
+                *manifest.get(LACKS, ()),
+            }
+            self.expect_files(files)
+
+    def expect_files(self, files: set[str]) -> None:
+        """Note the files of a scheduled checkpoint on all disks. A rescue is complete only with these."""
+        # Rescued shards replace the stock Trainer's files.
+        self._expected_files = files - self._checkpoints.stock_files if self._is_sharded else files
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -78,16 +117,11 @@ class LastStepRescuer:
         trainer = self._trainer
         with ExitStack() as stack:
             self._report(has_ended=False)
-            if not self._checkpoints.awaited:
-                stack.enter_context(
-                    temporarily_set_attributes(self._checkpoints, around_save=self._follow_save)
-                )
             if self._status.is_ready:
                 for owner, name, wrapper in (
                     (trainer.callback_handler, "on_pre_optimizer_step", self._begin_update),
                     (trainer.callback_handler, "on_step_end", self._end_update),
                     (trainer.callback_handler, "on_step_begin", self._begin_step),
-                    (trainer._decentral_stops, "_log_save_evaluate", self._end_step),
                     (trainer, "_evaluate", self._evaluate),
                     (trainer, "_load_best_model", self._load_best_model),
                 ):
@@ -103,7 +137,7 @@ class LastStepRescuer:
                 raise
         self._report(has_ended=True)
         best = trainer.state.best_model_checkpoint
-        if best and self._status.call == self._checkpoints.call and trainer.args.save_total_limit == 1:
+        if best and self._status.call == self._call.number and trainer.args.save_total_limit == 1:
             self._report(path=best)  # the Trainer has deleted all others
 
     def _report(self, **changes: Any) -> None:
@@ -126,9 +160,8 @@ class LastStepRescuer:
 
     def _end_update(self, on_step_end: Method, args: Any, state: Any, control: Any) -> Any:
         with self._lock:
-            self._checkpoints.is_before_epoch_end = True
             # A callback may wait for the lost worker before the schedule has reached the control.
-            self._mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
+            self.mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
             self._sample_weights()
             if self._is_sharded:  # during a pass, the model holds gathered weights in their place
                 self._shards = rescued_shards.list_weights(self._trainer)
@@ -147,38 +180,32 @@ class LastStepRescuer:
             if self._device.type == "cuda":
                 self._updated = torch.cuda.current_stream(self._device).record_event()
 
-    def _mark(self, control: TrainerControl | None = None) -> None:
+    def mark(self, control: TrainerControl | None = None) -> None:
         """Make this the point from which a resume continues. What is begun after it is done again."""
         trainer = self._trainer
         with self._lock:
-            self._progress = StepProgress(trainer, control or trainer.control, self._checkpoints.position)
+            if self._status.is_ready:
+                self._progress = StepProgress(trainer, control or trainer.control, self._get_position())
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
-        self._mark()
+        self.mark()
         return evaluate(*args, **kwargs)
-
-    def _end_step(self, log_save_evaluate: Method, *args: Any, **kwargs: Any) -> None:
-        self._mark()
-        log_save_evaluate(*args, **kwargs)
-        self._mark()
 
     def _load_best_model(self, load: Method) -> None:
         self._stop_watching()
         load()
 
-    @contextmanager
-    def _follow_save(self) -> Iterator[None]:
-        self._mark()
-        yield
+    def note_checkpoint(self) -> None:
+        """Tell the launcher that all ranks have saved the current step."""
         with self._lock:
-            if not self._status.is_rescued:
+            if not (self._status.is_rescued or self._call.awaited):
                 # A scheduled sharded checkpoint may need the lost machine's files.
                 self._has_unsaved_step &= self._is_sharded or self._trainer.args.save_only_model
                 self._report_checkpoint()
 
     def _report_checkpoint(self, **changes: Any) -> None:
-        checkpoints, step = self._checkpoints, self._trainer.state.global_step
-        self._report(path=str(checkpoints.folder), step=step, call=checkpoints.call, **changes)
+        folder, step = self._checkpoints.get_folder(None), self._trainer.state.global_step
+        self._report(path=str(folder), step=step, call=self._call.number, **changes)
 
     def _save_on_request(self) -> None:
         while not self._ended.wait(_POLL_SECONDS):
@@ -196,7 +223,7 @@ class LastStepRescuer:
                 if not is_whole:
                     self._report(problem="the optimizer's step was interrupted")
                 elif not self._has_unsaved_step:
-                    is_saved = self._status.step > 0 and self._status.call == self._checkpoints.call
+                    is_saved = self._status.step > 0 and self._status.call == self._call.number
                     self._report(problem="no step was complete", is_rescued=is_saved)
                 else:
                     rank = self._pids.index(os.getpid())
@@ -222,6 +249,9 @@ class LastStepRescuer:
         trainer, step = self._trainer, self._trainer.state.global_step
         if any(other.is_rescued and other.step >= step for other in self._folder.read_statuses().values()):
             return
+        target = self._checkpoints.get_folder(None)
+        if self._report_partial(target.with_name(PARTIAL_PREFIX + target.name)):  # by another worker here
+            return
         if self._is_sharded:
             self._folder.request.touch()  # the others may be waiting for this process in a collective
             is_finite = all_finite([to_local(p) for p in get_params(trainer.optimizer) if p.requires_grad])
@@ -230,20 +260,38 @@ class LastStepRescuer:
         if not is_finite:
             self._report(problem="its weights are not finite")
             return
-        gather, target = self._folder.make_gather(self._pids), self._checkpoints.folder
+        gather = self._folder.make_gather(self._pids)
         if len(set(gather(f"{self._run_id}-{step}"))) > 1:
             self._report(problem="the shards of the model were at different steps")
             return
         if all(gather(self._sample.matches(trainer))):
             staged = target.absolute().with_name(f".{target.name}.rescue-{gather(uuid.uuid4().hex[:8])[0]}")
             self._report(staged="" if rank else str(staged))
-            group = SaveGroup(rank, gather, staged, partial(self._write, rank))
-            self._checkpoints.save(SaveReason.LOST_MACHINE, group)
+            writer = CheckpointWriter(staged, rank, gather, in_place=True)
+            writer.begin_save()
+            writer.commit(self._write(rank, writer))
             if all(gather(self._sample.matches(trainer))):  # the main thread may have run on meanwhile
                 if rank == 0:
-                    self._report_checkpoint(is_rescued=True)
+                    self._offer(staged, target)
                 return
         self._report(problem="the script had put other weights into the model, such as a moving average")
+
+    def _offer(self, staged: Path, target: Path) -> None:
+        """Report a complete rescue as the checkpoint. Keep another under a name that no resume chooses."""
+        if LACKS not in read_manifest(staged):
+            self._report_checkpoint(is_rescued=True)
+            return
+        install_checkpoint(staged, partial_save := target.with_name(PARTIAL_PREFIX + target.name))
+        self._report_partial(partial_save)
+
+    def _report_partial(self, folder: Path) -> bool:
+        """Return whether ``folder`` holds this training's step without some files; if so, report that."""
+        manifest = read_manifest(folder)
+        if is_own := str(manifest.get("token")).startswith(self._run_id):
+            lacking = ", ".join(manifest[LACKS])
+            problem = f"only the script can write its {lacking}. All else of that step is in {folder}"
+            self._report(problem=problem, staged="")
+        return is_own
 
     def _write(self, rank: int, writer: CheckpointWriter) -> dict[str, Any]:
         trainer, progress, entries = self._trainer, self._progress, dict[str, Any]()
@@ -253,20 +301,32 @@ class LastStepRescuer:
             entries[SHARDS] = rescued_shards.write_shards(
                 trainer, self._shards, writer, rank, len(self._pids)
             )
-            saved = self._status.call, self._status.step
-            if rank == 0 and saved == (self._checkpoints.call, trainer.state.global_step):
-                rescued_shards.keep_model_files(self._checkpoints.folder, writer.path)
         else:
             write_model_and_optimizer(trainer, writer.path)
+        saved = self._status.call, self._status.step
+        if rank == 0 and saved == (self._call.number, trainer.state.global_step):
+            rescued_shards.keep_model_files(self._checkpoints.get_folder(None), writer.path)
+        if self._expected_files is None and self._skipped:
+            entries[SKIPPED] = self._skipped
+        elif lacking := (self._expected_files or set()) - list_shared_files(writer.path):
+            entries[LACKS] = sorted(lacking)
         # Survivors that stopped at the same point get the same token, so a resume sends nothing between them.
-        token = "-".join(
-            map(str, [self._run_id, trainer.state.global_step, *progress.position, *progress.due])
-        )
+        place = trainer.state.global_step, progress.position.is_before_epoch_end
+        token = "-".join(map(str, [self._run_id, *place, *progress.due]))
         entries |= {"finite": True, RESCUED: True, "postponed": progress.due, "token": token}
         return describe_run(trainer.plugin) | entries
 
 
-def _list_replica_processes(trainer: Any) -> list[int]:
+def _list_skipped_methods(trainer: PluginTrainer) -> list[str]:
+    """Return the script's own methods that may add to a checkpoint. They may communicate, so none runs."""
+    saves = ("_save_checkpoint", "save_model")
+    skipped = [name for name in saves if is_overridden(trainer, name, known=("trl.",))]
+    if not all(is_method_defined_in(own, "on_save", ("trl.",)) for own in trainer.callback_handler.callbacks):
+        skipped.append("on_save")
+    return skipped
+
+
+def _list_replica_processes(trainer: PluginTrainer) -> list[int]:
     """Return the ids of the processes that hold this replica, or none if they cannot save it. Collective."""
     axis, accelerator = trainer.plugin.axis, trainer.accelerator
     if axis is None or accelerator.parallelism_config.tp_enabled:
@@ -277,7 +337,7 @@ def _list_replica_processes(trainer: Any) -> list[int]:
     return [pid for _, pid in held] if len(dict(held)) == 1 else []
 
 
-def _find_obstacle(trainer: Any, has_replica: bool) -> str:
+def _find_obstacle(trainer: PluginTrainer, has_replica: bool) -> str:
     """Return why no worker of this run can save alone, or an empty string."""
     if trainer.plugin.processes == 1:
         return "the run had only one worker"

@@ -7,8 +7,9 @@ Trainer resumes behind all of that, wherever the checkpoint was saved, and forge
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,76 +22,116 @@ from hf_decentral.checkpoint.workers import can_resume_exactly
 from hf_decentral.log import warn_once
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.checkpoints import SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.step_end import StepEnd
+from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.upstream import StockTrainer
 
 
-def finish_resumed_step(
-    trainer: Any, folder: Path, log_save_evaluate: Callable[[], None], training: ExitStack
-) -> None:
-    """Do what was still due at a checkpoint, and stop the training if it ends there. Collective.
+class ResumedStep:
+    """Does the work that was still due at the checkpoint of a Trainer's ``train()``.
 
-    Args:
-        training: is closed at the end of ``train()``.
+    Attributes:
+        has_ended_training: whether nothing was left to train after that work.
     """
-    checkpoints: TrainerCheckpoints = trainer._decentral_checkpoints
-    state, manifest = trainer.state, read_manifest(folder)
-    restore_due_work(trainer, folder)
-    if state.global_step > state.max_steps:
-        return
 
-    # Two disks may hold different stock saves of this step.
-    checkpoints.is_before_epoch_end = any(trainer.plugin.handler.gather(checkpoints.is_before_epoch_end))
-    save_checkpoint, is_scheduled = trainer._save_checkpoint, read_position(folder).is_scheduled
+    def __init__(
+        self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints, stops: TrainerStops, step_end: StepEnd
+    ) -> None:
+        self._trainer, self._checkpoints, self._stops, self._step_end = trainer, checkpoints, stops, step_end
+        self._unfinished: str | None = None
+        self._ignore_keys: list[str] | None = None
+        self._training = ExitStack()
+        self.has_ended_training = False
 
-    def save(*args: Any, **kwargs: Any) -> None:
-        nonlocal is_scheduled
-        is_scheduled = True
-        # Saving replaces the checkpoint. Other workers would lose its state, and FSDP's own files, unlike
-        # rescued shards, are not complete on each disk.
-        if can_resume_exactly(trainer.plugin, manifest) and not (checkpoints.is_stock and SHARDS in manifest):
-            with temporarily_set_attributes(checkpoints, reason=SaveReason.POSTPONED):
-                save_checkpoint(*args, **kwargs)
-        elif state.best_global_step == state.global_step:
-            state.best_model_checkpoint = str(folder)
+    @contextmanager
+    def watch(self, checkpoint: str | None, ignore_keys_for_eval: list[str] | None) -> Iterator[None]:
+        """Finish the step of ``checkpoint`` before the first epoch of the ``train()`` in this context."""
+        self._unfinished, self._ignore_keys, self.has_ended_training = checkpoint, ignore_keys_for_eval, False
+        callbacks = self._trainer.callback_handler
+        begin = partial(self._begin_epoch, callbacks.on_epoch_begin)
+        with self._training, temporarily_set_attributes(callbacks, on_epoch_begin=begin):
+            yield
 
-    borrowed = _borrow_lost_random_state(trainer, folder, training)
-    if borrowed or manifest.get("postponed") or _ends_epoch(trainer):
-        StockTrainer._load_rng_state(trainer, borrowed or str(folder))
-        with temporarily_set_attributes(trainer, _save_checkpoint=save):
-            do_due_work(trainer, log_save_evaluate)
-        _keep_random_state(trainer, training)
-    if not is_scheduled:
-        checkpoints.exclude_step_from_best(read_state_entry(folder, "best_model_checkpoint"))
+    def _begin_epoch(self, on_epoch_begin: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+        self.finish()
+        return self._trainer.control if self.has_ended_training else on_epoch_begin(args, state, control)
+
+    def finish(self) -> None:
+        """Do what was due at the checkpoint, unless that is done. Collective."""
+        checkpoint, self._unfinished = self._unfinished, None
+        if checkpoint and self._checkpoints.is_whole_run:
+            self.restore_due_work(Path(checkpoint))
+            if self._trainer.state.global_step <= self._trainer.state.max_steps:
+                self._finish_as_undisturbed(Path(checkpoint))
+            self.has_ended_training = self._trainer.control.should_training_stop
+
+    def _finish_as_undisturbed(self, folder: Path) -> None:
+        """Do the due work with the checkpoint's random state, and correct the best checkpoint."""
+        trainer, stops, state, manifest = (
+            self._trainer,
+            self._stops,
+            self._trainer.state,
+            read_manifest(folder),
+        )
+        # Two disks may hold different stock saves of this step.
+        stops.set_place_in_epoch(any(trainer.plugin.handler.gather(stops.position.is_before_epoch_end)))
+        is_scheduled = read_position(folder).is_scheduled
+
+        def choose_reason() -> SaveReason | None:
+            nonlocal is_scheduled
+            is_scheduled = True
+            # Saving replaces the checkpoint. Other workers would lose its state, and FSDP's own files, unlike
+            # rescued shards, are not complete on each disk.
+            would_lose_shards = self._checkpoints.is_stock and SHARDS in manifest
+            if can_resume_exactly(trainer.plugin, manifest) and not would_lose_shards:
+                return SaveReason.POSTPONED
+            if state.best_global_step == state.global_step:
+                state.best_model_checkpoint = str(folder)
+            return None
+
+        borrowed = _borrow_lost_random_state(trainer, folder, self._training)
+        if borrowed or manifest.get("postponed") or _ends_epoch(trainer):
+            StockTrainer._load_rng_state(trainer, borrowed or str(folder))
+            with stops.redirect_saves(choose_reason):
+                self.do_due_work()
+            _keep_random_state(trainer, self._training)
+        if not is_scheduled:
+            stops.exclude_step_from_best(read_state_entry(folder, "best_model_checkpoint"))
+
+    def restore_due_work(self, folder: Path) -> None:
+        """Set the Trainer's control and callbacks as they were at a checkpoint."""
+        state, control = self._trainer.state, self._trainer.control
+        control.should_training_stop = state.global_step >= state.max_steps
+        self._stops.set_place_in_epoch(False)
+        if state.global_step > state.max_steps:  # the checkpoint is of a longer training
+            return
+        due = read_manifest(folder).get("postponed", ())
+        control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
+        if read_state_entry(folder, "max_steps") == state.max_steps:
+            control.should_training_stop |= (
+                _restore_early_stopping(self._trainer) or "should_training_stop" in due
+            )
+        self._stops.set_place_in_epoch(read_position(folder).is_before_epoch_end)
+
+    def do_due_work(self) -> None:
+        """Evaluate, save and end the epoch, as far as that is due. Collective."""
+        trainer = self._trainer
+        if trainer.control.should_evaluate or trainer.control.should_save:
+            self._step_end.run_outside_loop(self._ignore_keys)
+        if self._stops.position.is_before_epoch_end and _ends_epoch(trainer):
+            self._stops.set_place_in_epoch(False)
+            trainer.control = trainer.callback_handler.on_epoch_end(
+                trainer.args, trainer.state, trainer.control
+            )
+            self._step_end.run_outside_loop(self._ignore_keys)
 
 
-def restore_due_work(trainer: Any, folder: Path) -> None:
-    """Set the Trainer's control and callbacks as they were at a checkpoint."""
-    state, control = trainer.state, trainer.control
-    control.should_training_stop = state.global_step >= state.max_steps
-    if state.global_step > state.max_steps:  # the checkpoint is of a longer training
-        return
-    due = read_manifest(folder).get("postponed", ())
-    control.should_evaluate, control.should_save = "should_evaluate" in due, "should_save" in due
-    if read_state_entry(folder, "max_steps") == state.max_steps:
-        control.should_training_stop |= _restore_early_stopping(trainer) or "should_training_stop" in due
-    trainer._decentral_checkpoints.is_before_epoch_end = read_position(folder).is_before_epoch_end
-
-
-def do_due_work(trainer: Any, log_save_evaluate: Callable[[], None]) -> None:
-    """Evaluate, save and end the epoch, as far as that is due. Collective."""
-    if trainer.control.should_evaluate or trainer.control.should_save:
-        log_save_evaluate()
-    if trainer._decentral_checkpoints.is_before_epoch_end and _ends_epoch(trainer):
-        trainer._decentral_checkpoints.is_before_epoch_end = False
-        trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
-        log_save_evaluate()
-
-
-def _ends_epoch(trainer: Any) -> bool:
+def _ends_epoch(trainer: PluginTrainer) -> bool:
     return trainer.control.should_training_stop or float(trainer.state.epoch or 0).is_integer()
 
 
-def _restore_early_stopping(trainer: Any) -> bool:
+def _restore_early_stopping(trainer: PluginTrainer) -> bool:
     """Restore early stopping's count, unless its arguments have changed; return whether it had stopped."""
     has_stopped = False
     for own in trainer.callback_handler.callbacks:
@@ -106,7 +147,7 @@ def _restore_early_stopping(trainer: Any) -> bool:
     return has_stopped
 
 
-def _borrow_lost_random_state(trainer: Any, folder: Path, training: ExitStack) -> str | None:
+def _borrow_lost_random_state(trainer: PluginTrainer, folder: Path, training: ExitStack) -> str | None:
     """Return a folder with another worker's random state, if this one's was lost with its disk. Collective.
 
     The Trainer seeds all workers alike. Without a state, this one would repeat the first steps' dropout.
@@ -123,7 +164,7 @@ def _borrow_lost_random_state(trainer: Any, folder: Path, training: ExitStack) -
     return borrowed
 
 
-def _keep_random_state(trainer: Any, training: ExitStack) -> None:
+def _keep_random_state(trainer: PluginTrainer, training: ExitStack) -> None:
     """Have the loop continue with the present random state, at the point where it loads the checkpoint's."""
     folder, original = training.enter_context(tempfile.TemporaryDirectory()), trainer._load_rng_state
     StockTrainer._save_rng_state(trainer, folder)

@@ -13,7 +13,9 @@ from hf_decentral.checkpoint import workers as checkpoint
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import (
     JIT_MARKER,
+    LACKS,
     RESCUED,
+    SKIPPED,
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
     has_manifest,
@@ -28,7 +30,7 @@ from hf_decentral.checkpoint.position import read_state_entry
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.handlers.base import describe_workers
-from hf_decentral.log import print_status
+from hf_decentral.log import print_status, warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
 from hf_decentral.workers.machines import get_machine, name_ranks
@@ -78,8 +80,13 @@ def resolve_checkpoint(
     )
     if not resume_from:
         return None
-    folder = named or _require_latest_checkpoint(plugin, Path(output_dir))
+    # True takes the highest step, as in the stock Trainer.
+    folder = named or _require_latest_checkpoint(
+        plugin, CheckpointDir(output_dir, TRAINER_PREFIX, by_run=auto)
+    )
     _share_checkpoint_and_best(plugin, folder)
+    copies.warn_of_missing_files(folder)
+    _warn_of_partial_rescue(folder)
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
         _check_checkpoint_readable(plugin, folder)
         checkpoint.check_ranks_see_same_checkpoint(plugin, folder, read_manifest(folder).get("token"))
@@ -112,6 +119,17 @@ def _reconcile_found_checkpoints(plugin: DecentralizedPlugin, output: Path, resu
     if names[0] and all(are_last) and (len(set(names) - {""}) > 1 or not all(are_complete)):
         return True
     return resume_from or (str(output / names[0]) if names[0] else None)
+
+
+def _warn_of_partial_rescue(folder: Path) -> None:
+    manifest = read_manifest(folder)
+    if lacking := manifest.get(LACKS):
+        warn_once(f"{folder} was saved after a loss, and lacks the script's {', '.join(lacking)}.")
+    elif skipped := manifest.get(SKIPPED):
+        warn_once(
+            f"{folder} was saved after a loss, without the script's {' and '.join(skipped)}. It has all "
+            "trained parameters, but no file that the script would have added."
+        )
 
 
 def _needs_full_check(folder: Path) -> bool:
@@ -203,11 +221,9 @@ def _has_checkpoint_to_resume(plugin: DecentralizedPlugin, output: Path) -> bool
     return bool(newest)
 
 
-def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Path:
+def _require_latest_checkpoint(plugin: DecentralizedPlugin, directory: CheckpointDir) -> Path:
     """Return the latest checkpoint that is complete on any disk; raise if there is none. Collective."""
-    directory = CheckpointDir(output, TRAINER_PREFIX)
-    newest = max(plugin.handler.gather(max(directory.list_all_checkpoints(), default=0)))
-    chosen = copies.find_latest_checkpoint(plugin, directory)
+    output, chosen = directory.root, copies.find_latest_checkpoint(plugin, directory)
     if chosen is None and any(plugin.handler.gather(bool(directory.list_complete_checkpoints()))):
         raise SettingsError(
             f"the machines have different saves under the same names in {output}",
@@ -221,10 +237,21 @@ def _require_latest_checkpoint(plugin: DecentralizedPlugin, output: Path) -> Pat
             "All-Reduce trainer_state.json",
             "name a checkpoint by its path, or start a new run; 'auto' does so when there is none",
         )
-    if newest != directory.parse_checkpoint_number(chosen) and plugin.accelerator.is_main_process:
-        logger.warning(
-            "%s is not complete on every worker; resuming from %s",
-            directory.get_checkpoint_path(newest),
-            chosen,
-        )
+    _warn_of_incomplete_checkpoint(plugin, directory, chosen)
     return chosen
+
+
+def _warn_of_incomplete_checkpoint(
+    plugin: DecentralizedPlugin, directory: CheckpointDir, chosen: Path
+) -> None:
+    """Name the highest step that ``chosen`` passes over, unless that is an earlier run's. Collective."""
+    own = [
+        (number, directory.get_recency(path), is_checkpoint_complete(path))
+        for number, path in directory.list_all_checkpoints().items()
+    ]
+    found, step = set().union(*plugin.handler.gather(own)), directory.parse_checkpoint_number(chosen) or 0
+    taken = max(recency for number, recency, _ in found if number == step)
+    passed = [n for n, recency, is_complete in found if n > step and (recency > taken or not is_complete)]
+    if passed and plugin.accelerator.is_main_process:
+        newest = directory.get_checkpoint_path(max(passed))
+        logger.warning("%s is not complete on every worker; resuming from %s", newest, chosen)

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 import threading
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -53,23 +54,30 @@ logger = logging.getLogger(__name__)
 RESUME_LATEST = (True, "True", "true", "auto")
 # In a stock checkpoint on several disks, none of which shows how many processes saved it.
 WORLD_SIZE_FILE = "decentral_processes.txt"
-_saving_model = threading.RLock()  # a rescue saves from another thread
+# How many saves of each module are in progress; a rescue saves from another thread.
+_saving_parts, _saving_lock = Counter[int](), threading.Lock()
 _FROZEN = "frozen_weights.pt"
 
 
 @contextmanager
-def allow_save_pretrained_on_any_rank(model: Any) -> Iterator[None]:
-    """Make ``model.save_pretrained(is_main_process=True)`` write on whichever rank calls it.
+def allow_save_pretrained_on_any_rank(model: torch.nn.Module) -> Iterator[None]:
+    """Make ``save_pretrained(is_main_process=True)`` of a model and its parts write on any rank.
 
-    Transformers writes on rank 0 only, so with ``save_on_each_node`` other hosts would get no weights.
+    Transformers writes on rank 0 only, so other disks would get no weights.
     """
-    with _saving_model:
-        if hasattr(model, "should_save_on_this_rank"):
-            model.should_save_on_this_rank = bool
-        try:
-            yield
-        finally:
-            vars(model).pop("should_save_on_this_rank", None)
+    parts = [part for part in model.modules() if hasattr(type(part), "should_save_on_this_rank")]
+    with _saving_lock:
+        _saving_parts.update(map(id, parts))
+        for part in parts:
+            vars(part)["should_save_on_this_rank"] = bool
+    try:
+        yield
+    finally:
+        with _saving_lock:
+            _saving_parts.subtract(map(id, parts))
+            for part in parts:
+                if not _saving_parts[id(part)]:
+                    del _saving_parts[id(part)], vars(part)["should_save_on_this_rank"]
 
 
 def collect_worker_state(

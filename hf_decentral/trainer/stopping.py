@@ -1,4 +1,4 @@
-"""Decide when a Trainer stops and saves, and finish the interrupted step when it resumes.
+"""Keep a Trainer's position and due work, and decide when it stops and saves.
 
 A callback cannot do this: its stop would end ``train()`` as if the run had finished.
 """
@@ -7,62 +7,76 @@ from __future__ import annotations
 
 import logging
 import signal
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
+from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.checkpoint.rescue import RescueFolder
 from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer.checkpoints import SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.calls import TrainCall
+from hf_decentral.trainer.checkpoints import SaveOutcome, SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+
+if TYPE_CHECKING:
+    from hf_decentral.trainer.rescue import LastStepRescuer
 
 logger = logging.getLogger(__name__)
-Method = Callable[..., Any]
 _NEED_MEAN = ("should_evaluate", "should_save")
 
 
 class TrainerStops:
-    """Has a Trainer save after a signal or a loss. Creating one patches the instance."""
+    """Knows where a Trainer is, and has it save there: on schedule, after a signal, or after a loss.
 
-    def __init__(self, trainer: Any, checkpoints: TrainerCheckpoints) -> None:
-        self._trainer, self._checkpoints = trainer, checkpoints
+    Attributes:
+        trial: that of the running ``train()``, in a hyperparameter search.
+        saves: how often all ranks have entered a save.
+        rescuer: follows the running ``train()``, under ``hf-decentral launch``.
+    """
+
+    def __init__(self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints) -> None:
+        self._trainer, self._checkpoints, self._call = trainer, checkpoints, TrainCall()
         self._signals: StopSignalCoordinator | None = None
-        self._is_stopping, self._seen_step = False, -1
-        self._unfinished: str | None = None
-        self.has_ended_at_checkpoint = False
+        self._is_stopping = False
+        # The last step that has ended, that has ended an epoch, and that has a checkpoint.
+        self._seen_step, self._epoch_end_step, self._saved_step = -1, 0, -1
+        self._postponed: frozenset[str] = frozenset()  # flags of TrainerControl, left to the resume
+        self._choose_reason: Callable[[], SaveReason | None] = lambda: SaveReason.SCHEDULE
+        self._uncompared: Path | None = None
+        self.trial: Any = None
+        self.saves = 0
+        self.rescuer: LastStepRescuer | None = None
         # The callback of enable_jit_checkpoint saves without asking the other workers.
         stock = trainer.pop_callback(JITCheckpointCallback)
         if stock is not None and stock.jit_manager is not None:
             signal.signal(signal.SIGTERM, stock.jit_manager._original_sigterm_handler or signal.SIG_DFL)
-        self._log_save_evaluate: Method = trainer._maybe_log_save_evaluate
-        trainer._maybe_log_save_evaluate = self._end_step
 
     @contextmanager
-    def watch(
-        self, checkpoint: str | None, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
-    ) -> Iterator[None]:
-        """Watch for signals and lost machines during one ``train()``, whose arguments these are."""
-        trainer, self._checkpoints.trial, self._ignore_keys = self._trainer, trial, ignore_keys_for_eval
-        self._is_stopping, self._seen_step = False, -1
+    def watch(self, call: TrainCall, trial: Any) -> Iterator[None]:
+        """Watch for signals and lost machines during one ``train()``."""
+        trainer, self._call, self.trial = self._trainer, call, trial
+        self._seen_step, self._epoch_end_step, self._saved_step = -1, 0, -1
+        self._is_stopping, self._postponed = False, frozenset()
         signals = StopSignalCoordinator([signal.SIGTERM] if trainer.args.enable_jit_checkpoint else [])
-        self._unfinished, self.has_ended_at_checkpoint = checkpoint, False
-        begin = partial(self._begin_epoch, trainer.callback_handler.on_epoch_begin)
         with ExitStack() as stack:
-            self._training = stack
             stack.callback(signals.close)
             stack.enter_context(temporarily_set_attributes(self, _signals=signals))
-            stack.enter_context(temporarily_set_attributes(trainer.callback_handler, on_epoch_begin=begin))
             if trial is None and (folder := RescueFolder.find()):
                 from hf_decentral.trainer.rescue import LastStepRescuer  # only `hf-decentral launch` has one
 
-                stack.enter_context(LastStepRescuer(trainer, self._checkpoints, folder, checkpoint).watch())
+                rescuer = LastStepRescuer(trainer, self._checkpoints, folder, call, lambda: self.position)
+                stack.enter_context(temporarily_set_attributes(self, rescuer=rescuer))
+                stack.enter_context(rescuer.watch())
             yield
         if signals.signals.received:
             signals.defer_signal_to_next_training()
@@ -71,69 +85,127 @@ class TrainerStops:
                 "A further training will save and stop after its first step."
             )
 
-    def save_unscheduled(self, reason: SaveReason) -> Path:
-        """Save a resumable checkpoint of this step, unless there is one, and return its folder."""
-        trainer, checkpoints, args = self._trainer, self._checkpoints, self._trainer.args
-        if checkpoints.awaited:  # that one is further on
-            return Path(checkpoints.awaited.checkpoint)
-        # Gossip has the optimizer's state in the workers' files.
-        is_gossip = has_multiple_gossip_workers(trainer.plugin.handler)
-        is_resumable = not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
-        if checkpoints.saved_step != trainer.state.global_step or not is_resumable:
-            trainer.control.should_save = True
-            for callback in trainer.callback_handler.callbacks:
-                if isinstance(callback, StepTimer):
-                    callback.on_step_end(args, trainer.state, trainer.control)
-            checkpoints.exclude_step_from_best(trainer.state.best_model_checkpoint)
-            with temporarily_set_attributes(checkpoints, reason=reason):
-                trainer._save_checkpoint(trainer.model_wrapped, checkpoints.trial)
-            trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
-        trainer._finish_current_push()
-        return checkpoints.folder
+    # ---- the position ----
 
-    def _end_step(self, *args: Any, **kwargs: Any) -> None:
-        """Log, evaluate and save as usual; then save and exit if a signal has arrived."""
-        trainer, state = self._trainer, self._trainer.state
+    @property
+    def position(self) -> ScriptPosition:
+        """The script's present place, for an unscheduled checkpoint."""
+        is_before_epoch_end = self._trainer.state.global_step != self._epoch_end_step
+        return self._call.position._replace(is_before_epoch_end=is_before_epoch_end, is_scheduled=False)
+
+    def set_place_in_epoch(self, is_before_epoch_end: bool) -> None:
+        """Record whether ``on_epoch_end`` has yet to be called since the current step."""
+        self._epoch_end_step = -1 if is_before_epoch_end else self._trainer.state.global_step
+
+    def begin_step_end(self) -> None:
+        """Note the end of a step or an epoch. After a signal, postpone what would delay the save."""
+        step = self._trainer.state.global_step
         # After an epoch's last step a second call follows, for the epoch's own evaluation and checkpoint.
-        is_epoch_end, self._seen_step = state.global_step == self._seen_step, state.global_step
-        self._checkpoints.is_before_epoch_end = not is_epoch_end
+        self.set_place_in_epoch(step != self._seen_step)
+        self._seen_step = step
+        self._call.count()
         self._postpone_on_signal()
-        self._log_save_evaluate(*args, **kwargs)
-        epoch_end_follows = not is_epoch_end and float(state.epoch or 0).is_integer()
-        if self._signals is None or epoch_end_follows or trainer.control.should_training_stop:
-            return
-        if self._is_stopping or self._signals.should_stop():
-            self._signals.save_and_exit(partial(self.save_unscheduled, SaveReason.SIGNAL))
 
     def _postpone_on_signal(self) -> None:
         """Leave gossip's due evaluation or checkpoint to the resume, since averaging takes too long."""
-        checkpoints, control = self._checkpoints, self._trainer.control
+        control = self._trainer.control
         if self._signals is None or not has_multiple_gossip_workers(self._trainer.plugin.handler):
             return
-        due = checkpoints.postponed | {flag for flag in _NEED_MEAN if getattr(control, flag)}
+        due = self._postponed | {flag for flag in _NEED_MEAN if getattr(control, flag)}
         if control.should_training_stop:  # the run ends anyway
             self._is_stopping = False
         elif due and not self._is_stopping:
             self._is_stopping = self._signals.should_stop()
-        checkpoints.postponed = due if self._is_stopping else frozenset()
+        self._postponed = due if self._is_stopping else frozenset()
         for flag in due:
             setattr(control, flag, not self._is_stopping)
 
-    def _begin_epoch(self, on_epoch_begin: Method, args: Any, state: Any, control: Any) -> Any:
-        self.finish_resumed_step()
-        return self._trainer.control if self.has_ended_at_checkpoint else on_epoch_begin(args, state, control)
-
-    def finish_resumed_step(self) -> None:
-        """Do what was due at the checkpoint of this ``train()``, unless that is done. Collective."""
-        checkpoint, self._unfinished = self._unfinished, None
-        if checkpoint and self._checkpoints.is_whole_run:
-            from hf_decentral.trainer.resumed_step import finish_resumed_step
-
-            finish_resumed_step(self._trainer, Path(checkpoint), self.log_save_evaluate, self._training)
-            self.has_ended_at_checkpoint = self._trainer.control.should_training_stop
-
-    def log_save_evaluate(self) -> None:
-        """Do what the Trainer's control asks for, outside its loop. Collective."""
+    def exit_if_signalled(self) -> None:
+        """Save and exit if a signal has arrived, unless the end of the epoch or of the training follows."""
         trainer = self._trainer
-        place = self._checkpoints.trial, trainer.state.epoch, self._ignore_keys, time.time()
-        self._log_save_evaluate(trainer._tr_loss, None, trainer.model_wrapped, *place)
+        epoch_end_follows = self.position.is_before_epoch_end and float(trainer.state.epoch or 0).is_integer()
+        if self._signals is None or epoch_end_follows or trainer.control.should_training_stop:
+            return
+        if self._is_stopping or self._signals.should_stop():
+            self._signals.save_and_exit(partial(self.save_unscheduled, SaveReason.SIGNAL, self._postponed))
+
+    # ---- saving ----
+
+    def save_scheduled(self, write: Callable[[], None], trial: Any) -> None:
+        """Run ``write``, a call of ``_save_checkpoint``, as a save of all ranks. Collective."""
+        if self._checkpoints.is_saving:
+            write()
+            return
+        if reason := self._choose_reason():
+            self._save(reason, self._postponed, write, trial)
+        if isinstance(callbacks := self._trainer.callback_handler, SyncedCallbackHandler):
+            callbacks.expect_save_event(self._trainer.state.global_step)
+
+    @contextmanager
+    def redirect_saves(self, choose_reason: Callable[[], SaveReason | None]) -> Iterator[None]:
+        """Ask a function for the reason of each scheduled save in this context; None skips the save."""
+        with temporarily_set_attributes(self, _choose_reason=choose_reason):
+            yield
+
+    def save_unscheduled(self, reason: SaveReason, due: Collection[str]) -> Path:
+        """Save a resumable checkpoint of this step, unless there is one, and return its folder. Collective.
+
+        Args:
+            due: the flags of TrainerControl whose work is left to the resume.
+        """
+        trainer, args = self._trainer, self._trainer.args
+        if awaited := self._call.awaited:  # that one is further on
+            return Path(awaited.checkpoint)
+        # Gossip has the optimizer's state in the workers' files.
+        is_gossip = has_multiple_gossip_workers(trainer.plugin.handler)
+        is_resumable = not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
+        if self._saved_step != trainer.state.global_step or not is_resumable:
+            trainer.control.should_save = True
+            for callback in trainer.callback_handler.callbacks:
+                if isinstance(callback, StepTimer):
+                    callback.on_step_end(args, trainer.state, trainer.control)
+            if "should_save" not in due:
+                self.exclude_step_from_best(trainer.state.best_model_checkpoint)
+            # A subclass's own method may skip this step, or write too little for a resume.
+            for method in (trainer._save_checkpoint, trainer._save_stock_checkpoint):
+                write = partial(method, trainer.model_wrapped, self.trial)
+                if self._save(reason, frozenset(due), write, self.trial).is_resumable:
+                    break
+            trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
+            self.compare_disks()
+        trainer._finish_current_push()
+        return self._checkpoints.get_folder(self.trial)
+
+    def _save(
+        self, reason: SaveReason, due: frozenset[str], write: Callable[[], None], trial: Any
+    ) -> SaveOutcome:
+        folder = self._checkpoints.get_folder(trial)
+        is_own = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
+        self.saves += 1
+        if self.rescuer:
+            self.rescuer.mark()
+        outcome = self._checkpoints.save(SaveRequest(reason, folder, self.position, due, is_own), write)
+        if outcome.has_files:
+            self._uncompared = folder
+        if outcome.is_resumable:
+            self._saved_step = self._trainer.state.global_step
+        if outcome.has_state and self.rescuer:
+            self.rescuer.note_checkpoint()
+        return outcome
+
+    def compare_disks(self) -> None:
+        """Find out what the last save has written where, once its callbacks have run too. Collective."""
+        folder, self._uncompared = self._uncompared, None
+        if folder and (self.rescuer or self._checkpoints.has_several_disks):
+            files = self._checkpoints.compare_disks(folder)
+            if self.rescuer:
+                self.rescuer.expect_files(files)
+
+    def exclude_step_from_best(self, best: str | None) -> None:
+        """Keep an unscheduled checkpoint from replacing ``best``, as if undisturbed. Collective."""
+        state = self._trainer.state
+        own = CheckpointDir("", TRAINER_PREFIX).parse_checkpoint_number(Path(best or "")) or 0
+        if self._trainer.args.metric_for_best_model:
+            step = max(self._trainer.plugin.handler.gather(own))  # it decides who enters a barrier
+            if state.best_global_step == state.global_step:
+                state.best_global_step = step or None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -23,11 +23,15 @@ from hf_decentral.config.values import EQUAL
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
+from hf_decentral.trainer.calls import TrainCall
 from hf_decentral.trainer.checkpoints import TrainerCheckpoints
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.loading import CheckpointLoader
 from hf_decentral.trainer.residuals import QuantizationResidualCache
+from hf_decentral.trainer.resumed_step import ResumedStep
+from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 
@@ -39,7 +43,6 @@ _ON_CONSENSUS = {
 }
 # The methods that the report counts apart from the passes.
 _TIMED_PARTS = {
-    "_maybe_log_save_evaluate": "logging",
     "evaluate": "evaluation",
     "predict": "evaluation",
     "save_model": "checkpoints",
@@ -74,7 +77,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._worker_metrics = WorkerMetrics()
         self._agreed = False
-        self._decentral_checkpoints = TrainerCheckpoints(self)
+        self._decentral_checkpoints = TrainerCheckpoints(cast(PluginTrainer, self))
         self._residuals = QuantizationResidualCache()
         if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
             from hf_decentral.trainer import trl_patches
@@ -85,30 +88,46 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             upstream.check_accelerate_prepares_model(self)
         silence_if_relayed(self.callback_handler.callbacks)
         upstream.warn_if_loss_is_divided_twice(self)
-        arguments.warn_if_optim_unused(self.args, self.optimizer or self.optimizer_cls_and_kwargs)
         # On the instance: Unsloth and axolotl read their source, and replace them in the class.
-        for name, wrapper in (
-            ("get_batch_samples", self._get_batches_in_lockstep),
-            ("evaluation_loop", self._run_evaluation_loop),
-            ("_maybe_log_save_evaluate", self._gather_losses_and_log_save_eval),
-        ):
-            setattr(self, name, partial(wrapper, getattr(self, name)))
-        self._decentral_checkpoints.install()
-        self._decentral_stops = TrainerStops(self, self._decentral_checkpoints)
+        self._wrap("get_batch_samples", self._get_batches_in_lockstep)
+        self._wrap("evaluation_loop", self._run_evaluation_loop)
+        self._take_over_checkpoints()
         if not self._is_plain_ddp:
-            gather = self._make_desync_detecting_gather("a decision of a callback")
-            self.callback_handler = lockstep.SyncedCallbackHandler(
-                self.callback_handler, gather, lambda: self._use_averaged_weights("a checkpoint")
-            )
-            # Wrap the instance's methods, so that a subclass's overrides see the consensus too.
-            for name, operation in _ON_CONSENSUS.items():
-                setattr(self, name, self._use_averaged_weights(operation)(getattr(self, name)))
-            for name in ("evaluate", "predict"):
-                setattr(self, name, self._use_optimizer_eval_mode()(getattr(self, name)))
+            self._keep_workers_in_lockstep()
         self._deferred_metrics = trl_patches.patch_after_init(self) if is_trl else None
         self._patch_for_balance_and_lost_hosts()
         for name, part in _TIMED_PARTS.items():
-            setattr(self, name, self._time_part(part)(getattr(self, name)))
+            upstream.wrap_instance_method(self, name, self._time_part(part))
+
+    def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
+        """Replace this instance's method by ``wrapper``, whose first argument is that method."""
+        upstream.wrap_instance_method(self, name, lambda original: partial(wrapper, original))
+
+    def _take_over_checkpoints(self) -> None:
+        trainer, checkpoints = cast(PluginTrainer, self), self._decentral_checkpoints
+        self._decentral_loader = CheckpointLoader(trainer, checkpoints)
+        stops = self._decentral_stops = TrainerStops(trainer, checkpoints)
+        upstream.wrap_instance_method(self, "_maybe_log_save_evaluate", partial(StepEnd, trainer, stops))
+        step_end = cast(StepEnd, self._maybe_log_save_evaluate)
+        self._resumed_step = ResumedStep(trainer, checkpoints, stops, step_end)
+        upstream.wrap_instance_method(self, "save_model", checkpoints.follow_model_save())
+        self._wrap("_load_from_checkpoint", self._decentral_loader.load_any_weights)
+        self._wrap("_load_best_model", self._decentral_loader.load_best_weights)
+
+    def _keep_workers_in_lockstep(self) -> None:
+        has_mean = self.plugin.handler.replicas_differ
+        self.callback_handler = lockstep.SyncedCallbackHandler(
+            self.callback_handler,
+            self._make_desync_detecting_gather("a decision of a callback"),
+            partial(self._use_averaged_weights, "a checkpoint") if has_mean else None,
+            lambda event: self._consensus.warn_if_read(self.model, event),
+        )
+        for name, operation in _ON_CONSENSUS.items():
+            upstream.wrap_instance_method(self, name, self._use_averaged_weights(operation))
+        for name in ("evaluate", "predict"):
+            upstream.wrap_instance_method(self, name, self._use_optimizer_eval_mode())
+        if has_mean:  # an override must see it, wherever it is called
+            self._wrap("_save_checkpoint", self._save_on_all_workers)
 
     def _patch_for_balance_and_lost_hosts(self) -> None:
         if self.plugin.settings.balance != EQUAL:
@@ -118,7 +137,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.plugin.elastic is not None:
             from hf_decentral.trainer.elastic import ElasticTrainerPatches  # only such a run loads elastic/
 
-            ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic)
+            parts = self._decentral_loader, self._decentral_stops, self._resumed_step
+            ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic, *parts)
 
     @contextmanager
     def _time_part(self, part: str) -> Iterator[None]:
@@ -195,21 +215,20 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self._stream_end.trained = True
         return place
 
-    def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
+    def _prepare_for_training(
+        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: str | None
+    ) -> Any:
         """Prepare the model and optimizer, restore quantization residuals, and reset traffic counters."""
+        from hf_decentral.trainer.optimizer import announce_optimizer  # it loads AccumAdam
+
         if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
             silence_unused_parameters_warning()
-        if arguments.is_our_optimizer(self.args.optim) and not (
-            self.optimizer or self.optimizer_cls_and_kwargs
-        ):
-            from hf_decentral.trainer.optimizer import describe_optimizer
-
-            self.plugin.report.optimizer = describe_optimizer(self)
         if self.accelerator.device.type == "cuda" and not self._is_plain_ddp:
             from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 
             use_bucket_views_if_safe(self)
-        prepared = super()._prepare_for_training(*args, **kwargs)
+        with announce_optimizer(cast(PluginTrainer, self), resumes=resume_from_checkpoint is not None):
+            prepared = super()._prepare_for_training(max_steps, train_dataloader, resume_from_checkpoint)
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
@@ -293,7 +312,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         """Finish training, leaving the averaged weights (or the best checkpoint) in every worker's model."""
-        self._decentral_stops.finish_resumed_step()  # if no epoch was left
+        self._resumed_step.finish()  # if no epoch was left
+        self._decentral_loader.share_best_checkpoint()
         if not self._is_plain_ddp:
             warn_if_replicas_differ(self.plugin, "At the end of training")
             self._consensus.average_parameters(self.model)
@@ -304,36 +324,18 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     # ---- logs ----
 
-    def _allow_callback_collectives(self) -> AbstractContextManager[None]:
-        """Return a context in which callbacks may communicate, since all workers enter it."""
-        handler = self.callback_handler
-        is_synced = isinstance(handler, lockstep.SyncedCallbackHandler)
-        return handler.allow_callback_collectives() if is_synced else nullcontext()
-
-    def _gather_losses_and_log_save_eval(
-        self, original: Callable[..., None], tr_loss: torch.Tensor, *args: Any, **kwargs: Any
-    ) -> None:
-        """Gather the workers' losses, then log, save and evaluate as due, with callbacks synchronized."""
-        steps = self.state.global_step - self._globalstep_last_logged
-        with self._allow_callback_collectives(), ExitStack() as stack:
-            if self.control.should_log and steps > 0 and not self._is_plain_ddp:
-                gather = self._make_desync_detecting_gather("a line of the log")
-                totals = stack.enter_context(losses.gather_log_figures_once(self, tr_loss, gather))
-                self._worker_metrics.losses = [total / steps for total in totals]
-            original(tr_loss, *args, **kwargs)
-
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         """Run a scheduled evaluation; if a callback then stops or saves on one worker, all do."""
-        with self._allow_callback_collectives():
-            return super()._evaluate(*args, **kwargs)
+        metrics = super()._evaluate(*args, **kwargs)
+        if isinstance(self.callback_handler, lockstep.SyncedCallbackHandler):
+            self.callback_handler.agree_after(self.control, "on_log", "on_evaluate")
+        return metrics
 
     def log(self, logs: dict[str, float], start_time: float | None = None) -> None:
         """Log as usual, adding the workers' loss range, consensus distance, bytes sent and waiting time."""
         hidden: dict[str, float] = {}
-        if self._worker_metrics.losses and "loss" in logs:
-            ours = self._worker_metrics.collect_metrics(
-                self.plugin, getattr(self.args, "log_consensus", True)
-            )
+        if "loss" in logs:
+            ours, self._worker_metrics.entry = self._worker_metrics.entry, {}
             (logs if self.gossips else hidden).update(ours)
         if "train_runtime" in logs:
             hidden |= self.plugin.report.compute_metrics()  # the report follows
@@ -346,8 +348,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train the model, saving a checkpoint and exiting if a stop signal arrives.
 
-        ``resume_from_checkpoint=True`` resumes from the latest checkpoint that is complete on any machine.
-        ``"auto"`` does the same, but starts a new run if there is none yet.
+        ``resume_from_checkpoint=True`` resumes from the highest step that is complete on any machine.
+        ``"auto"`` takes that of the latest run in the folder, and starts a new run if there is none yet.
 
         Raises:
             Preempted: a SystemExit on every worker, once a checkpoint is saved after SIGTERM or Ctrl-C.
@@ -365,15 +367,26 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         try:
-            with self._decentral_checkpoints.resume(resume_from_checkpoint) as checkpoint:
-                self._reset_for_training(checkpoint, gather)
-                with self.plugin.translate_errors(), self._decentral_stops.watch(checkpoint, *args, **kwargs):
-                    result = super().train(checkpoint, *args, **kwargs)
+            with self._decentral_loader.resume(resume_from_checkpoint) as call:
+                self._reset_for_training(call.checkpoint, gather)
+                with self.plugin.translate_errors(), self._watch_training(call, *args, **kwargs):
+                    result = super().train(call.checkpoint, *args, **kwargs)
             figures = self.plugin.report.finish(log=False)
         finally:
             self.plugin.report.discard_statistics()
         getattr(result, "metrics", {}).update(figures)  # a subclass's log() may have taken a copy
         return result
+
+    @contextmanager
+    def _watch_training(
+        self, call: TrainCall, trial: Any = None, ignore_keys_for_eval: Any = None, **_: Any
+    ) -> Iterator[None]:
+        """Return the context of one ``train()``, whose further arguments these are."""
+        with (
+            self._resumed_step.watch(call.checkpoint, ignore_keys_for_eval),
+            self._decentral_stops.watch(call, trial),
+        ):
+            yield
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
         """Search as the Trainer does, with all workers ending each trial, and the search, together."""
@@ -398,8 +411,20 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self.model_wrapped = self.model
 
     def _run_epoch(self, *args: Any, **loop: Any) -> None:
-        if not self._decentral_stops.has_ended_at_checkpoint:  # the Trainer would take one more step
+        if not self._resumed_step.has_ended_training:  # the Trainer would take one more step
             super()._run_epoch(*args, **loop)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        """Save with all workers. All call the stock method, but maybe not an override that skips it."""
+        self._save_on_all_workers(self._save_stock_checkpoint, *args, **kwargs)
+
+    def _save_on_all_workers(
+        self, save: Callable[..., None], model: Any, trial: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        self._decentral_stops.save_scheduled(partial(save, model, trial, *args, **kwargs), trial)
+
+    def _save_stock_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        self._decentral_checkpoints.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
         self._decentral_checkpoints.write_model(super()._save, output_dir, state_dict)
@@ -412,14 +437,14 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     @_skip_override_under_plain_ddp
     def _load_from_checkpoint(self, resume_from_checkpoint: str, model: Any = None) -> None:
-        self._decentral_checkpoints.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
+        self._decentral_loader.load_model(super()._load_from_checkpoint, resume_from_checkpoint, model)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
             from hf_decentral.trainer.optimizer import keep_saved_decay
 
             with keep_saved_decay(self.optimizer, Path(checkpoint)):
-                self._decentral_checkpoints.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
+                self._decentral_loader.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp
     def _load_scaler(self, checkpoint: str | None) -> None:
@@ -435,5 +460,6 @@ class DecentralizedTrainer(DecentralizedTrainerMixin, Trainer):
     """
 
 
-class DecentralizedSeq2SeqTrainer(DecentralizedTrainerMixin, Seq2SeqTrainer):
+# Child and parent in upstream's order, so that a script's patch of its Trainer class holds for this one too.
+class DecentralizedSeq2SeqTrainer(Seq2SeqTrainer, DecentralizedTrainer):
     """The ``Seq2SeqTrainer`` version of :class:`DecentralizedTrainer`; it generates with averaged weights."""

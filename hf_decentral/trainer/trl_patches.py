@@ -43,10 +43,6 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     metrics = DeferredMetrics(trainer, row)
     _warn_when_loss_gathers(trainer, metrics.explain_gathers)
 
-    def log_save_evaluate(original: _Method, *args: object, **kwargs: object) -> None:
-        metrics.flush_before_log()
-        original(*args, **kwargs)
-
     def evaluate(original: _Method, *args: object, **kwargs: object) -> object:
         with metrics.defer_in_evaluation():
             return original(*args, **kwargs)
@@ -59,7 +55,6 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
         metrics.flush()
         return original(*args, **kwargs)
 
-    trainer._maybe_log_save_evaluate = partial(log_save_evaluate, trainer._maybe_log_save_evaluate)
     trainer.evaluation_loop = partial(evaluate, trainer.evaluation_loop)
     trainer._run_epoch = partial(run_epoch, trainer._run_epoch)
     trainer._finalize_training = partial(finalize, trainer._finalize_training)

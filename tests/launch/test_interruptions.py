@@ -4,6 +4,7 @@
 """
 
 import json
+import math
 import os
 import random
 import shutil
@@ -13,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
+from hf_decentral.checkpoint.folder import is_checkpoint_complete
 from tests.launch.interrupted import train_undisturbed
 from tests.launch.rig import Machines, needs_namespaces
 from tests.launch.test_rescue import paste_resume_line
@@ -39,6 +41,7 @@ class Case(NamedTuple):
     stops_early: bool = False
     trainer: str = "Pausing"
     dropout: float = 0.1
+    has_earlier_run: bool = False
 
 
 def draw_case(seed):
@@ -68,6 +71,14 @@ def draw_case(seed):
     )
 
 
+def draw_case_with_habits(seed):
+    """Add what scripts and users do besides: the default format, a save of their own, a used folder."""
+    case, draw = draw_case(seed), random.Random(f"habits {seed}")
+    if "topology" not in case.settings and draw.random() < 0.4:
+        case = case._replace(settings=case.settings | {"averaging": "auto"})
+    return case._replace(trainer=draw.choice(["Pausing", "SavingHead"]), has_earlier_run=draw.random() < 0.5)
+
+
 def interrupt(two, case, launchers):
     victim = launchers[case.victim]
     victim.expect("paused")
@@ -88,32 +99,78 @@ def write_script(two, script):
     two.write("train.py", f"{path}\nfrom tests.launch.interrupted import main\nmain({script!r})")
 
 
+def take_journal(folder):
+    entries = [json.loads(line) for line in (folder / "journal.jsonl").read_text().splitlines()]
+    (folder / "journal.jsonl").unlink()
+    return entries
+
+
+def check_first_resumed_step(case, before, after):
+    """Assert that the interrupted call repeats no step that was saved, or that had to be."""
+    call = before[-1][0]
+    last = {event: step for number, event, step in before if number == call}
+    if "end" in last:
+        return
+    needs_script = case.trainer == "Swapping" or (case.trainer == "SavingHead" and "save" in last)
+    saves_last_step = case.cause == "signal" or not (needs_script or "topology" in case.settings)
+    began = next(step for number, event, step in after if (number, event) == (call, "begin"))
+    assert last.get("step" if saves_last_step else "save", 0) <= began <= last.get("step", 0) + 1, case
+
+
+def check_results(case, results, expected):
+    if case.settings.get("averaging") != "auto":
+        assert results == expected
+        return
+    # Its choice depends on measured times, and a lost machine takes its residuals along.
+    for own, other in zip(results, expected, strict=True):
+        assert own["best"] == other["best"]
+        assert dict(own["evaluations"]) == pytest.approx(dict(other["evaluations"]), rel=0.02)
+        assert math.dist(own["weights"], other["weights"]) < 0.25 * other["distance"]
+
+
+def forget_earlier_run_if_alone(two):
+    """Delete the earlier run if the new one has saved nothing, since ``auto`` would rightly take it."""
+    saved = [path for own in two.folders for path in own.glob("out/checkpoint-*")]
+    if all(path.name == "checkpoint-12" for path in saved if is_checkpoint_complete(path)):
+        for path in saved:
+            shutil.rmtree(path)
+
+
 def check_law(case, folder, monkeypatch):
     """Assert the law, and return what the interrupted and the resumed launcher have printed."""
     settings = {"topology": "allreduce", "averaging": "bf16"} | case.settings
     script = case._asdict() | {"settings": settings, "searches": case.resume == "get_last_checkpoint"}
     expected, moments = run(2, train_undisturbed, str(folder), script)[case.victim]
     moment = case.moment if moments[case.moment] else "step"
-    if case.resume == "auto":
+    if case.resume == "auto" and not case.has_earlier_run:
         monkeypatch.setenv("HF_DECENTRAL_RESUME", "auto")
     with Machines(folder) as two:
         write_script(two, script)
+        for rank, own in enumerate(two.folders if case.has_earlier_run else ()):
+            shutil.copytree(folder / str(rank) / "earlier", own / "out")
         (two.folders[case.victim] / f"pause-{moment}-{1 + int(case.when * moments[moment])}").touch()
         interrupt(two, case, launchers := two.launch_all("train.py"))
         host = 0 if case.cause == "signal" else 1 - case.victim
-        if case.resume == "printed line" and "HF_DECENTRAL_RESUME=" in launchers[host].output:
+        before = take_journal(two.folders[host])
+        if case.resume == "auto":
+            forget_earlier_run_if_alone(two)
+            monkeypatch.setenv("HF_DECENTRAL_RESUME", "auto")
+        if case.resume == "printed line" and "\n    HF_DECENTRAL_RESUME=" in launchers[host].output:
             resumed = paste_resume_line(two, host, launchers[host])
         else:
             resumed = two.launch_all("train.py")
-        assert [launcher.end() for launcher in resumed] == [0, 0], f"{case}\n{resumed[0].output}"
+        print(case, launchers[host].output, sep="\n")  # shown after a failure
+        assert [launcher.end() for launcher in resumed] == [0, 0], resumed[0].output
+        print(resumed[0].output)
+        check_first_resumed_step(case, before, take_journal(two.folders[host]))
         for own in two.folders:
-            assert json.loads((own / "results.json").read_text()) == expected, f"{case}\n{resumed[0].output}"
+            check_results(case, json.loads((own / "results.json").read_text()), expected)
     return launchers[host].output + resumed[0].output
 
 
 @pytest.mark.parametrize("seed", range(DRAWS))
 def test_a_drawn_interruption(seed, tmp_path, monkeypatch):
-    check_law(draw_case(seed), tmp_path, monkeypatch)
+    check_law(draw_case_with_habits(seed), tmp_path, monkeypatch)
 
 
 @pytest.mark.parametrize("seed", range(1 + DRAWS // 10))
@@ -159,6 +216,25 @@ KNOWN = {
     "other weights are swapped in": (
         Case(BY_STEP, "evaluation", 0.5, trainer="Swapping"),
         "such as a moving average. The last checkpoint is out/checkpoint-2",
+    ),
+    "a subclass saves a layer, and has not saved yet": (
+        Case(
+            BY_STEP | {"save_steps": 4},
+            "step",
+            0.5,
+            trainer="SavingHead",
+            has_earlier_run=True,
+            resume="auto",
+        ),
+        "without the script's _save_checkpoint and on_save",
+    ),
+    "a subclass's file is missing from the last step": (
+        Case(BY_STEP | BEST, "step", 0.7, victim=0, trainer="SavingHead"),
+        "only the script can write its head.pt. All else of that step is in out/partial-checkpoint-3",
+    ),
+    "a subclass has skipped the last step's save": (
+        Case(BY_STEP | {"averaging": "auto"}, "step", 0.5, trainer="Skipping"),
+        "Step 2, the last complete one, is saved",
     ),
     "the machines find different last checkpoints": (
         # Under plain DDP the first machine finishes its save, without the other's random state.

@@ -27,7 +27,7 @@ ENTRIES = {"version", "workers", "processes", "topology", "averaging", "finite",
 KINDS = {
     "plain": (PLAIN, False, STOCK, set(), 8),
     "plain, signal": (PLAIN, True, STOCK, set(), 8),
-    "int4": (INT4, False, STOCK | RESIDUALS, ENTRIES, 11),
+    "int4": (INT4, False, STOCK | RESIDUALS, ENTRIES, 10),
     "int4, signal": (INT4, True, STOCK | RESIDUALS, ENTRIES, 10),
     "gossip": (GOSSIP, False, STOCK | WORKERS, ENTRIES, 13),
     "gossip, signal": (GOSSIP, True, NO_MEAN | WORKERS, ENTRIES | {"replicas", "postponed"}, 12),

@@ -129,7 +129,6 @@ def build_trainer(folder, way, optimizer=torch.optim.AdamW, **changed):
     return trainer
 
 
-@pytest.mark.xfail(reason="until trainers.py calls announce_optimizer")
 def test_the_start_line_and_the_warning_follow_the_optimizer_that_runs(tmp_path, caplog, capsys):
     def start(*args, **changed):
         caplog.clear()
@@ -157,7 +156,6 @@ def test_an_optimizer_that_is_built_after_the_start_line_gets_its_own(tmp_path, 
     )
 
 
-@pytest.mark.xfail(reason="until trainers.py calls announce_optimizer")
 @pytest.mark.parametrize("topology", ["aer", "allreduce"])
 def test_a_resumed_run_keeps_its_horizon(tmp_path, caplog, topology):
     warn_once.cache_clear()

@@ -10,7 +10,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import SettingsError
-from hf_decentral.trainer import checkpoints
+from hf_decentral.trainer import calls
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
 
@@ -41,7 +41,7 @@ def stop(trainer, **variables):
     """Train until the signal, and then begin the script again with these variables."""
     with pytest.raises(Preempted):
         trainer.train()
-    checkpoints._train_calls.clear()
+    calls.history.clear()
     os.environ.update(variables)
 
 
@@ -71,6 +71,30 @@ def a_path_goes_to_the_call_that_saved_it():
     assert os.listdir("shared") == ["checkpoint-4"]
 
 
+def a_call_that_has_only_raised_does_not_count():
+    def run_script(trainer):
+        try:
+            trainer.train(resume_from_checkpoint=True)
+        except ValueError:
+            trainer.train()
+        return trainer.taken
+
+    for folder, request in (("tried", "auto"), ("named", "named/checkpoint-2")):
+        os.environ.pop("HF_DECENTRAL_RESUME", None)
+        with pytest.raises(Preempted):
+            run_script(build(folder, 2))
+        calls.history.clear()
+        os.environ["HF_DECENTRAL_RESUME"] = request
+        assert run_script(build(folder)) == [3, 4]
+        calls.history.clear()
+
+
+def a_stage_is_known_by_its_settings_if_the_one_before_is_skipped():
+    train("stages", learning_rate=0.1)
+    stop(build("stages", 2), HF_DECENTRAL_RESUME="auto")
+    assert train("stages").taken == [3, 4]
+
+
 def a_scripts_wrapper_sees_the_signals_checkpoint():
     trainer = build("wrapped", 2, save_strategy="no")
     save, trainer._checkpoints = trainer._save_checkpoint, []  # a name that a subclass may use
@@ -91,10 +115,10 @@ def a_bad_call_number_is_refused_before_the_first_step():
 
 def run_in(rank, folder, case):
     os.chdir(folder)
-    checkpoints._train_calls.clear()
+    calls.history.clear()
     case()
 
 
 def test_resumed_calls(tmp_path):
     cases = {name: (str(tmp_path), case) for name, case in globals().items() if name.startswith("a_")}
-    assert len(run_cases(1, run_in, cases)) == 5
+    assert len(run_cases(1, run_in, cases)) == 7

@@ -1,0 +1,159 @@
+"""Resume a Trainer: find out what a ``train()`` is to load, and load it in any of the stored layouts."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.checkpoint import copies, snapshot
+from hf_decentral.checkpoint.edits import OPTIMIZER_FILES
+from hf_decentral.checkpoint.folder import has_rescued_shards, lacks_averaged_weights
+from hf_decentral.checkpoint.position import read_position
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.log import warn_once
+from hf_decentral.patching import temporarily_set_attributes
+from hf_decentral.trainer import calls, earlier_runs, resuming, saving, unsaved_parameters
+from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
+
+logger = logging.getLogger(__name__)
+Method = Callable[..., Any]
+
+
+class CheckpointLoader:
+    """Resumes one Trainer. A method with an argument ``original`` stands in for the Trainer's own."""
+
+    def __init__(self, trainer: PluginTrainer, checkpoints: TrainerCheckpoints) -> None:
+        self._trainer, self._checkpoints = trainer, checkpoints
+        self._localize: Callable[[Any], Any] = lambda request: request
+
+    def restrict_to_host(self, localize: Callable[[Any], Any]) -> None:
+        """Make checkpoints this host's own, where ``localize`` turns a request into one for this host."""
+        self._checkpoints.is_whole_run, self._localize = False, localize
+
+    @contextmanager
+    def resume(self, request: Any) -> Iterator[calls.TrainCall]:
+        """Yield the ``train()`` inside the context, with the checkpoint that it is to load. Collective.
+
+        Args:
+            request: the script's ``resume_from_checkpoint``, which the environment may override.
+        """
+        trainer, checkpoints, plugin = self._trainer, self._checkpoints, self._trainer.plugin
+        output = Path(str(trainer.args.output_dir))
+        checkpoints.begin_training()
+        with calls.begin_call(trainer, output, checkpoints.is_whole_run) as call, ExitStack() as stack:
+            asked = call.asked
+            if asked and asked.detour:
+                request = self._redirect_repeated_call(request, output, asked)
+                folder = asked.detour
+                stack.enter_context(temporarily_set_attributes(trainer, _get_output_dir=lambda trial: folder))
+            else:
+                request = self._localize(asked.checkpoint if asked and not call.awaited else request)
+                folder = str(output)
+            checkpoint = resuming.resolve_checkpoint(plugin, folder, request, checkpoints.is_stock)
+            if checkpoint and not asked and read_position(Path(checkpoint)).call > call.position.call:
+                warn_once(
+                    f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
+                    f"call from its own checkpoint, put {RESUME_VARIABLE}=auto before the command."
+                )
+            if trainer.args.process_index == 0:
+                earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
+                earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
+            yield call._replace(checkpoint=checkpoint)
+        if asked and not call.awaited and checkpoints.is_writer:
+            for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
+                shutil.rmtree(repeated, ignore_errors=True)
+
+    def _redirect_repeated_call(self, request: Any, output: Path, asked: calls.ResumeRequest) -> Any:
+        """Return the request of a call that only runs again, and must not load a later one's checkpoint."""
+        warn_once(
+            f"{asked.checkpoint} is of the script's train() number {asked.call}. The earlier ones run "
+            f"again, and save to {asked.detour}. To resume the first from it, set {CALL_VARIABLE}=1."
+        )
+        is_in_output = (
+            request in saving.RESUME_LATEST or Path(request or "").resolve().parent == output.resolve()
+        )
+        return "auto" if is_in_output else request
+
+    def share_best_checkpoint(self) -> None:
+        """Give each disk all files of the checkpoint that the end of training loads. Collective."""
+        trainer = self._trainer
+        if self._checkpoints.has_several_disks and trainer.args.load_best_model_at_end:
+            best = trainer.state.best_model_checkpoint
+            if all(trainer.plugin.handler.gather(best)) and not trainer.is_fsdp_enabled:
+                copies.share_checkpoint(trainer.plugin, Path(str(best)))
+
+    def load_any_weights(
+        self, original: Method, resume_from_checkpoint: str, *args: Any, **kwargs: Any
+    ) -> None:
+        """Load a checkpoint's weights. A subclass's ``original`` runs only if there is a model file."""
+        if not self._load_without_model_file(Path(resume_from_checkpoint), is_resume=True):
+            original(resume_from_checkpoint, *args, **kwargs)
+
+    def load_best_weights(self, original: Method) -> None:
+        """Load the best weights. A subclass's ``original`` runs only if there is a model file."""
+        best = Path(str(self._trainer.state.best_model_checkpoint))
+        if not self._load_without_model_file(best, is_resume=False):
+            original()
+
+    def _load_without_model_file(self, folder: Path, is_resume: bool) -> bool:
+        """Load weights that only the workers' files hold, and return whether that was the case."""
+        if lacks_averaged_weights(folder):
+            saving.load_unaveraged_checkpoint(self._trainer.plugin, folder, self._trainer.model, is_resume)
+        elif has_rescued_shards(folder):
+            self._load_shards(folder, "weights")
+        else:
+            return False
+        return True
+
+    def _load_shards(self, folder: Path, part: str) -> None:
+        from hf_decentral.trainer.rescued_shards import load_shards
+
+        load_shards(self._trainer, folder, part)
+
+    def load_model(self, original: Method, checkpoint: str, model: Any) -> None:
+        """Load a checkpoint's weights, converting between full and FSDP-sharded ones if necessary."""
+        trainer, folder, whole = self._trainer, Path(checkpoint), None
+        scattered = trainer.is_fsdp_enabled and self._checkpoints.has_several_disks  # no disk has all files
+        if scattered or saving.is_fsdp_sharded_checkpoint(folder) != trainer.is_fsdp_enabled:
+            whole = saving.read_full_weights(folder)
+        if scattered and not whole and saving.has_state_files_for_world_size(trainer.plugin, folder):
+            return  # the weights come with the optimizer's state
+        if whole:
+            plain = trainer.accelerator.unwrap_model(model or trainer.model, keep_torch_compile=False)
+            snapshot.load_weights_strict(plain, whole)
+        else:
+            original(checkpoint, model)
+
+    def load_optimizer(self, original: Method, checkpoint: str) -> None:
+        """Load optimizer and scheduler state from per-worker files, or else the Trainer's standard ones."""
+        trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
+        with saving.check_loaded_optimizer_type(trainer.optimizer, plugin.settings.algorithm, checkpoint):
+            if has_rescued_shards(folder):
+                self._load_shards(folder, "optimizer")
+                saving.load_residuals(plugin, folder)  # for the format that auto chose
+            elif self._checkpoints.is_stock and not lacks_averaged_weights(folder):
+                self._load_stock_optimizer(original, folder)
+            elif saving.has_per_worker_states(plugin, folder):
+                saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+            else:
+                if plugin.handler.replicas_differ:
+                    logger.warning(
+                        "%s holds no workers' states: all resume from its weights and optimizer", checkpoint
+                    )
+                self._load_stock_optimizer(original, folder)
+                saving.load_residuals(plugin, folder)
+        unsaved_parameters.load(trainer.optimizer, folder)
+
+    def _load_stock_optimizer(self, original: Method, folder: Path) -> None:
+        """Load the optimizer's state on all workers, or on none if a disk's copy was deleted. Collective."""
+        has_files = all((folder / name).is_file() for name in OPTIMIZER_FILES[:2])
+        is_compared = self._checkpoints.has_several_disks and not self._trainer.is_fsdp_enabled
+        if is_compared and len(set(self._trainer.plugin.handler.gather(has_files))) > 1:
+            warn_once(f"{folder} has no optimizer state on one machine, so all resume without it.")
+        else:
+            original(str(folder))

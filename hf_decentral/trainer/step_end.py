@@ -1,0 +1,103 @@
+"""The end of a Trainer's step or epoch: logging, evaluating and saving, and all that we do around them.
+
+All workers arrive here together. A subclass's code in between may run on only some, so this module adds a
+collective only before and after that code, or after a collective of the stock Trainer's.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from hf_decentral.balance.heads import STOCK, is_defined_in
+from hf_decentral.patching import Overlay, temporarily_set_attributes
+from hf_decentral.trainer import losses
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+from hf_decentral.trainer.stopping import TrainerStops
+from hf_decentral.trainer.upstream import StockTrainer, is_overridden
+
+
+class StepEnd:
+    """Stands in for one Trainer's ``_maybe_log_save_evaluate``."""
+
+    def __init__(self, trainer: PluginTrainer, stops: TrainerStops, original: Callable[..., None]) -> None:
+        self._trainer, self._stops, self._original = trainer, stops, original
+
+    def __call__(self, *args: Any, **kwargs: Any) -> None:
+        """Log, evaluate and save as due; then save and exit if a signal has arrived."""
+        with self._trainer.plugin.report.time_part("logging"):
+            self._stops.begin_step_end()
+            self._log_save_evaluate(*args, **kwargs)
+            self._stops.exit_if_signalled()
+
+    def run_outside_loop(self, ignore_keys_for_eval: list[str] | None) -> None:
+        """Do what the Trainer's control asks for, at a step that was resumed. Collective."""
+        trainer = self._trainer
+        place = self._stops.trial, trainer.state.epoch, ignore_keys_for_eval, time.time()
+        self._log_save_evaluate(trainer._tr_loss, None, trainer.model_wrapped, *place)
+
+    def _log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        trainer, stops, control = self._trainer, self._stops, self._trainer.control
+        has_work, saves = control.should_log or control.should_evaluate or control.should_save, stops.saves
+        is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(
+            self._original, STOCK
+        )
+        if stops.rescuer:
+            stops.rescuer.mark()  # after a loss, a resume repeats all that follows
+        if trainer._deferred_metrics is not None:
+            trainer._deferred_metrics.flush_before_log()
+        with self._gather_log_line(tr_loss):
+            if is_stock:
+                # Only here is it known that all workers call _save_checkpoint, whoever has overridden it.
+                view: Any = Overlay(trainer, _save_checkpoint=self._save_on_all_workers)
+                StockTrainer._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
+            else:
+                self._original(tr_loss, *args, **kwargs)
+        if stops.saves > saves:
+            self._agree_after("on_save")
+        if has_work and not is_stock:
+            self._agree_after("on_log", "on_evaluate")
+        stops.compare_disks()
+        if stops.rescuer:
+            stops.rescuer.mark()
+
+    def _save_on_all_workers(self, model: Any, trial: Any) -> None:
+        self._stops.save_scheduled(partial(self._trainer._save_checkpoint, model, trial), trial)
+
+    @contextmanager
+    def _gather_log_line(self, tr_loss: Tensor) -> Iterator[None]:
+        """Gather the figures of a due log line in one message, and agree on what its callbacks ask for."""
+        trainer = self._trainer
+        steps = trainer.state.global_step - trainer._globalstep_last_logged
+        if not trainer.control.should_log or steps <= 0 or trainer._is_plain_ddp:
+            yield
+            return
+
+        def log_and_agree(log: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            line.close()  # a callback may log too, on any worker
+            log(*args, **kwargs)
+            self._agree_after("on_log")
+
+        def expect_line() -> None:  # the stock code has gathered the loss, so all workers log next
+            line.enter_context(temporarily_set_attributes(trainer, log=partial(log_and_agree, trainer.log)))
+
+        gather = trainer._make_desync_detecting_gather("a line of the log")
+        with (
+            ExitStack() as line,
+            losses.gather_log_figures_once(trainer, tr_loss, gather, expect_line) as totals,
+        ):
+            with_distance = getattr(trainer.args, "log_consensus", True)
+            trainer._worker_metrics.collect(
+                trainer.plugin, [total / steps for total in totals], with_distance
+            )
+            yield
+
+    def _agree_after(self, *events: str) -> None:
+        if isinstance(handler := self._trainer.callback_handler, SyncedCallbackHandler):
+            handler.agree_after(self._trainer.control, *events)

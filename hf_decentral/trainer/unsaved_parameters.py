@@ -1,0 +1,64 @@
+"""Keep the trained parameters that a rescued model's files lack, such as a head beside an adapter.
+
+A script saves those in its own ``_save_checkpoint`` or ``on_save``, which cannot run after a loss.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import torch
+import xxhash
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hf_decentral.errors import CheckpointError
+from hf_decentral.workers.parameters import get_params, is_dtensor
+
+FILE = "decentral_parameters.safetensors"  # by each parameter's place in the optimizer
+
+
+def write(optimizer: Optimizer, folder: Path) -> None:
+    """Write the optimizer's parameters that no file in ``folder`` holds.
+
+    They are found by their values, since saving may rename them.
+    """
+    saved = set()
+    for path in folder.rglob("*.safetensors"):
+        with safe_open(path, "pt") as file:
+            saved |= {_hash(file.get_tensor(name)) for name in file.keys()}  # noqa: SIM118
+    trained = {str(k): p for k, p in enumerate(get_params(optimizer)) if p.requires_grad}
+    if unsaved := {place: p for place, p in trained.items() if _hash(p) not in saved}:
+        save_file(
+            {place: p.detach().to("cpu", copy=True).contiguous() for place, p in unsaved.items()},
+            folder / FILE,
+        )
+
+
+def _hash(tensor: Tensor) -> int:
+    return xxhash.xxh3_128_intdigest(
+        tensor.detach().cpu().flatten().contiguous().view(torch.uint8).numpy().data
+    )
+
+
+@torch.no_grad()
+def load(optimizer: Optimizer | None, folder: Path) -> None:
+    """Load the parameters that :func:`write` has written, if any."""
+    if optimizer is None or not (folder / FILE).is_file():
+        return
+    params = dict(enumerate(get_params(optimizer)))
+    for place, values in load_file(folder / FILE).items():
+        param = params.get(int(place))
+        if param is None or param.shape != values.shape:
+            raise CheckpointError(
+                f"{folder} holds a trained parameter of shape {list(values.shape)} that this optimizer lacks",
+                "expected the parameters of the run that saved it, in the same order",
+                "resume with that run's script, or from a scheduled checkpoint",
+            )
+        if is_dtensor(param):
+            from torch.distributed.tensor import distribute_tensor
+
+            values = distribute_tensor(values, param.device_mesh, param.placements)  # type: ignore[attr-defined]
+        param.copy_(values)

@@ -1,0 +1,249 @@
+"""A checkpoint is whatever the script wrote. Each rank's working folder stands for its disk."""
+
+import json
+import logging
+import os
+import shutil
+from logging.handlers import BufferingHandler
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from peft import LoraConfig, get_peft_model
+from safetensors.torch import load_file, save_file
+from transformers import TrainerCallback
+
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.errors import CheckpointError
+from hf_decentral.log import warn_once
+from hf_decentral.trainer import calls
+from tests.processes import run_cases
+from tests.trainer import runs
+from tests.trainer.runs import weights
+from tests.trainer.test_one_save import list_steps
+from tests.trainer.test_resumed_calls import Steps
+
+MODES = {
+    "plain": {"topology": "allreduce"},
+    "int4": {"topology": "allreduce", "averaging": "int4"},
+    "gossip": {"topology": "ring"},
+}
+SAVES = {"save_strategy": "steps", "save_steps": 2, "max_steps": 4}
+WORST = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": True, "greater_is_better": True}
+log = BufferingHandler(10_000)
+
+
+def was_logged(words):
+    return any(words in record.getMessage() for record in log.buffer)
+
+
+def build(mode, methods=(), model=None, stop=0, callbacks=(), **settings):
+    """Return a new run of the script: a Trainer whose class has these methods."""
+    calls.history.clear()
+    kind = type("Own", (DecentralizedTrainer,), dict(methods))
+    args = DecentralizedTrainingArguments(**runs.settings("out", **SAVES | MODES[mode] | settings))
+    data = {"train_dataset": runs.Rows(), "eval_dataset": runs.Rows(4)}
+    trainer = kind(model or runs.shallow_model(), args, callbacks=[steps := Steps(stop), *callbacks], **data)
+    trainer.taken = steps.taken
+    return trainer
+
+
+def train(mode, resume=None, **how):
+    (trainer := build(mode, **how)).train(resume)
+    return trainer
+
+
+def train_until_signal(mode, stop, resume=None, **how):
+    with pytest.raises(Preempted):
+        train(mode, resume, stop=stop, **how)
+
+
+def after_save(edit, ranks=(0,)):
+    class Edit(TrainerCallback):
+        def on_save(self, args, state, control, **kwargs):
+            if args.process_index in ranks:
+                edit(Path(args.output_dir, f"checkpoint-{state.global_step}"))
+
+    return Edit()
+
+
+def write_head(trainer, *_):
+    (folder := Path(f"out/checkpoint-{trainer.state.global_step}")).mkdir(parents=True, exist_ok=True)
+    (folder / "head.pt").write_text("mine")
+
+
+def save_on_the_first_worker_alone(rank, mode):
+    def end_step(trainer, *args, **kwargs):
+        if trainer.control.should_save and rank == 0:
+            trainer._save_checkpoint(trainer.model, None)
+
+    trainer = train(mode, methods={"_save_checkpoint": write_head, "_maybe_log_save_evaluate": end_step})
+    assert list_steps("out") == [2, 4] * (rank == 0)
+    trainer = train(mode, methods={"_save_checkpoint": write_head}, save_strategy="no", max_steps=1)
+    if rank == 0:
+        trainer._save_checkpoint(trainer.model, None)
+        assert os.listdir("out/checkpoint-1") == ["head.pt"]
+
+
+def rotate_only_where_stock_does(rank, mode):
+    def save(trainer, *_):
+        assert trainer.args.save_total_limit == 1
+        write_head(trainer)
+
+    train(mode, methods={"_save_checkpoint": save}, save_total_limit=1)
+    assert list_steps("out") == [2, 4]
+
+
+def send_what_only_the_first_worker_writes(rank, mode):
+    def save(trainer, folder, state_dict=None):
+        if rank == 0:
+            trainer.model.save_pretrained(folder)
+
+    whole = train(mode, methods={"_save": save})
+    assert rank == 0 or was_logged("lacks config.json, generation_config.json, model.safetensors")
+    resumed = train(mode, "out/checkpoint-2", methods={"_save": save})
+    assert resumed.taken == [3, 4] and torch.equal(weights(resumed.model), weights(whole.model))
+    best = train(mode, methods={"_save": save}, **WORST)
+    saved = best.model.from_pretrained("out/checkpoint-2")
+    assert torch.equal(weights(best.model), weights(saved))
+    assert not torch.equal(weights(best.model), weights(whole.model))
+
+
+def write_a_wrapped_model_on_each_disk(rank, mode):
+    class Wrapper(torch.nn.Sequential):  # as sentence-transformers' models
+        def forward(self, input_ids, labels):
+            return self[0](input_ids, labels=labels)
+
+    def save(trainer, folder, state_dict=None):
+        if trainer.args.should_save:
+            trainer.model[0].save_pretrained(folder)
+
+    train(mode, methods={"_save": save}, model=Wrapper(runs.shallow_model()), max_steps=2)
+    assert Path("out/checkpoint-2/model.safetensors").exists()
+
+
+def name_a_file_that_went_with_its_machine(rank, mode):
+    train(mode, callbacks=[after_save(lambda folder: (folder / "ema.txt").touch())], max_steps=2)
+    if rank == 0:
+        shutil.rmtree("out")
+    dist.barrier()
+    assert train(mode, "auto").taken == [3, 4]
+    assert rank == 0 or was_logged("It lacks ema.txt")
+
+
+def resume_from_edited_files(rank, mode):
+    def edit(folder):
+        config = json.loads((folder / "config.json").read_text())
+        (folder / "config.json").write_text(json.dumps(config | {"note": "mine"}))
+        (folder / "generation_config.json").unlink()
+
+    whole = train(mode, callbacks=[after_save(edit)])
+    assert torch.equal(weights(train(mode, "out/checkpoint-2").model), weights(whole.model))
+    assert rank or mode == "plain" or was_logged("loaded as it is now: config.json.")
+
+
+def give_all_the_first_disks_weights_and_optimizer(rank, mode):
+    train(mode, max_steps=2)
+    if rank == 0:
+        path = Path("out/checkpoint-2/model.safetensors")
+        save_file({name: torch.ones_like(x) for name, x in load_file(path).items()}, path, {"format": "pt"})
+        path.with_name("optimizer.pt").unlink()
+    dist.barrier()
+    resumed = train(mode, True, max_steps=3, learning_rate=0.0, save_strategy="no")
+    assert (weights(resumed.model) == 1).all() and was_logged("all resume without it")
+    assert {int(state["step"]) for state in resumed.optimizer.state.values()} == {1}
+
+
+def refuse_a_truncated_file(rank, mode):
+    train(mode, max_steps=2)
+    for name in ("config.json", "model.safetensors", "optimizer.pt"):
+        whole = (path := Path("out/checkpoint-2", name)).read_bytes()
+        path.write_bytes(whole if rank else whole[:-10])
+        dist.barrier()
+        with pytest.raises(CheckpointError, match=rf"{name} has \d+ bytes, not"):
+            train(mode, True)
+        path.write_bytes(whole)
+
+
+def copy_and_rename_a_checkpoint(rank, mode):
+    def save(trainer, *args):
+        DecentralizedTrainer._save_checkpoint(trainer, *args)
+        if rank == 0 and trainer.state.global_step == 2:
+            shutil.copytree("out/checkpoint-2", "out/copy")
+        elif rank == 0:
+            os.rename("out/checkpoint-4", "out/last")
+
+    train(mode, methods={"_save_checkpoint": save})
+    assert rank or (is_checkpoint_complete(Path("out/copy")) and is_checkpoint_complete(Path("out/last")))
+    assert train(mode, "out/copy").taken == [3, 4]
+
+
+def save_on_a_signal_although_a_subclass_skips_the_step(rank, mode):
+    train_until_signal(mode, 2, methods={"_save_checkpoint": lambda *_: None})
+    resumed = train(mode, "auto", save_strategy="no")
+    assert resumed.taken[0] > 2
+    assert torch.equal(weights(resumed.model), weights(train(mode, save_strategy="no").model))
+
+
+def resume_the_latest_run(rank, mode):
+    train(mode, max_steps=6)
+    whole = train(mode, learning_rate=0.1, save_strategy="no")
+    train_until_signal(mode, 1, learning_rate=0.1, save_steps=4)
+    assert train(mode, True, max_steps=7, save_strategy="no").taken == [7]  # as the stock Trainer
+    assert rank or was_logged("was saved after it, by another run")
+    resumed = train(mode, "auto", learning_rate=0.1, save_strategy="no")
+    assert resumed.taken[0] in (2, 3) and torch.equal(weights(resumed.model), weights(whole.model))
+    assert not was_logged("not complete")
+
+
+def name_a_changed_adapter(rank, mode):
+    def adapt(alpha):
+        return get_peft_model(runs.shallow_model(), LoraConfig(lora_alpha=alpha, target_modules=["wpe"]))
+
+    train(mode, model=adapt(16), max_steps=2)
+    train(mode, "auto", model=adapt(16), max_steps=2)
+    assert not was_logged("other settings")
+    train(mode, "auto", model=adapt(64))
+    assert rank or was_logged("the adapter's lora_alpha was 16, and is 64")
+
+
+LAWS = {
+    save_on_the_first_worker_alone: "plain int4",
+    rotate_only_where_stock_does: "plain int4 gossip",
+    send_what_only_the_first_worker_writes: "plain int4 gossip",
+    write_a_wrapped_model_on_each_disk: "plain gossip",
+    name_a_file_that_went_with_its_machine: "plain int4",
+    resume_from_edited_files: "plain int4 gossip",
+    give_all_the_first_disks_weights_and_optimizer: "plain int4",
+    refuse_a_truncated_file: "int4",
+    copy_and_rename_a_checkpoint: "plain int4 gossip",
+    save_on_a_signal_although_a_subclass_skips_the_step: "plain int4 gossip",
+    resume_the_latest_run: "plain int4 gossip",
+    name_a_changed_adapter: "int4",
+}
+CASES = {f"{law.__name__}-{mode}": (law, mode) for law, modes in LAWS.items() for mode in modes.split()}
+
+
+def check(rank, root, law, mode):
+    os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
+    (disk := Path(root, str(rank))).mkdir()
+    os.chdir(disk)
+    logging.getLogger("hf_decentral").addHandler(log)
+    log.flush()
+    warn_once.cache_clear()
+    law(rank, mode)
+    return law.__name__
+
+
+@pytest.fixture(scope="module")
+def passed(tmp_path_factory):
+    cases = {name: (str(tmp_path_factory.mktemp("own")), *case) for name, case in CASES.items()}
+    return run_cases(2, check, cases)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_script_on_two_disks_may(passed, name):
+    assert passed[name] == [name.partition("-")[0]] * 2
