@@ -33,10 +33,10 @@ def use_bucket_views_if_safe(trainer: Trainer) -> None:
         return
     # A second train() may have other callbacks, so it decides again from what the script has asked for.
     is_asked_for = vars(trainer).setdefault("_asks_for_bucket_views", ddp.gradient_as_bucket_view)
-    ddp.gradient_as_bucket_view = is_asked_for or _has_only_known_code(trainer)
+    ddp.gradient_as_bucket_view = is_asked_for or _has_only_known_code(cast(PluginTrainer, trainer))
 
 
-def _has_only_known_code(trainer: Trainer) -> bool:
+def _has_only_known_code(trainer: PluginTrainer) -> bool:
     """Return whether none of the script's code runs between a step's first gradient and ``zero_grad()``."""
     if name_own_callback(trainer, *_EVENTS) or not _has_library_methods(trainer, _METHODS):
         return False
@@ -53,7 +53,7 @@ def _has_only_known_code(trainer: Trainer) -> bool:
     return all(map(_is_from_library, filter(None, code)))
 
 
-def _has_own_code_between_passes(trainer: Trainer) -> bool:
+def _has_own_code_between_passes(trainer: PluginTrainer) -> bool:
     """Return whether the script's code can see the gradients of a step's earlier micro-batches."""
     own = name_own_callback(trainer, "on_substep_end") or name_own_layer(trainer.model)
     return bool(own or trainer.compute_loss_func) or not _has_library_methods(

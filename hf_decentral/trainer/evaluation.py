@@ -109,7 +109,8 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
 
 def _gather_and_compare_data(trainer: PluginTrainer, loader: Any, value: object) -> list[Any]:
     """Return all workers' values, and check in the same message that their data has one size. Collective."""
-    gather, values = trainer._make_desync_detecting_gather("evaluate() or predict()"), []
+    gather = trainer._make_desync_detecting_gather("evaluate() or predict()")
+    values: list[Any] = []
 
     def gather_sizes(size: str) -> list[str]:
         sizes, gathered = zip(*gather((size, value)), strict=True)
