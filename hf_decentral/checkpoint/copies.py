@@ -64,7 +64,8 @@ class _LocalCopy:
 
     def get_checksum(self, name: str) -> int | None:
         """Return the CRC-32 that a file must have, if that is known."""
-        return self.edited.get(name, self.manifest.get("crc32", {}).get(name))
+        saved: int | None = self.manifest.get("crc32", {}).get(name)
+        return self.edited.get(name, saved)
 
     def includes(self, name: str) -> bool:
         """Return whether a file was saved on this disk. If it is gone, the copy is damaged, not partial."""

@@ -66,7 +66,7 @@ class TrainCall(NamedTuple):
         """The request to resume a later call, while this one only runs again."""
         return self.asked if self.asked and self.asked.call > self.number else None
 
-    def count(self) -> None:
+    def add_to_history(self) -> None:
         """Count this call, once it has taken a step or has returned.
 
         A script may try to resume, catch the error and start a new run. When it runs again, its first call
@@ -98,7 +98,7 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
         p: read_position(p)
         for p in CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints().values()
     }
-    variables = (os.environ.get(name, "") for name in (RESUME_VARIABLE, CALL_VARIABLE))
+    variables = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, "")
     last_run = max((position.run for position in saved.values()), default=0)
     views = gather(_WorkerView(*variables, str(output), _make_launch_id(), _hash_stage(trainer), last_run))
     position = ScriptPosition(
@@ -108,7 +108,7 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
     call = call._replace(asked=_read_request(gather, views, output, call, saved if follows_records else {}))
     atexit.unregister(_warn_of_unused_request)
     yield call
-    call.count()
+    call.add_to_history()
     if call.awaited:
         atexit.register(_warn_of_unused_request, call.awaited)
 
@@ -116,9 +116,10 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
 def _hash_stage(trainer: PluginTrainer) -> str:
     """Return a checksum of the settings in which the stages of a script tend to differ."""
     args, rows = trainer.args, trainer.train_dataset
-    trained = None if trainer.model_init else sum(p.requires_grad for p in trainer.model.parameters())
+    is_rebuilt = trainer.model_init is not None  # the model is an earlier call's, or gone
+    trained = 0 if is_rebuilt else sum(p.requires_grad for p in trainer.model.parameters())
     settings = args.max_steps, args.num_train_epochs, args.learning_rate, args.seed, trained
-    return f"{zlib.crc32(repr((settings, has_length(rows) and len(rows))).encode()):08x}"  # type: ignore[arg-type]
+    return f"{zlib.crc32(repr((settings, has_length(rows) and len(rows))).encode()):08x}"
 
 
 def _warn_of_unused_request(request: ResumeRequest) -> None:
@@ -151,7 +152,7 @@ def _read_request(
         for p, record in saved.items()
         if is_latest or str(p) == path
     ]
-    _, name, last, stages = max(set().union(*gather(meant)), default=((), "", 0, ()))
+    _, name, last, stages = max(set().union(*gather(meant)), default=((), "", 0, tuple[str, ...]()))
     turn, stage = call.position.call, call.position.stages[-1]
     if stages[turn:] and stage == stages[-1] and stage not in stages[turn - 1 : -1]:
         last = turn  # this run of the script has skipped the stages in between

@@ -170,7 +170,7 @@ def _report_state_dict_calls() -> None:
             _state_dict_checks[-1](module)
         return original(module, *args, **kwargs)
 
-    nn.Module.state_dict = state_dict  # type: ignore[method-assign]
+    nn.Module.state_dict = state_dict  # type: ignore[method-assign, assignment]
 
 
 def _get_parameter_versions(model: nn.Module) -> tuple[int, ...]:

@@ -14,9 +14,10 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
+from torch.optim import Optimizer
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.balance.heads import is_method_defined_in
@@ -254,7 +255,8 @@ class LastStepRescuer:
             return
         if self._is_sharded:
             self._folder.request.touch()  # the others may be waiting for this process in a collective
-            is_finite = all_finite([to_local(p) for p in get_params(trainer.optimizer) if p.requires_grad])
+            params = get_params(cast(Optimizer, trainer.optimizer))
+            is_finite = all_finite([to_local(p) for p in params if p.requires_grad])
         else:
             is_finite = has_finite_weights(trainer.plugin)
         if not is_finite:

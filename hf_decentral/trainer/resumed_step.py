@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from transformers.trainer_callback import EarlyStoppingCallback
@@ -133,9 +133,9 @@ def _ends_epoch(trainer: PluginTrainer) -> bool:
 
 def _restore_early_stopping(trainer: PluginTrainer) -> bool:
     """Restore early stopping's count, unless its arguments have changed; return whether it had stopped."""
-    has_stopped = False
+    has_stopped, states = False, cast(dict[str, Any], trainer.state.stateful_callbacks)
     for own in trainer.callback_handler.callbacks:
-        saved = trainer.state.stateful_callbacks.get(type(own).__name__)
+        saved = states.get(type(own).__name__)
         if isinstance(own, EarlyStoppingCallback) and isinstance(saved, dict):
             if saved.get("args") == own.state().get("args"):
                 vars(own).update(saved.get("attributes", {}))

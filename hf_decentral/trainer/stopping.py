@@ -57,7 +57,7 @@ class TrainerStops:
         self.saves = 0
         self.rescuer: LastStepRescuer | None = None
         # The callback of enable_jit_checkpoint saves without asking the other workers.
-        stock = trainer.pop_callback(JITCheckpointCallback)
+        stock: Any = trainer.pop_callback(JITCheckpointCallback)
         if stock is not None and stock.jit_manager is not None:
             signal.signal(signal.SIGTERM, stock.jit_manager._original_sigterm_handler or signal.SIG_DFL)
 
@@ -103,7 +103,7 @@ class TrainerStops:
         # After an epoch's last step a second call follows, for the epoch's own evaluation and checkpoint.
         self.set_place_in_epoch(step != self._seen_step)
         self._seen_step = step
-        self._call.count()
+        self._call.add_to_history()
         self._postpone_on_signal()
 
     def _postpone_on_signal(self) -> None:

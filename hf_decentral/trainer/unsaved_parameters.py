@@ -60,5 +60,5 @@ def load(optimizer: Optimizer | None, folder: Path) -> None:
         if is_dtensor(param):
             from torch.distributed.tensor import distribute_tensor
 
-            values = distribute_tensor(values, param.device_mesh, param.placements)  # type: ignore[attr-defined]
+            values = distribute_tensor(values, param.device_mesh, param.placements)
         param.copy_(values)
