@@ -113,6 +113,8 @@ PATCHES = {
         Patch("trainer.trl_patches", "GRPOTrainer._generate_and_score_completions", _LATENCY, "ignore"),
         Patch("trainer.trl_patches", "GRPOTrainer._calculate_rewards", _LATENCY, "ignore"),
         Patch("trainer.trl_patches", "trainer.grpo_trainer.gather_object", _LATENCY, "ignore"),
+        # And watches the attributes _metrics and _total_train_tokens, which only instances have.
+        Patch("trainer.trl_metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl_patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
     ],
 }
