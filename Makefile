@@ -3,6 +3,7 @@
 # make test-all   everything that is checked before a change lands
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
 # make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate
+# make clients   the newest TRL, sentence-transformers and Auto classes under the launcher, against stock DDP
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
 
@@ -20,7 +21,7 @@ export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all types pytest versions oldest newest soak install clean
+.PHONY: demo test test-all types pytest versions oldest newest clients soak install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -43,13 +44,19 @@ RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.t
 TESTS ?= tests/trainer tests/plugin tests/transport tests/test_patch_list.py tests/test_old_states.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
-newest: WANTED = $(RANGES)
+# A new TRL fails tests/trainer/test_trl.py until trl_table.py has been checked against it.
+newest: WANTED = $(RANGES) trl
+clients: WANTED = transformers accelerate peft trl sentence-transformers scipy
+# Not side by side: the tests of a file share their launches.
+clients: LANES = 0
+clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py
 
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest
 
-# Each has an environment that also sees .venv, so pip installs only what differs. That includes torch: several GB.
-oldest newest: install
+# Each has an environment that also sees .venv, so pip installs only what differs.
+# For oldest and newest that includes torch: several GB.
+oldest newest clients: install
 	$(BIN)/python -m venv --without-pip build/$@
 	echo "import site; site.addsitedir('$$($(BIN)/python $(SITE))')" > "$$(build/$@/bin/python $(SITE))/base.pth"
 	build/$@/bin/python -m pip install --quiet --no-compile --upgrade $(WANTED)
