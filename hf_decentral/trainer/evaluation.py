@@ -24,10 +24,14 @@ from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation_rounds import PADDING, Result, SharedRounds, get_main_input, list_leaves
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.known_evaluation import Freedom, Limit, find_limit, sample_weights
+from hf_decentral.trainer.known_evaluation import (
+    Freedom,
+    Limit,
+    compare_replicas,
+    describe_replica,
+    find_limit,
+)
 from hf_decentral.workers.machines import get_machine
-
-_WEIGHT_TOLERANCE = 1e-3  # replicas on different hardware differ by rounding
 
 
 def run_evaluation_loop(
@@ -87,17 +91,15 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
         return None
     trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
     own = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
-    report = get_machine(), tuple(own), sample_weights(trainer) if own.freedom is Freedom.ANYWHERE else None
+    report = get_machine(), tuple(own), describe_replica(trainer) if own.freedom is Freedom.ANYWHERE else None
     reports = gather(report) if trainer._is_plain_ddp else _gather_and_compare_data(trainer, loader, report)
-    machines, limits, weights = zip(*reports, strict=True)
+    machines, limits, replicas = zip(*reports, strict=True)
     hosts = trainer.plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1:
         return None
     limit = min(Limit(Freedom(freedom), reason) for freedom, reason in limits)
-    if limit.freedom is Freedom.ANYWHERE and not all(
-        (each - weights[0]).abs().max() < _WEIGHT_TOLERANCE for each in weights
-    ):
-        limit = Limit(Freedom.AHEAD, "the workers' weights differ. Call set_seed() before building the model")
+    if limit.freedom is Freedom.ANYWHERE:
+        limit = compare_replicas(replicas)
     limit.announce()
     if limit.freedom is Freedom.NONE:
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -13,11 +14,12 @@ from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.log import warn_once
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import name_own_callback, name_own_layer
-from hf_decentral.workers.checksums import list_plain_tensors
+from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
 _PASS_METHODS = (*_LABEL_METHODS, "compute_loss")
 _SAMPLED = 16
+_WEIGHT_TOLERANCE = 1e-3  # replicas on different hardware differ by rounding
 KEEPS_RESULTS = "This keeps DDP's results, but the slowest worker sets the time"
 _SHRINK = "If sending logits is slow, shrink them with preprocess_logits_for_metrics"
 
@@ -59,8 +61,10 @@ def find_limit(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Li
     is_stock = all(is_method_defined_in(trainer, name, ()) for name in _PASS_METHODS)
     if own or not (is_stock or is_local_trl):
         # Unknown code may leave something behind in each step, for the script to read right after it.
-        reader = name_own_callback(trainer, "on_prediction_step")
-        if reader := reader or ("batch_eval_metrics" if trainer.args.batch_eval_metrics else ""):
+        callback = name_own_callback(trainer, "on_prediction_step")
+        if callback and not own:
+            return Limit(Freedom.NONE)  # trl_causes.py names a callback that may read TRL's metrics
+        if reader := callback or ("batch_eval_metrics" if trainer.args.batch_eval_metrics else ""):
             cause = f"{reader} may read what {own or 'TRL'} leaves behind"
             return Limit(Freedom.NONE, f"{cause}. Leave it out to save those round trips")
         # Where TRL's gathers can be avoided, trl_causes.py says how.
@@ -98,9 +102,39 @@ def _has_special_generation(trainer: PluginTrainer) -> bool:
     return bool(samples or given.get("synced_gpus") or not is_plain)
 
 
-def sample_weights(trainer: PluginTrainer) -> Tensor:
-    """Return a few sums that tell replicas apart, such as those with an unseeded head before training."""
-    model, total = _join_models(trainer), torch.zeros(_SAMPLED, dtype=torch.float64, device="cpu")
+class Replica(NamedTuple):
+    """What tells the workers' models apart.
+
+    Attributes:
+        weights: a few sums, which differ for an unseeded head before training.
+        statistics: checksums of BatchNorm's running statistics, which each worker updates from its own rows.
+    """
+
+    weights: Tensor
+    statistics: list[int]
+
+
+def describe_replica(trainer: PluginTrainer) -> Replica:
+    """Return what to compare with the other workers before batches move."""
+    model = _join_models(trainer)
+    norms = [layer for layer in model.modules() if getattr(layer, "track_running_stats", False)]
+    statistics = [buffer for layer in norms for buffer in layer.buffers() if buffer.is_floating_point()]
+    return Replica(_sample_weights(model), [compute_tensor_checksum(buffer) for buffer in statistics])
+
+
+def compare_replicas(replicas: Sequence[Replica]) -> Limit:
+    """Return whether every worker's model gives the same result for a batch."""
+    first = replicas[0]
+    if any(own.statistics != first.statistics for own in replicas):
+        cause = "each worker's BatchNorm has its own running statistics"
+        return Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}")
+    if not all((own.weights - first.weights).abs().max() < _WEIGHT_TOLERANCE for own in replicas):
+        return Limit(Freedom.AHEAD, "the workers' weights differ. Call set_seed() before building the model")
+    return Limit(Freedom.ANYWHERE)
+
+
+def _sample_weights(model: nn.Module) -> Tensor:
+    total = torch.zeros(_SAMPLED, dtype=torch.float64, device="cpu")
     for tensor in (*model.parameters(), *model.buffers()):
         for plain in list_plain_tensors(tensor):
             if plain.is_floating_point() and not plain.is_meta:

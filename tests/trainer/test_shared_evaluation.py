@@ -100,7 +100,16 @@ def use_a_hub_kernel(net):
     vars(layer).update(forward=lambda x: torch.nn.LayerNorm.forward(layer, x), _kernel_repo=object())
 
 
+def add_batch_norm(net, drift):
+    """Add running statistics that differ between workers by less than weights may, as after training."""
+    norm = torch.nn.BatchNorm2d(1)
+    norm.running_mean += drift * torch.distributed.get_rank()
+    layers = torch.nn.Unflatten(0, (-1, 1)), norm, torch.nn.Flatten(0, 1)
+    net.transformer.ln_f = torch.nn.Sequential(net.transformer.ln_f, *layers)
+
+
 MOVABLE = {
+    "equal statistics": {"change": partial(add_batch_norm, drift=0.0)},
     "kernel": {"change": use_a_hub_kernel},
     "logits": {"args": {"include_for_metrics": ["inputs", "loss"]}},
     "loss": {"args": {"prediction_loss_only": True}},
@@ -114,6 +123,7 @@ PINNED = {
     "sampling": {"generate": {"max_length": 4, "do_sample": True}},
     "collective": {"bases": (GathersInLoss,)},
     "other weights": {"noise": 0.1},
+    "other statistics": {"change": partial(add_batch_norm, drift=1e-4)},
     "own hook": {"change": lambda net: net.lm_head.register_forward_hook(lambda *_: None)},
     "communicating loss": {"change": partial(add_collective, rounds=range(VOCABULARY))},
     "compiled collective": {
@@ -125,6 +135,7 @@ CAUSES = {
     "sampling": "generate()",
     "collective": "compute_loss()",
     "other weights": "set_seed()",
+    "other statistics": "BatchNorm",
     "own hook": "a hook of Linear",
     "own step": "prediction_step()",
     **dict.fromkeys(("communicating loss", "compiled collective", "rare collective"), "communicates"),

@@ -166,8 +166,7 @@ def observe(rank, folder, name, prepare, balance, ranks=(0, 1), is_copy=False, p
         trainer.predict(trainer.eval_dataset) if predicts else trainer.evaluate()
         note(trainer)
     texts = (" ".join(map(str, given.args)) for given in warn.call_args_list)
-    # The evaluation has a line of its own, on how it exchanges predictions.
-    lines = [text for text in texts if "TRL" in text and not text.startswith("evaluation:")]
+    lines = [text for text in texts if "TRL" in text]
     return {"seen": trainer.seen, "steps": trainer.state.global_step, "exchanges": exchanges, "lines": lines}
 
 
