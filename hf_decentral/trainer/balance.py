@@ -90,6 +90,7 @@ class BalancedTrainerPatches:
             rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
             if accumulation > 1:
                 self._check_no_callback_between_passes()
+            self._check_no_weights_outside_model()
             if trainer._train_batch_size == accumulation == 1 and not rule.reason:
                 rule = SplitRule(rule.limits, "a worker has only one row in a step")
             warn = trainer.plugin.report.warn_of_balancing_fallback
@@ -99,6 +100,21 @@ class BalancedTrainerPatches:
         except CannotBalanceError as reason:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
+
+    def _check_no_weights_outside_model(self) -> None:
+        """Keep DDP's rows if weights are trained whose gradients nobody averages. Collective."""
+        trainer = self._trainer
+        # Gossip averages all of the optimizer's weights, and survivors must take a lost host's rows.
+        if trainer.plugin.handler.replicas_differ or self._membership.can_change:
+            return
+        groups = trainer.optimizer.param_groups if trainer.optimizer else []
+        outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
+        count = sum(weight.numel() for weight in outside if weight.requires_grad)
+        if count := max(trainer._make_desync_detecting_gather("the next batches of the data")(count)):
+            raise CannotBalanceError(
+                f"the optimizer has {count:,} parameters outside the model, which each worker trains on its "
+                "own rows, as under DDP. To average them, make them part of the model"
+            )
 
     def _check_no_callback_between_passes(self) -> None:
         """Keep DDP's passes for ``on_substep_end``, which would come before any pass has run. Collective."""
