@@ -15,6 +15,7 @@ from hf_decentral.checkpoint.directory import CheckpointDir
 from hf_decentral.checkpoint.disks import find_writer_of_each_rank
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
+    REPLACED_SUFFIX,
     RESCUED,
     SHARDS,
     WORKER,
@@ -23,7 +24,7 @@ from hf_decentral.checkpoint.folder import (
     read_manifest,
 )
 from hf_decentral.checkpoint.missing import MISSING_NOTE, list_missing_files
-from hf_decentral.checkpoint.position import read_position
+from hf_decentral.checkpoint.position import read_position, read_state_entry
 from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.errors import CheckpointError
@@ -41,26 +42,37 @@ class _LocalCopy:
     Attributes:
         sizes: by file name; empty unless the checkpoint is complete.
         origin: the run and the call of ``train()`` that saved it.
+        step: the Trainer's, which a renamed folder does not show.
+        missing: the files that the script wrote only on another disk.
         edited: the CRC-32 of each file that was rewritten since.
+        contents: a checksum of each file that all workers load; empty unless this rank compares them.
     """
 
     name: str
     manifest: dict[str, Any]
     sizes: dict[str, int]
     origin: tuple[int, int]
+    step: int | None
+    missing: list[str]
     edited: dict[str, int]
+    contents: dict[str, int]
 
     @classmethod
-    def read(cls, folder: Path) -> _LocalCopy:
+    def read(cls, folder: Path, compares: bool = False) -> _LocalCopy:
         try:
             paths = sorted(folder.rglob("*")) if is_checkpoint_complete(folder) else []
             sizes = {p.relative_to(folder).as_posix(): p.stat().st_size for p in paths if p.is_file()}
             edited = edits.find_edited_files(folder) if sizes else {}
+            contents = edits.compute_contents(folder, edited) if sizes and compares else {}
         except OSError:  # loading reports it, on every rank
-            sizes, edited = {}, {}
-        sizes.pop(MISSING_NOTE, None)  # it describes one disk
-        position = read_position(folder)
-        return cls(folder.name, read_manifest(folder), sizes, (position.run, position.call or 1), edited)
+            sizes, edited, contents = {}, {}, {}
+        # These concern only their own disk.
+        sizes = {
+            n: size for n, size in sizes.items() if n != MISSING_NOTE and not n.endswith(REPLACED_SUFFIX)
+        }
+        position, step = read_position(folder), read_state_entry(folder, "global_step")
+        origin, missing = (position.run, position.call or 1), list_missing_files(folder)
+        return cls(folder.name, read_manifest(folder), sizes, origin, step, missing, edited, contents)
 
     def get_checksum(self, name: str) -> int | None:
         """Return the CRC-32 that a file must have, if that is known."""
@@ -85,7 +97,7 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
     if all(copy.manifest for copy in saves):  # one machine's part of a scheduled sharded save is not enough
         saves.sort(key=lambda copy: SHARDS not in copy.manifest)
     tokens = {copy.manifest.get("token") for copy in (saves[:1] if was_cut else saves)}
-    if len(tokens) != 1 or len({copy.name for copy in copies}) != 1:
+    if len(tokens) != 1 or len({copy.name for copy in copies}) != 1 or len({c.step for c in saves}) != 1:
         return {}
     return {rank: copy for rank, copy in held.items() if copy.manifest.get("token") in tokens}
 
@@ -125,16 +137,19 @@ def find_latest_checkpoint(
     return common
 
 
-def share_checkpoint(plugin: CheckpointablePlugin, folder: Path) -> None:
+def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool = False) -> None:
     """Send each disk the files of ``folder`` that its ranks need and another disk has. Collective.
 
     If no rank has the checkpoint, or they have different ones, it is left to loading to say so.
+
+    Args:
+        compares: whether this rank checks that its disk has the same weights and state as the first one.
 
     Raises:
         CheckpointError: on every rank, if a copy is needed and cannot be made.
     """
     gather, ranks = plugin.handler.gather, range(plugin.accelerator.num_processes)
-    held = _select_one_save(gather(_LocalCopy.read(folder))) if len(ranks) > 1 else {}
+    held = _select_one_save(gather(_LocalCopy.read(folder, compares))) if len(ranks) > 1 else {}
     if not held:
         return
     manifest, lacking = held[min(held)].manifest, [rank for rank in ranks if rank not in held]
@@ -169,6 +184,11 @@ def _send_needed_files(
         names = {name for files in needed for name in files} - {MANIFEST, "training_args.bin"}
         if unsent := sorted(name for name in names if not is_sendable(name)):
             logger.warning("Pickles and hidden files of %s are not sent: %s.", folder, ", ".join(unsent))
+        if replaced := sorted({n for rank, copy in held.items() for n in needed[rank] if n in copy.sizes}):
+            logger.warning(
+                "The machines' copies of %s differ in %s. All take the first one's, and keep theirs as *%s.",
+                *(folder, ", ".join(replaced), REPLACED_SUFFIX),
+            )
     writers = find_writer_of_each_rank(folder.parent, plugin.accelerator.process_index, gather)
     for writer in sorted(set(writers)):
         files = {n: s for k in ranks if writers[k] == writer for n, s in needed[k].items() if is_sendable(n)}
@@ -207,22 +227,18 @@ def _find_shared_file_holders(own: _LocalCopy | None, held: dict[int, _LocalCopy
 
     A script that expects one disk writes, edits and deletes on the first rank, so that rank's copy decides.
     """
-    first, holders = held[min(held)], dict[str, int]()
-    for rank, copy in held.items():
-        for name in copy.sizes:
-            was_deleted = name not in first.sizes and (first.includes(name) or name in edits.OPTIMIZER_FILES)
-            if parse_file_rank(name) is None and not was_deleted:
-                holders.setdefault(name, rank)
-    edited = {name: rank for rank, copy in reversed(held.items()) for name in copy.edited}
-    holders |= {name: edited[name] for name in holders if name in edited}
+    first = held[min(held)]
+    holders = {name: rank for rank, copy in held.items() for name in first.missing if name in copy.sizes}
+    holders |= {name: min(held) for name in first.sizes if parse_file_rank(name) is None}
+    if own is None:
+        return holders
 
-    def is_outdated(name: str, rank: int) -> bool:
-        if own is None or name not in own.sizes:
-            return True
-        is_newer = name in edited and edits.is_loaded_by_trainer(name)
-        return is_newer and own.get_checksum(name) != held[rank].get_checksum(name)
+    def is_outdated(name: str) -> bool:
+        # Equal optimizer states need not be equal bytes, so only an edit counts there.
+        is_compared = name in first.contents and (name in first.edited or name not in edits.OPTIMIZER_FILES)
+        return is_compared and own.contents.get(name, first.contents[name]) != first.contents[name]
 
-    return {name: rank for name, rank in holders.items() if is_outdated(name, rank)}
+    return {name: rank for name, rank in holders.items() if name not in own.sizes or is_outdated(name)}
 
 
 def _make_copy_by_hand_error(

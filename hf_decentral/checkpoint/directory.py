@@ -58,8 +58,12 @@ class CheckpointDir:
 
     def get_recency(self, path: Path) -> tuple[int, int, int]:
         """Return a key that is highest for the latest checkpoint. It ends with the checkpoint's number."""
-        position = read_position(path) if self._by_run else ScriptPosition()
-        return position.run, position.call or 1, self.parse_checkpoint_number(path) or 0
+        number = self.parse_checkpoint_number(path) or 0
+        positions = [read_position(path) if self._by_run else ScriptPosition()]
+        if self._by_run and not positions[0].run:
+            others = map(read_position, self.list_all_checkpoints().values())
+            positions += [other for other in others if other.run and other.unrecorded_step < number]
+        return max((position.run, position.call or 1, number) for position in positions)
 
     def list_all_checkpoints(self) -> dict[int, Path]:
         """Return all checkpoints by number, oldest first, including incomplete ones."""

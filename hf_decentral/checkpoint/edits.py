@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import zipfile
+import zlib
 from pathlib import Path, PurePosixPath
 
 from safetensors import SafetensorError, safe_open
@@ -20,16 +21,19 @@ from hf_decentral.checkpoint.folder import (
     compute_checksum,
     read_manifest,
 )
+from hf_decentral.checkpoint.position import read_state_entry
 
 OPTIMIZER_FILES = ("optimizer.pt", "scheduler.pt", "scaler.pt")
+_SCHEDULE = ("epoch", "logging_steps", "eval_steps", "save_steps", "best_global_step", "best_metric")
 
 
 def is_loaded_by_trainer(name: str) -> bool:
-    """Return whether all workers load a checkpoint's file, and so need the same content."""
-    return name in (*OPTIMIZER_FILES, TRAINER_STATE) or _holds_weights(name)
+    """Return whether a checkpoint's file holds weights, or the state of the optimizer or the Trainer."""
+    return name in (*OPTIMIZER_FILES, TRAINER_STATE) or holds_weights(name)
 
 
-def _holds_weights(name: str) -> bool:
+def holds_weights(name: str) -> bool:
+    """Return whether a checkpoint's file is a model's or an adapter's."""
     return bool(WEIGHTS.fullmatch(PurePosixPath(name).name))
 
 
@@ -58,6 +62,18 @@ def find_edited_files(folder: Path) -> dict[str, int]:
     return edited
 
 
+def compute_contents(folder: Path, edited: dict[str, int]) -> dict[str, int]:
+    """Return a checksum of each file that all workers of a Trainer load, to compare it between disks."""
+    if not (folder / TRAINER_STATE).is_file():
+        return {}
+    known = read_manifest(folder).get("crc32", {}) | edited
+    names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
+    sums = {n: known.get(n) or compute_checksum(folder / n) for n in names if is_loaded_by_trainer(n)}
+    # The rest of the state holds each disk's own times and paths.
+    schedule = [read_state_entry(folder, key) for key in _SCHEDULE]
+    return sums | {TRAINER_STATE: zlib.crc32(repr(schedule).encode())}
+
+
 def list_deleted_files(folder: Path) -> list[str]:
     """Return the files that a Trainer's checkpoint has lost since its save, and can be loaded without."""
     if not (folder / TRAINER_STATE).is_file():
@@ -65,9 +81,9 @@ def list_deleted_files(folder: Path) -> list[str]:
     saved = [name for name in read_manifest(folder).get("files", ()) if not name.startswith(OWN_PREFIX)]
     gone = [name for name in saved if not (folder / name).is_file()]
     # A script may replace a model by its adapter. A model's single shards are all needed.
-    has_weights = any(_holds_weights(path.name) for path in folder.rglob("*"))
+    has_weights = any(holds_weights(path.name) for path in folder.rglob("*"))
     has_index = any(folder.glob("*.index.json"))
-    return [name for name in gone if not _holds_weights(name) or (has_weights and not has_index)]
+    return [name for name in gone if not holds_weights(name) or (has_weights and not has_index)]
 
 
 def _is_whole(path: Path) -> bool:

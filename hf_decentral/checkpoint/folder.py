@@ -44,6 +44,7 @@ SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files th
 LACKS = "lacks"  # in the manifest of a rescue: the files of scheduled saves that it could not write
 SKIPPED = "skipped"  # in that of a rescue before any scheduled save: the script's methods that did not run
 RECEIVED = "received"  # in the manifest: the files that came from another machine
+REPLACED_SUFFIX = ".replaced"  # of a file in whose place another disk's copy was put
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 TRAINER_STATE = "trainer_state.json"
 WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
@@ -334,6 +335,8 @@ def install_checkpoint(staged: Path, target: Path, is_addition: bool = False) ->
         for path in files:
             there = target / path.relative_to(staged)
             there.parent.mkdir(parents=True, exist_ok=True)
+            if is_addition and there.exists() and path.name != MANIFEST:  # it may be the only good copy
+                there.replace(there.with_name(there.name + REPLACED_SUFFIX))
             path.replace(there)
         (target / JIT_MARKER).unlink(missing_ok=True)
         shutil.rmtree(staged)

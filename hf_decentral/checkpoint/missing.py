@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.folder import JIT_MARKER, OWN_PREFIX, parse_file_rank
+from hf_decentral.checkpoint.folder import JIT_MARKER, OWN_PREFIX, REPLACED_SUFFIX, parse_file_rank
 
 MISSING_NOTE = "decentral_missing.txt"
 
@@ -20,13 +20,22 @@ def list_shared_files(folder: Path) -> set[str]:
     """Return the files of a checkpoint, except this package's own and single ranks' random states."""
     with suppress(OSError):  # the script may be moving it
         names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
-        return {n for n in names if not n.startswith((OWN_PREFIX, JIT_MARKER)) and parse_file_rank(n) is None}
+        others = (
+            n for n in names if not n.startswith((OWN_PREFIX, JIT_MARKER)) and parse_file_rank(n) is None
+        )
+        return {name for name in others if not name.endswith(REPLACED_SUFFIX)}
     return set()
 
 
-def gather_shared_files(folder: Path, gather: Gather) -> set[str]:
-    """Return the shared files that a checkpoint has on any disk. Collective."""
-    return set().union(*gather(sorted(list_shared_files(folder))))
+def gather_shared_files(folder: Path, written: set[str], gather: Gather) -> set[str]:
+    """Return the shared files that a checkpoint has on any disk. Collective.
+
+    Args:
+        written: files that the save has written on this disk. One that the first rank lacks was deleted.
+    """
+    own = list_shared_files(folder)
+    found = gather((own, written - own))
+    return set().union(*(files for files, _ in found)) - found[0][1]
 
 
 def note_missing_files(folder: Path, everywhere: set[str]) -> list[str]:

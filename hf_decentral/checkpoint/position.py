@@ -25,6 +25,8 @@ class ScriptPosition(NamedTuple):
         is_finite: False if its weights are known not to be finite. A manifest, if there is one, says instead.
         run: counts the ``train()`` calls that have used its folder, over all launches; 0 if unknown. A new
             run may stop at a lower step than an earlier one, and file times do not survive a copy.
+        unrecorded_step: the highest step without such a number when that call began. A higher one is of
+            this run too, since a stock Trainer or a subclass has saved it later.
         stages: a checksum of the settings of each counted call, up to its own.
     """
 
@@ -33,6 +35,7 @@ class ScriptPosition(NamedTuple):
     is_scheduled: bool = True
     is_finite: bool = True
     run: int = 0
+    unrecorded_step: int = 0
     stages: Sequence[str] = ()
 
     def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:

@@ -84,6 +84,7 @@ class _WorkerView(NamedTuple):
     launch_id: str
     stage: str
     last_run: int
+    unrecorded_step: int
 
 
 @contextmanager
@@ -94,15 +95,18 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
         follows_records: False ignores which call a checkpoint records, for hosts that each decide alone.
     """
     gather, stages = trainer.plugin.handler.gather, history[str(output)]
-    saved = {
-        p: read_position(p)
-        for p in CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints().values()
-    }
+    folders = CheckpointDir(output, TRAINER_PREFIX).list_complete_checkpoints()
+    saved = {folder: read_position(folder) for folder in folders.values()}
     variables = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, "")
     last_run = max((position.run for position in saved.values()), default=0)
-    views = gather(_WorkerView(*variables, str(output), _make_launch_id(), _hash_stage(trainer), last_run))
+    unrecorded = max((step for step, folder in folders.items() if not saved[folder].run), default=0)
+    own = _WorkerView(*variables, str(output), _make_launch_id(), _hash_stage(trainer), last_run, unrecorded)
+    views = gather(own)
     position = ScriptPosition(
-        call=len(stages) + 1, run=1 + max(view.last_run for view in views), stages=(*stages, views[0].stage)
+        call=len(stages) + 1,
+        run=1 + max(view.last_run for view in views),
+        unrecorded_step=max(view.unrecorded_step for view in views),
+        stages=(*stages, views[0].stage),
     )
     call = TrainCall(1 + sum(map(len, history.values())), position, str(output))
     call = call._replace(asked=_read_request(gather, views, output, call, saved if follows_records else {}))

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -56,6 +57,7 @@ class SaveRequest(NamedTuple):
 
     reason: SaveReason
     folder: Path
+    trial: Any
     position: ScriptPosition
     due: frozenset[str]
     is_overridden: bool
@@ -68,11 +70,6 @@ class SaveOutcome(NamedTuple):
     has_state: bool  # the Trainer's, which a resume needs
     has_called_stock: bool
     is_moved: bool
-
-    @property
-    def is_resumable(self) -> bool:
-        """Whether a run can resume from the checkpoint, under whichever name."""
-        return self.has_state or self.has_called_stock
 
 
 class TrainerCheckpoints:
@@ -135,6 +132,8 @@ class TrainerCheckpoints:
     def save(self, request: SaveRequest, write: Callable[[], None]) -> SaveOutcome:
         """Save the current step with ``write``, which calls a ``_save_checkpoint``. Collective.
 
+        An unscheduled save must be resumable, so the stock method follows an override that leaves none.
+
         Raises:
             CheckpointError: on every rank, if one could not write; earlier checkpoints are kept. In a stock
                 save, that rank raises its own error.
@@ -155,7 +154,8 @@ class TrainerCheckpoints:
                 writer.commit(self._build_manifest(request, writer, gather, outcome))
             elif writer.is_writer:
                 writer.roll_back()
-            if outcome.has_called_stock and writer.is_writer:  # the stock Trainer rotates nowhere else
+            # The stock Trainer rotates only inside its own method.
+            if outcome.has_files and outcome.has_called_stock and writer.is_writer:
                 self._rotate(request)
         for folder in uploads:  # earlier, the upload of output_dir would include a replaced checkpoint
             trainer._push_from_checkpoint(folder)
@@ -212,13 +212,17 @@ class TrainerCheckpoints:
         trainer, errors = self._trainer, list[Exception]()
         self._has_reached_model = self._has_called_stock = False
         if self._name_foreign_writer():  # no error is caught, since the others may be in its collectives
-            return self._gather_outcome(writer, gather, self._write_trainer_files(writer, write))
+            before = self._write_trainer_files(writer, write)
+            self._complete_unscheduled_save(request, writer, gather)
+            return self._gather_outcome(writer, gather, before)
         # Frozen tensors that belong to a worker's own state.
         diverged = [] if self.is_stock else trainer.plugin.find_diverged(trainer.model)
         has_mean = not replicas.must_save_without_averaging(trainer.plugin.handler)
         with temporarily_set_attributes(self, _errors=errors):
             with trainer._use_averaged_weights("a checkpoint") if has_mean else self._skip_model():
                 before = self._write_trainer_files(writer, write)
+                if not errors or self._has_reached_model:
+                    self._complete_unscheduled_save(request, writer, gather)
             if errors and not self._has_reached_model:  # the others may wait in the Trainer's collectives
                 with suppress(OSError):
                     if writer.is_writer:
@@ -242,12 +246,25 @@ class TrainerCheckpoints:
             writer.set_marker(True)
         return before
 
+    def _complete_unscheduled_save(
+        self, request: SaveRequest, writer: CheckpointWriter, gather: disks.Gather
+    ) -> None:
+        """Run the stock save too, if an override has skipped the step or moved its folder. Collective."""
+        if request.reason.is_scheduled or not request.is_overridden:
+            return
+        if not gather((writer.path / TRAINER_STATE).is_file())[0]:
+            trainer, has_called_stock = self._trainer, self._has_called_stock
+            self._write_trainer_files(
+                writer, partial(trainer._save_stock_checkpoint, trainer.model_wrapped, request.trial)
+            )
+            self._has_called_stock = has_called_stock
+
     def _gather_outcome(
         self, writer: CheckpointWriter, gather: disks.Gather, before: set[Path]
     ) -> SaveOutcome:
         is_renamed = not before.issuperset(writer.target.parent.glob(f"{TRAINER_PREFIX}*"))
         own = SaveOutcome(
-            has_files=is_renamed or self._has_called_stock or writer.has_shared_files(),
+            has_files=is_renamed or writer.has_shared_files(),
             has_state=(writer.path / TRAINER_STATE).is_file(),
             has_called_stock=self._has_called_stock,
             is_moved=not self.is_stock and not writer.path.is_dir(),
@@ -303,7 +320,7 @@ class TrainerCheckpoints:
 
     def compare_disks(self, folder: Path) -> set[str]:
         """Return a new checkpoint's files on all disks, and note in each copy what it lacks. Collective."""
-        files = missing.gather_shared_files(folder, self._trainer.plugin.handler.gather)
+        files = missing.gather_shared_files(folder, self.stock_files, self._trainer.plugin.handler.gather)
         if self.has_several_disks and self.is_writer and not self._trainer.is_fsdp_enabled:
             lacking = missing.note_missing_files(folder, files)
             if lacking and not self._has_warned_of_missing:

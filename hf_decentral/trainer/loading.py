@@ -54,7 +54,8 @@ class CheckpointLoader:
             else:
                 request = self._localize(asked.checkpoint if asked and not call.awaited else request)
                 folder = str(output)
-            checkpoint = resuming.resolve_checkpoint(plugin, folder, request, checkpoints.is_stock)
+            compares = checkpoints.has_several_disks and checkpoints.is_writer
+            checkpoint = resuming.resolve_checkpoint(plugin, folder, request, checkpoints.is_stock, compares)
             if checkpoint and not asked and read_position(Path(checkpoint)).call > call.position.call:
                 warn_once(
                     f"{checkpoint} was saved by a later train() than the one that loads it. To resume each "
@@ -85,7 +86,7 @@ class CheckpointLoader:
         if self._checkpoints.has_several_disks and trainer.args.load_best_model_at_end:
             best = trainer.state.best_model_checkpoint
             if all(trainer.plugin.handler.gather(best)) and not trainer.is_fsdp_enabled:
-                copies.share_checkpoint(trainer.plugin, Path(str(best)))
+                copies.share_checkpoint(trainer.plugin, Path(str(best)), self._checkpoints.is_writer)
 
     def load_any_weights(
         self, original: Method, resume_from_checkpoint: str, *args: Any, **kwargs: Any

@@ -63,9 +63,13 @@ def _check_checkpoint_readable(plugin: DecentralizedPlugin, folder: Path) -> Non
 
 
 def resolve_checkpoint(
-    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool
+    plugin: DecentralizedPlugin, output_dir: str, resume_from: Any, is_plain_ddp: bool, compares: bool
 ) -> str | None:
-    """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective."""
+    """Return the folder that ``resume_from_checkpoint`` selects, or None for a new run. Collective.
+
+    Args:
+        compares: whether this rank compares its disk's files with those of the first.
+    """
     resume_from = _reconcile_found_checkpoints(plugin, Path(output_dir), resume_from)
     auto, rank = resume_from == "auto", plugin.accelerator.process_index
     latest = resume_from in RESUME_LATEST and not (auto and Path(resume_from).is_dir())
@@ -84,7 +88,7 @@ def resolve_checkpoint(
     folder = named or _require_latest_checkpoint(
         plugin, CheckpointDir(output_dir, TRAINER_PREFIX, by_run=auto)
     )
-    _share_checkpoint_and_best(plugin, folder)
+    _share_checkpoint_and_best(plugin, folder, compares)
     copies.warn_of_missing_files(folder)
     _warn_of_partial_rescue(folder)
     if any(plugin.handler.gather(lacks_averaged_weights(folder))):
@@ -136,9 +140,9 @@ def _needs_full_check(folder: Path) -> bool:
     return (folder / JIT_MARKER).exists() or RESCUED in read_manifest(folder)
 
 
-def _share_checkpoint_and_best(plugin: DecentralizedPlugin, folder: Path) -> None:
+def _share_checkpoint_and_best(plugin: DecentralizedPlugin, folder: Path, compares: bool) -> None:
     """Send a checkpoint to the machines that lack it, and the best one, which the end loads. Collective."""
-    copies.share_checkpoint(plugin, folder)
+    copies.share_checkpoint(plugin, folder, compares)
     best = plugin.handler.gather(read_state_entry(folder, "best_model_checkpoint"))[0]
     if isinstance(best, str) and Path(best).name.startswith(TRAINER_PREFIX):
         copies.share_checkpoint(plugin, folder.parent / Path(best).name)

@@ -54,8 +54,10 @@ class StepEnd:
             trainer._deferred_metrics.flush_before_log()
         with self._gather_log_line(tr_loss):
             if is_stock:
-                # Only here is it known that all workers call _save_checkpoint, whoever has overridden it.
-                view: Any = Overlay(trainer, _save_checkpoint=self._save_on_all_workers)
+                # Only here is it known that all workers call these two, whoever has overridden them.
+                view: Any = Overlay(
+                    trainer, _evaluate=self._evaluate, _save_checkpoint=self._save_on_all_workers
+                )
                 StockTrainer._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
             else:
                 self._original(tr_loss, *args, **kwargs)
@@ -66,6 +68,12 @@ class StepEnd:
         stops.compare_disks()
         if stops.rescuer:
             stops.rescuer.mark()
+
+    def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        metrics = self._trainer._evaluate(*args, **kwargs)
+        if is_overridden(self._trainer, "_evaluate"):  # it may skip our own, which agrees too
+            self._agree_after("on_log", "on_evaluate")
+        return metrics
 
     def _save_on_all_workers(self, model: Any, trial: Any) -> None:
         self._stops.save_scheduled(partial(self._trainer._save_checkpoint, model, trial), trial)

@@ -23,7 +23,7 @@ from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.checkpoint.rescue import RescueFolder
 from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.calls import TrainCall
-from hf_decentral.trainer.checkpoints import SaveOutcome, SaveReason, SaveRequest, TrainerCheckpoints
+from hf_decentral.trainer.checkpoints import SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
@@ -166,32 +166,28 @@ class TrainerStops:
                     callback.on_step_end(args, trainer.state, trainer.control)
             if "should_save" not in due:
                 self.exclude_step_from_best(trainer.state.best_model_checkpoint)
-            # A subclass's own method may skip this step, or write too little for a resume.
-            for method in (trainer._save_checkpoint, trainer._save_stock_checkpoint):
-                write = partial(method, trainer.model_wrapped, self.trial)
-                if self._save(reason, frozenset(due), write, self.trial).is_resumable:
-                    break
+            write = partial(trainer._save_checkpoint, trainer.model_wrapped, self.trial)
+            self._save(reason, frozenset(due), write, self.trial)
             trainer.control = trainer.callback_handler.on_save(args, trainer.state, trainer.control)
             self.compare_disks()
         trainer._finish_current_push()
         return self._checkpoints.get_folder(self.trial)
 
-    def _save(
-        self, reason: SaveReason, due: frozenset[str], write: Callable[[], None], trial: Any
-    ) -> SaveOutcome:
+    def _save(self, reason: SaveReason, due: frozenset[str], write: Callable[[], None], trial: Any) -> None:
         folder = self._checkpoints.get_folder(trial)
         is_own = not is_method_defined_in(self._trainer, "_save_checkpoint", ())
         self.saves += 1
         if self.rescuer:
             self.rescuer.mark()
-        outcome = self._checkpoints.save(SaveRequest(reason, folder, self.position, due, is_own), write)
+        outcome = self._checkpoints.save(
+            SaveRequest(reason, folder, trial, self.position, due, is_own), write
+        )
         if outcome.has_files:
             self._uncompared = folder
-        if outcome.is_resumable:
+        if outcome.has_state and not outcome.is_moved:
             self._saved_step = self._trainer.state.global_step
-        if outcome.has_state and self.rescuer:
-            self.rescuer.note_checkpoint()
-        return outcome
+            if self.rescuer:
+                self.rescuer.note_checkpoint()
 
     def compare_disks(self) -> None:
         """Find out what the last save has written where, once its callbacks have run too. Collective."""

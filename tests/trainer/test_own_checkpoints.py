@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file, save_file
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.folder import is_checkpoint_complete
@@ -210,7 +210,90 @@ def name_a_changed_adapter(rank, mode):
     assert rank or was_logged("the adapter's lora_alpha was 16, and is 64")
 
 
+def replace_a_far_disks_damage_and_send_it_once(rank, mode):
+    whole = train(mode)
+    good = (path := Path("out/checkpoint-2/model.safetensors")).read_bytes()
+    if rank:
+        path.write_bytes(good[:-8000] + bytes(8000))
+    dist.barrier()
+    for is_first_resume in (True, False):
+        log.flush()
+        resumed = train(mode, "out/checkpoint-2", save_strategy="no")
+        assert torch.equal(weights(resumed.model), weights(whole.model)) and path.read_bytes() == good
+        assert rank or was_logged("differ in model.safetensors.") == is_first_resume
+    assert path.with_suffix(".safetensors.replaced").exists() == (rank == 1)
+
+
+def load_the_first_disks_best_weights_and_schedule(rank, mode):
+    def save(trainer, *args):
+        DecentralizedTrainer._save_checkpoint(trainer, *args)
+        if rank == 0:
+            path = Path(f"out/checkpoint-{trainer.state.global_step}/model.safetensors")
+            save_file({n: torch.ones_like(x) for n, x in load_file(path).items()}, path, {"format": "pt"})
+
+    assert (weights(train(mode, methods={"_save_checkpoint": save}, **WORST).model) == 1).all()
+    if rank == 0:
+        state = Path("out/checkpoint-2/trainer_state.json")
+        state.write_text(json.dumps(json.loads(state.read_text()) | {"save_steps": 3}))
+    dist.barrier()
+    assert train(mode, "out/checkpoint-2").state.save_steps == 3
+
+
+def delete_a_file_for_good(rank, mode):
+    train(mode, callbacks=[after_save(lambda folder: (folder / "generation_config.json").unlink())])
+    train(mode, "auto")
+    assert rank or not (Path("out/checkpoint-4/generation_config.json").exists() or was_logged("lacks"))
+
+
+def keep_an_overrides_files_through_a_signal(rank, mode):
+    train_until_signal(mode, 3, methods={"_save_checkpoint": write_head}, save_total_limit=1, max_steps=9)
+    last = Path(f"out/checkpoint-{list_steps('out')[-1]}")
+    assert (
+        list_steps("out")[0] == 2 and (last / "head.pt").exists() and (last / "trainer_state.json").exists()
+    )
+
+
+def resume_after_a_signal_although_a_subclass_renames(rank, mode):
+    def save(trainer, *args):
+        DecentralizedTrainer._save_checkpoint(trainer, *args)
+        os.rename(f"out/checkpoint-{trainer.state.global_step}", f"out/step-{trainer.state.global_step}")
+
+    train_until_signal(mode, 1, methods={"_save_checkpoint": save}, save_strategy="no")
+    resumed = train(mode, True, save_strategy="no")
+    assert torch.equal(weights(resumed.model), weights(train(mode, save_strategy="no").model))
+
+
+def save_into_another_folder(rank, mode):
+    def save(trainer, *args):
+        trainer.args.output_dir = "out" if trainer.state.global_step == 2 else "elsewhere"
+        DecentralizedTrainer._save_checkpoint(trainer, *args)
+        trainer.args.output_dir = "out"
+
+    train(mode, methods={"_save_checkpoint": save}, save_total_limit=1)
+    assert (list_steps("out"), list_steps("elsewhere")) == ([2], [4])
+
+
+def tell_stock_checkpoints_from_before_and_after_a_run(rank, mode):
+    def train_stock(steps):
+        args = TrainingArguments(**runs.settings("out", **SAVES | {"max_steps": steps, "save_steps": steps}))
+        Trainer(runs.shallow_model(), args, train_dataset=runs.Rows()).train()
+        dist.barrier()
+
+    train_stock(4)
+    train(mode, max_steps=2)
+    assert train(mode, "auto", max_steps=3, save_strategy="no").taken == [3]
+    train_stock(6)
+    assert train(mode, "auto", max_steps=7, save_strategy="no").taken == [7]
+
+
 LAWS = {
+    replace_a_far_disks_damage_and_send_it_once: "plain int4",
+    load_the_first_disks_best_weights_and_schedule: "plain int4 gossip",
+    delete_a_file_for_good: "plain",
+    keep_an_overrides_files_through_a_signal: "plain int4",
+    resume_after_a_signal_although_a_subclass_renames: "gossip",
+    save_into_another_folder: "plain int4",
+    tell_stock_checkpoints_from_before_and_after_a_run: "plain",
     save_on_the_first_worker_alone: "plain int4",
     rotate_only_where_stock_does: "plain int4 gossip",
     send_what_only_the_first_worker_writes: "plain int4 gossip",

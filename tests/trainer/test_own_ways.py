@@ -62,6 +62,11 @@ class EndsStepsItself(DecentralizedTrainer):
             self.log({"loss": 1.0})
 
 
+class SchedulesEvaluationsItself(EvaluatesForTheFirstWorker):
+    def _evaluate(self, *args, **kwargs):
+        return self.evaluate()
+
+
 def train_with_events_on_one_worker(rank, folder, kind, mode):
     args = DecentralizedTrainingArguments(**runs.settings(folder, comm_timeout=30.0, **OFTEN, **MODES[mode]))
     data = {"train_dataset": runs.Rows(), "eval_dataset": runs.Rows(4)}
@@ -70,7 +75,7 @@ def train_with_events_on_one_worker(rank, folder, kind, mode):
 
 
 def test_events_of_one_worker_stop_all_and_hang_none(tmp_path):
-    kinds = (EvaluatesForTheFirstWorker, LogsOnTheFirstWorker, EndsStepsItself)
+    kinds = (EvaluatesForTheFirstWorker, LogsOnTheFirstWorker, EndsStepsItself, SchedulesEvaluationsItself)
     cases = {(k.__name__, m): (str(tmp_path / k.__name__ / m), k, m) for k in kinds for m in MODES}
     assert run_cases(2, train_with_events_on_one_worker, cases) == dict.fromkeys(cases, [(4, True)] * 2)
 
