@@ -34,7 +34,7 @@ def gather_shared_files(folder: Path, written: set[str], gather: Gather) -> set[
         written: files that the save has written on this disk. One that the first rank lacks was deleted.
     """
     own = list_shared_files(folder)
-    found = gather((own, written - own))
+    found: list[tuple[set[str], set[str]]] = gather((own, written - own))
     return set().union(*(files for files, _ in found)) - found[0][1]
 
 
