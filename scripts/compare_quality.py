@@ -26,7 +26,7 @@ import json
 import math
 import multiprocessing
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from statistics import mean, stdev
@@ -73,6 +73,7 @@ class Arguments:
     plan: str | None = field(default=None, metadata={"help": "YAML list of runs"})
     dataset: str | None = field(default=None, metadata={"help": "text as pretrain_gpt2.py takes it"})
     jobs: int = field(default=2, metadata={"help": "runs at the same time, one thread each"})
+    compile: bool = field(default=False, metadata={"help": "compile the replicas, which pays in long runs"})
 
 
 @dataclass(frozen=True)
@@ -181,6 +182,14 @@ class StackedReplicas(nn.Module):
             for w in range(len(ids))
         ]
 
+    def compile_losses(self) -> Callable[[Tensor], Tensor]:
+        """Return a function that computes all replicas' losses in one compiled graph."""
+        model = self.inner[0]
+        model.set_attn_implementation("eager")  # the fused kernel has no rule for vmap on CPUs
+        model.config.use_cache, model.loss_type = False, "ForCausalLM"  # else a warning breaks the graph
+        compiled = torch.compile(torch.vmap(self._loss), fullgraph=True)
+        return lambda ids: compiled(dict(zip(self.names, self.rows, strict=True)), ids)
+
     def _loss(self, params: dict[str, Tensor], ids: Tensor) -> Tensor:
         return functional_call(self.inner[0], params, kwargs={"input_ids": ids, "labels": ids}).loss
 
@@ -228,11 +237,12 @@ def build_optimizer(run: Run, stack: StackedReplicas) -> torch.optim.Optimizer:
     )
 
 
-def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
+def train(run: Run, data: TextData, position: int, compiles: bool = False) -> dict[str, Any]:
     """Train one run, and return its settings, loss curve and traffic."""
     stack = StackedReplicas(build_model(run), run.replicas)
     optimizer = build_optimizer(run, stack)
     named = dict(zip(stack.names, stack.rows, strict=True))
+    compiled = stack.compile_losses() if compiles else None
     exact = run.gradients == "plain" or run.gradients.startswith("powersgd")
     quantized = None if exact else SimulatedAllReduce(run.gradients, named.items())
     low_rank: dict[int, tuple[Tensor, Tensor]] = {}
@@ -247,7 +257,7 @@ def train(run: Run, data: TextData, position: int) -> dict[str, Any]:
     for step in bar:
         ids = torch.stack([next(shard) for shard in shards])  # [workers, batch, block]
         ids = ids.reshape(1, -1, run.block) if run.replicas == 1 else ids
-        losses = torch.stack(stack.compute_losses(ids))
+        losses = compiled(ids) if compiled else torch.stack(stack.compute_losses(ids))
         losses.sum().backward()
         if run.replicas > 1 and run.all_reduce_start is not None and step >= run.all_reduce_start:
             if run.gradients.startswith("powersgd"):
@@ -398,11 +408,11 @@ def expand_plan(plan: list[dict[str, Any]]) -> list[Run]:
     return list(dict.fromkeys(runs))
 
 
-def run_job(job: tuple[int, Run, Path, str | None]) -> None:
+def run_job(job: tuple[int, Run, Path, Arguments]) -> None:
     """Train one run in a pool process, and write its result atomically."""
-    position, run, folder, dataset = job
+    position, run, folder, args = job
     torch.set_num_threads(1)
-    result = train(run, load_data(dataset, run.vocabulary), position % 2)
+    result = train(run, load_data(args.dataset, run.vocabulary), position % 2, args.compile)
     target = folder / f"{run.name}.json"
     target.with_suffix(".part").write_text(json.dumps(result))
     target.with_suffix(".part").rename(target)
@@ -478,7 +488,7 @@ def main() -> None:
         runs = [run for run in runs if not (folder / f"{run.name}.json").exists()]
         for vocabulary in {run.vocabulary for run in runs}:
             load_data(args.dataset, vocabulary)  # once, before several jobs would
-        jobs = [(k, run, folder, args.dataset) for k, run in enumerate(runs)]
+        jobs = [(k, run, folder, args) for k, run in enumerate(runs)]
         with multiprocessing.get_context("spawn").Pool(args.jobs, maxtasksperchild=1) as pool:
             for _ in tqdm(pool.imap_unordered(run_job, jobs), total=len(jobs), desc="runs", position=3):
                 pass
