@@ -108,6 +108,8 @@ def describe_optimizer(trainer: Any, resumes: bool = False) -> str:
         )
     if trainer.gossips and args.max_grad_norm:
         notes.append("--max_grad_norm clips each worker's own gradient")
+    if trainer.gossips and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func):
+        notes.append("losses are means over each worker's own tokens")
     text = "; ".join(notes)
     is_implied = trainer.gossips and not trainer.plugin.settings.is_explicitly_set("topology")
     if is_implied and (other or name in ("adam", "adamw", "muon")):  # the other names ask for gossip
