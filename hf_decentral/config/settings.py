@@ -28,7 +28,7 @@ from hf_decentral.config.values import (
 )
 from hf_decentral.engine import Order
 from hf_decentral.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
-from hf_decentral.optimizers import CONVERTED_HORIZON, HORIZONS
+from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS
 
 if TYPE_CHECKING:
     from hf_decentral.optimizers.algorithms import Algorithm
@@ -62,8 +62,9 @@ class Settings:
         parse=make_integer_parser("steps"),
     )
     horizon: str = option(
-        "What the betas of accumadam(w) count: windows (as published) or steps. Betas that a script chose "
-        "for Adam, such as a Trainer's, count steps unless this is given.",
+        "What the betas of accumadam(w) count: windows (as published) or steps. Unless this is given, betas "
+        f"that a script chose for Adam count steps, but windows in a Trainer's run of {LONG_RUN_STEPS} steps "
+        "or more.",
         "windows",
         parse=make_choice_parser(lambda: HORIZONS),
     )
@@ -162,7 +163,7 @@ class Settings:
         """Return the algorithm that the ``algorithm`` setting names, or None if it is not set."""
         return None if self.algorithm is None else import_algorithms_module().build(self.algorithm)
 
-    def choose_window(self, default_horizon: str = CONVERTED_HORIZON) -> dict[str, Any]:
+    def choose_window(self, default_horizon: str) -> dict[str, Any]:
         """Return ``accum`` and ``horizon`` for an AccumAdam that takes over a script's settings of Adam."""
         horizon = self.horizon if self.is_explicitly_set("horizon") else default_horizon
         return {"accum": self.accum, "horizon": horizon}

@@ -1,8 +1,16 @@
 """Local optimizers that torch does not have."""
 
 HORIZONS = ("windows", "steps")
-# A script chose its betas for Adam, where they count steps. Windows would lengthen their memory.
-CONVERTED_HORIZON = "steps"
 """What the betas of AccumAdam may count."""
+LONG_RUN_STEPS = 10_000
+"""The length from which windows are the better horizon. docs/results.md has the runs on either side."""
 DECOUPLED = "decoupled_weight_decay"
 """The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""
+
+
+def choose_horizon(declared_steps: int) -> str:
+    """Return the horizon for betas that a script chose for Adam, given the run's length (0 if unknown).
+
+    Adam's betas count steps. Windows lengthen their memory, which only a long run has the time to repay.
+    """
+    return "windows" if declared_steps >= LONG_RUN_STEPS else "steps"

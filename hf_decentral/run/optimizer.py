@@ -12,6 +12,7 @@ from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.config.settings import Settings
 from hf_decentral.log import warn_once
+from hf_decentral.optimizers import choose_horizon
 from hf_decentral.optimizers.accum_adam import (
     AccumAdam,
     AccumAdamW,
@@ -43,7 +44,7 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings) -> None:
     optimizer.__class__ = AccumAdamW if decoupled else AccumAdam
     optimizer._patch_step_function()  # torch adds the step hooks to a class when it is first constructed
     vars(optimizer).pop("_step_supports_amp_scaling", None)  # of fused=True
-    window = settings.choose_window()
+    window = settings.choose_window(choose_horizon(0))  # a loop declares no length
     optimizer.defaults.update(window, fused=None)
     for group in groups if not optimizer.state else ():
         group.update(window, fused=None)

@@ -19,7 +19,7 @@ from hf_decentral.config.settings import SettingFlags, Settings, get_settings_fr
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.log import warn_once
-from hf_decentral.optimizers import CONVERTED_HORIZON, DECOUPLED, table
+from hf_decentral.optimizers import DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
@@ -40,7 +40,7 @@ class DecentralizedArguments(SettingFlags):
     transformers uses All-Reduce, and one of this package gossips on ``aer``.
     """
 
-    default_horizon: ClassVar[str] = CONVERTED_HORIZON  # a subclass may have betas that are meant for windows
+    default_horizon: ClassVar[str | None] = None  # a subclass whose betas are not Adam's names their unit
 
     optim: str = option(_OPTIM_HELP, TrainingArguments.default_optim)
     embedding_scale: float | None = option(
@@ -170,9 +170,10 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
     row, known = table.get_optimizer_entry(name), table.get_optimizer_argument_names(name)
     values: dict[str, Any] = {"lr": args.learning_rate, "weight_decay": args.weight_decay}
     adam = {"betas": (args.adam_beta1, args.adam_beta2), "eps": args.adam_epsilon}
+    steps = getattr(args, "_declared_steps", args.max_steps)  # only train() can turn epochs into steps
     if not row.factory_taking_whole_model:
         values |= {**adam, DECOUPLED: True}  # the Trainer's weight_decay is AdamW's
-        values |= run.choose_window(getattr(args, "default_horizon", CONVERTED_HORIZON))
+        values |= run.choose_window(getattr(args, "default_horizon", None) or choose_horizon(steps))
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= _parse_optim_args(args.optim_args)
     kind = row.make

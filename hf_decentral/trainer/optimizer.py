@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from torch.optim import Adam
 
 from hf_decentral.log import PREFIX, print_status, warn_once
-from hf_decentral.optimizers import DECOUPLED, table
+from hf_decentral.optimizers import DECOUPLED, LONG_RUN_STEPS, choose_horizon, table
 from hf_decentral.optimizers.accum_adam import (
     AccumAdam,
     TrainerAccumAdam,
@@ -30,6 +30,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     """Prepare for training in this context, and say which optimizer runs if ``--optim`` names one of ours.
 
     Only the built optimizer tells: a script may pass its own, or override any method that builds it.
+    While it is built, the arguments also hold the run's length in steps, which chooses AccumAdam's horizon.
     """
     if not arguments.is_our_optimizer(trainer.args.optim):
         yield
@@ -38,7 +39,8 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     windows: list[dict[str, Any]] = []
 
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
-        optimizer = create(*args, **kwargs)
+        with temporarily_set_attributes(trainer.args, _declared_steps=trainer.state.max_steps):
+            optimizer = create(*args, **kwargs)
         _warn_if_flags_unused(trainer)
         _add_to_start_line(trainer, describe_optimizer(trainer, resumes))
         windows[:] = _list_windows(trainer.optimizer)
@@ -99,13 +101,11 @@ def describe_optimizer(trainer: Any, resumes: bool = False) -> str:
     """Return the optimizer's name for the start line, and each argument that acts otherwise than in AdamW."""
     args = trainer.args
     name = arguments.parse_optimizer_name(args.optim)
-    other = trainer.optimizer and _name_other_optimizer(trainer)
+    other = _name_other_optimizer(trainer)
     notes = [f"the script's own {other}"] if other else [name, *_list_differences_from_adamw(args, name)]
-    if counted := sorted({describe_horizon(window) for window in _list_windows(trainer.optimizer)}):
+    if windows := _list_windows(trainer.optimizer):
         # The checkpoint is read after the start line.
-        notes.insert(
-            1, f"its betas count {' or '.join(counted)}" + " unless the checkpoint differs" * resumes
-        )
+        notes.insert(1, _describe_betas(trainer, windows) + " unless the checkpoint differs" * resumes)
     if trainer.gossips and args.max_grad_norm:
         notes.append("--max_grad_norm clips each worker's own gradient")
     if trainer.gossips and (trainer.model_accepts_loss_kwargs or trainer.compute_loss_func):
@@ -116,6 +116,16 @@ def describe_optimizer(trainer: Any, resumes: bool = False) -> str:
         keeps_name = name.endswith("muon") and not other
         wanted = "add --topology allreduce --averaging auto" if keeps_name else "use --optim adamw_torch"
         text += f". --optim {name} turns gossip on; for All-Reduce, {wanted}"
+    return text
+
+
+def _describe_betas(trainer: PluginTrainer, windows: list[dict[str, Any]]) -> str:
+    """Return what an AccumAdam's betas count, and the rule if that is the default for the run's length."""
+    text = f"its betas count {' or '.join(sorted(set(map(describe_horizon, windows))))}"
+    default = choose_horizon(trainer.state.max_steps)
+    has_rule = not getattr(trainer.args, "default_horizon", None)
+    if has_rule and all(window["horizon"] == default and window["accum"] > 1 for window in windows):
+        text += f" (the default {'below' if default == 'steps' else 'from'} {LONG_RUN_STEPS:,} steps)"
     return text
 
 

@@ -18,4 +18,7 @@ def test_the_translation_script_counts_windows_by_default(tmp_path, monkeypatch,
 @pytest.mark.parametrize("name", ["gpt2_small_paper", "transformer_base_paper"])
 def test_the_paper_recipes_count_windows(name):
     recipe = yaml.safe_load((ROOT / "scripts" / "recipes" / f"{name}.yaml").read_text(encoding="utf-8"))
-    assert resolve_settings({"horizon": recipe.get("horizon")}, {}).choose_window()["horizon"] == "windows"
+    assert (
+        resolve_settings({"horizon": recipe.get("horizon")}, {}).choose_window("steps")["horizon"]
+        == "windows"
+    )

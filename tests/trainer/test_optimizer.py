@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict, set_optimizer_state_dict
+from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral.checkpoint.folder import MANIFEST, SHARDS, CheckpointWriter
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.log import warn_once
+from hf_decentral.optimizers import LONG_RUN_STEPS
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
 from hf_decentral.plugin.start_line import describe_run
-from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, rescued_shards
 from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer, keep_saved_decay
 from tests.fixtures.write_runs import SCRIPTS
 from tests.fixtures.write_states import Net
@@ -57,7 +61,9 @@ def test_muon_passes_adams_arguments_to_its_adamw(tmp_path, name):
     ],
 )
 def test_another_meaning_is_named(tmp_path, name, more, note):
-    assert note in describe_optimizer(runs.trainer(tmp_path, optim=name, optim_args=more, **CHANGED))
+    trainer = runs.trainer(tmp_path, optim=name, optim_args=more, **CHANGED)
+    trainer.create_optimizer()
+    assert note in describe_optimizer(trainer)
 
 
 def list_horizons(optimizer):
@@ -86,7 +92,30 @@ def test_a_trainers_betas_count_steps_unless_told_otherwise(
     monkeypatch.setenv("DECENTRAL_HORIZON", variable)
     trainer = runs.trainer(tmp_path, **given)
     assert list_horizons(trainer.create_optimizer()) == {horizon}
-    assert describe_optimizer(trainer).endswith(f"its betas count {note}")
+    assert f"its betas count {note}" in describe_optimizer(trainer)
+
+
+class StopAtOnce(TrainerCallback):
+    def on_step_end(self, args, state, control, **kwargs):
+        control.should_training_stop = True
+
+
+@pytest.mark.parametrize(
+    ("given", "horizon", "note"),
+    [
+        ({"max_steps": LONG_RUN_STEPS - 1}, "steps", f"steps (the default below {LONG_RUN_STEPS:,} steps)"),
+        ({"max_steps": LONG_RUN_STEPS}, "windows", f"4 steps (the default from {LONG_RUN_STEPS:,} steps)"),
+        # An epoch has 12 steps.
+        ({"max_steps": -1, "num_train_epochs": LONG_RUN_STEPS // 12}, "steps", "steps)"),
+        ({"max_steps": -1, "num_train_epochs": LONG_RUN_STEPS // 12 + 1}, "windows", "steps)"),
+        ({"max_steps": LONG_RUN_STEPS, "horizon": "steps"}, "steps", "its betas count steps"),
+    ],
+)
+def test_the_declared_length_chooses_the_horizon(tmp_path, given, horizon, note):
+    trainer = runs.shallow_trainer(tmp_path, optim="accumadam", callbacks=[StopAtOnce()], **given)
+    trainer.train()
+    assert list_horizons(trainer.optimizer) == {horizon}
+    assert trainer.plugin.report.optimizer.endswith(note)
 
 
 def test_the_classes_and_the_plugins_optimizer_count_windows():
@@ -141,7 +170,7 @@ def test_the_start_line_and_the_warning_follow_the_optimizer_that_runs(tmp_path,
         assert "trains alone. Optimizer: the script's own AdamW." in said, way
         assert "--optim accumadam is not used: the script gives the Trainer its own AdamW" in said, way
     said = start(OwnGroups)
-    assert "trains alone. Optimizer: accumadam; its betas count steps." in said and "not used" not in said
+    assert "trains alone. Optimizer: accumadam; its betas count steps (" in said and "not used" not in said
     said = start("optimizers", AccumAdam, horizon="steps")
     assert "its betas count windows of 4 steps." in said and "horizon=steps is not used" in said
 
@@ -152,7 +181,7 @@ def test_an_optimizer_that_is_built_after_the_start_line_gets_its_own(tmp_path, 
         trainer.accelerator.prepare(trainer.model)  # the order under FSDP1
         trainer.create_optimizer()
     assert (
-        "hf-decentral: Optimizer: accumadam; its betas count steps." in caplog.text + capsys.readouterr().err
+        "hf-decentral: Optimizer: accumadam; its betas count steps" in caplog.text + capsys.readouterr().err
     )
 
 
@@ -163,8 +192,20 @@ def test_a_resumed_run_keeps_its_horizon(tmp_path, caplog, topology):
     expected = train(runs.shallow_trainer(tmp_path, horizon="windows", **changed))
     resumed = runs.shallow_trainer(tmp_path, **changed)
     assert torch.equal(train(resumed, str(tmp_path / "checkpoint-5")), expected)
-    assert resumed.plugin.report.optimizer.endswith("count steps unless the checkpoint differs")
+    assert resumed.plugin.report.optimizer.endswith("steps) unless the checkpoint differs")
     assert "has accum=4, horizon=windows. This run keeps that" in caplog.text
+
+
+def test_rescued_shards_keep_their_horizon(tmp_path):
+    saved, new = (runs.shallow_trainer(tmp_path, optim="accumadam", horizon=own) for own in ("windows", None))
+    for trainer in (saved, new):
+        trainer.create_optimizer_and_scheduler(6)
+    writer = CheckpointWriter(tmp_path / "rescued", 0, saved.plugin.handler.gather, in_place=True)
+    writer.path.mkdir()
+    files = rescued_shards.write_shards(saved, {}, writer, rank=0, count=1)
+    (writer.path / MANIFEST).write_text(json.dumps({SHARDS: files}))
+    rescued_shards.load_shards(new, writer.path, "optimizer")
+    assert list_horizons(new.optimizer) == {"windows"}
 
 
 def resume_released_run(rank, folder):
