@@ -3,7 +3,7 @@
 import pytest
 import transformers
 
-from tests.clients.rig import MODES, list_selected, measure_error, open_runs
+from tests.clients.rig import MODES, check_weights, list_selected, measure_error, open_runs
 from tests.clients.tasks import LEFT_OUT, TASKS
 from tests.launch.rig import needs_namespaces
 
@@ -35,9 +35,9 @@ def test_training(runs, cell, mode, record_property):
     first, second = runs.load(mode, "train", cell)
     start = stock["start"]
     assert measure_error(second["weights"], first["weights"], start) == 0
-    error = measure_error(first["weights"], stock["weights"], start)
-    record_property("error", error)
-    assert error <= RESAMPLED.get((cell, mode), MODES[mode].tolerance), runs.get_output(mode, "train", cell)
+    record_property("error", measure_error(first["weights"], stock["weights"], start))
+    tolerance = RESAMPLED.get((cell, mode), MODES[mode].tolerance)
+    check_weights(first["weights"], stock["weights"], start, tolerance)
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -6,7 +6,15 @@ from importlib import import_module
 import pytest
 from safetensors.torch import load_file
 
-from tests.clients.rig import MODES, are_equal, list_selected, measure_error, open_runs, select_figures
+from tests.clients.rig import (
+    MODES,
+    are_equal,
+    check_weights,
+    list_selected,
+    measure_error,
+    open_runs,
+    select_figures,
+)
 from tests.clients.script import ARGUMENTS
 from tests.clients.trainers import LEFT_OUT, STOP_STEP, TRAINERS, write_pretrained
 from tests.launch.rig import needs_namespaces
@@ -43,9 +51,12 @@ def read_weights(runs, folder, disk=0):
     return {f"{path.relative_to(folder)}:{k}": x for path in files for k, x in load_file(path).items()}
 
 
-def measure_last_error(runs, cell, output, expected):
-    weights = (read_weights(runs, f"{folder}/{LAST}") for folder in (output, expected))
-    return measure_error(*weights, read_weights(runs, f"stock/{cell}/start"))
+def check_last_weights(runs, cell, output, expected, tolerance):
+    """Compare two runs' last checkpoints, and return the error."""
+    folders = f"{output}/{LAST}", f"{expected}/{LAST}", f"stock/{cell}/start"
+    weights = [read_weights(runs, folder) for folder in folders]
+    check_weights(*weights, tolerance)
+    return measure_error(*weights)
 
 
 def check_best_model(runs, output, results):
@@ -67,9 +78,8 @@ def test_no_trainer_is_left_out_without_a_reason():
 def test_training(runs, cell, mode, record_property):
     runs.load("stock", "train", cell)
     runs.load(mode, "train", cell)
-    error = measure_last_error(runs, cell, f"{mode}/{cell}", f"stock/{cell}")
+    error = check_last_weights(runs, cell, f"{mode}/{cell}", f"stock/{cell}", MODES[mode].tolerance)
     record_property("error", error)
-    assert error <= MODES[mode].tolerance, runs.get_output(mode, "train", cell)
 
 
 @each_cell
@@ -111,7 +121,6 @@ def test_interrupt_and_resume(runs, cell, mode, record_property):
         assert own["steps"] == list(range(STOP_STEP + 1, ARGUMENTS["max_steps"] + 1))
     # Gossip is no rounding of DDP, so it is compared with its own undisturbed run.
     reference, tolerance = (mode, 0.0) if mode == "accumadam" else ("stock", MODES[mode].tolerance)
-    error = measure_last_error(runs, cell, output, f"{reference}/{cell}")
+    error = check_last_weights(runs, cell, output, f"{reference}/{cell}", tolerance)
     record_property("error", error)
-    assert error <= tolerance, runs.get_output(mode, "resume", cell)
     check_best_model(runs, output, resumed)
