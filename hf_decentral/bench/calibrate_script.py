@@ -18,7 +18,8 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.run.loop import UnmodifiedScriptPlugin
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.stopping import TrainerStops
 
 
 class _MeasurementFinished(BaseException):
@@ -31,13 +32,17 @@ def _skip_checkpoint_saving(*args: Any, **kwargs: Any) -> None:
 
 def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     plugins: list[DecentralizedPlugin] = []
-    attach = DecentralizedPlugin.attach
+    attach, init_stops = DecentralizedPlugin.attach, TrainerStops.__init__
 
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
         plugins.append(attach(plugin, accelerator))
         accelerator.save_state = _skip_checkpoint_saving
         return plugin
+
+    def init_without_saving(stops: TrainerStops, trainer: PluginTrainer, *args: Any) -> None:
+        init_stops(stops, trainer, *args)
+        vars(trainer)["_save_checkpoint"] = _skip_checkpoint_saving  # a subclass's may write by itself
 
     def stop_when_measured(*_: Any) -> None:
         if not plugins:
@@ -52,7 +57,7 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     with (
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
-        patch.object(TrainerCheckpoints, "save", _skip_checkpoint_saving),
+        patch.multiple(TrainerStops, __init__=init_without_saving, _save=_skip_checkpoint_saving),
         patch.object(UnmodifiedScriptPlugin, "_save_state", _skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),
