@@ -139,9 +139,14 @@ def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int, mem
         return
     advice = ", or ".join(filter(None, ("give gradient_accumulation_steps of 2 or more", rule.advice)))
     reason = rule.reason if rule.limits.lockstep else f"{rule.reason}. To balance, {advice}"
-    if not membership.can_change:  # otherwise survivors still take a lost host's micro-batches
-        raise CannotBalanceError(reason)
+    fall_back_unless_elastic(membership, reason)
     plugin.report.warn_of_balancing_fallback(reason)
+
+
+def fall_back_unless_elastic(membership: Membership, reason: str) -> None:
+    """Raise CannotBalanceError, except where survivors must be able to take a lost host's rows."""
+    if not membership.can_change:
+        raise CannotBalanceError(reason)
 
 
 def is_training_alone(plugin: Plugin) -> bool:

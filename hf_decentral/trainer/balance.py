@@ -27,6 +27,7 @@ from hf_decentral.log import warn_once
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
+    fall_back_unless_elastic,
     is_training_alone,
 )
 from hf_decentral.plugin.membership import Membership
@@ -124,11 +125,8 @@ class BalancedTrainerPatches:
         if not (callback := max(gather(name_own_callback(trainer, "on_substep_end")))):
             return
         advice = "move that code to on_pre_optimizer_step() or on_step_end()"
-        if not self._membership.can_change:
-            raise CannotBalanceError(
-                f"{callback} may read each micro-batch's gradients. To balance, {advice}"
-            )
-        # Machines that join at any time cannot agree on this, so none of them departs from the others.
+        reason = f"{callback} may read each micro-batch's gradients. To balance, {advice}"
+        fall_back_unless_elastic(self._membership, reason)
         warn_once(f"balance: {callback} sees no gradients with --elastic. If it reads them, {advice}.")
 
     def _get_batch_samples(
