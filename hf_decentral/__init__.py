@@ -16,7 +16,7 @@ import os
 from typing import TYPE_CHECKING
 
 from hf_decentral._former import install
-from hf_decentral._later import make_lazy_getattr
+from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral import averaging, topology
@@ -81,7 +81,7 @@ install()
 
 # At import, because a script creates its process group before it calls anything of this package.
 if "WORLD_SIZE" in os.environ:
-    from hf_decentral import network
+    from hf_decentral.utils import network
 
     network.configure_socket_ifname()
     # Read when CUDA starts. With its default of 8 queues, backward may share one with a stream that waits.

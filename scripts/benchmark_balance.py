@@ -51,7 +51,6 @@ from transformers import (
 from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.config.flag_values import parse_per_worker_values, parse_speeds
 from hf_decentral.errors import exit_without_traceback, out_of_range_error
-from hf_decentral.files import write_json
 from hf_decentral.text import TextData, load_text
 from hf_decentral.trainer import (
     DecentralizedTrainer,
@@ -59,6 +58,7 @@ from hf_decentral.trainer import (
 )
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.transport import messages
+from hf_decentral.utils.files import write_json
 
 OPTIMIZERS: dict[str, Any] = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}
 VALIDATION_ROWS = 256

@@ -27,8 +27,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from hf_decentral.bench import sshd
 from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.files import write_json
-from hf_decentral.pictures import create_figure, save_figure
+from hf_decentral.utils.files import write_json
+from hf_decentral.utils.pictures import create_figure, save_figure
 
 RUNNER = Path(__file__).resolve().parent / "maintenance" / "timed_trl.py"
 ROWS_A_STEP = 8  # one in a micro-batch

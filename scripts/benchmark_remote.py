@@ -42,7 +42,7 @@ from hf_decentral.bench import sshd
 from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.bench.namespaces import NamespaceHosts
 from hf_decentral.errors import LaunchError, exit_without_traceback
-from hf_decentral.files import write_json
+from hf_decentral.utils.files import write_json
 from hf_decentral.workers.checksums import compute_tensor_checksum
 
 SCRIPT = Path(__file__).resolve().parent / "examples" / "lora.py"

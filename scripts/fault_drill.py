@@ -32,7 +32,7 @@ from hf_decentral.bench.drill.plan import KINDS, Fault, FaultDrillSettings
 from hf_decentral.bench.drill.runner import run_drill
 from hf_decentral.bench.drill.summary import Event
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.files import check_writable, write_json
+from hf_decentral.utils.files import check_writable, write_json
 
 
 def parse_arguments(arguments: list[str]) -> tuple[FaultDrillSettings, Path | None]:

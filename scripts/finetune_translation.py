@@ -28,7 +28,6 @@ import numpy as np
 from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 
-from hf_decentral import files
 from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import lacks_averaged_weights
@@ -59,8 +58,9 @@ from hf_decentral.text.models import get_task_prefix, read_attention_ffn_dropout
 from hf_decentral.text.pairs import normalize_to_one_line
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_training_settings
-from hf_decentral.trainer.saving import RESUME_LATEST
+from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.transport import messages
+from hf_decentral.utils import files
 
 # Defaults from scratch (the paper's), and with --model.
 DEFAULTS = {

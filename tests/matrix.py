@@ -1,8 +1,8 @@
-"""Derive the manual's tables from hf_decentral/combinations.py. ``python -m tests.matrix`` rewrites them."""
+"""Derive the manual's tables from utils/combinations.py. ``python -m tests.matrix`` rewrites them."""
 
 import re
 
-from hf_decentral.combinations import BALANCE, ELASTIC, FALLS_BACK, FSDP2, GOSSIP, REFUSED, SAVE_ON_LOSS
+from hf_decentral.utils.combinations import BALANCE, ELASTIC, FALLS_BACK, FSDP2, GOSSIP, REFUSED, SAVE_ON_LOSS
 from tests.manual import DOCS
 
 PAGE = DOCS / "troubleshooting.md"

@@ -18,7 +18,13 @@ from torch.utils.data import ChainDataset, DataLoader
 from hf_decentral import DecentralizedError, DecentralizedPlugin, topology
 from hf_decentral.balance.device import uses_cuda_graphs
 from hf_decentral.checkpoint.rescue import RescueFolder
-from hf_decentral.combinations import (
+from hf_decentral.elastic.lighthouse import serve_lighthouse
+from hf_decentral.plugin import balance
+from hf_decentral.plugin.report import finish_reports
+from hf_decentral.run.flags import DecentralFlagExtractor
+from hf_decentral.run.patches import ScriptPatches
+from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.utils.combinations import (
     BALANCE,
     ELASTIC,
     FALLS_BACK,
@@ -28,14 +34,8 @@ from hf_decentral.combinations import (
     REFUSED,
     SAVE_ON_LOSS,
 )
-from hf_decentral.elastic.lighthouse import serve_lighthouse
-from hf_decentral.launched import FOLDER_VARIABLE
-from hf_decentral.patching import Overlay
-from hf_decentral.plugin import balance
-from hf_decentral.plugin.report import finish_reports
-from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.patches import ScriptPatches
-from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.utils.launched import FOLDER_VARIABLE
+from hf_decentral.utils.patching import Overlay
 from tests.balance.fallbacks import record_fallback_warnings
 from tests.matrix import CELLS, DDP, LOOP, PAGE, TRAINER, UNMODIFIED, find_conflict, update_tables
 from tests.processes import run_cases

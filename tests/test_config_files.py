@@ -9,12 +9,12 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from hf_decentral import files
 from hf_decentral.config.launch_file import read_launch_file
 from hf_decentral.errors import SettingsError
 from hf_decentral.experiments import recipe
 from hf_decentral.timing import measured, prices
 from hf_decentral.timing.cluster import Cluster
+from hf_decentral.utils import files
 
 
 @dataclass

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral import files
 from hf_decentral.errors import SettingsError
+from hf_decentral.utils import files
 
 RESULT = {"cases": [{"variant": "none", "step_seconds": 0.5}], "left_out": {}}
 

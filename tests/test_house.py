@@ -19,18 +19,8 @@ PACKAGE = ROOT / "hf_decentral"
 # From the ground of the house up; a room may import what stands to its left.
 ROOMS = (
     "errors",
-    "names",
+    "utils",
     "rounds",
-    "files",
-    "combinations",
-    "pictures",
-    "log",
-    "seeding",
-    "wrappers",
-    "patching",
-    "patch_list",
-    "network",
-    "launched",
     "startup",
     "codecs",
     "topology",
@@ -183,7 +173,7 @@ def test_no_collective_unpickles():
             found.append(place)
     found += [place for place, node in places(PATHS, ast.Attribute) if is_plugins_gather(node)]
     as_torch = ["hf_decentral/transport/small_collectives.py"] * 2  # runs the banned functions for a script
-    as_trl = "hf_decentral/trainer/trl_patches.py"  # joins four of GRPOTrainer's own calls into one
+    as_trl = "hf_decentral/trainer/trl/patches.py"  # joins four of GRPOTrainer's own calls into one
     assert [place.partition(":")[0] for place in found] == [
         "hf_decentral/plugin/objects.py",
         as_trl,

@@ -13,10 +13,10 @@ from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.errors import CheckpointError, LaunchError
-from hf_decentral.log import warn_once
 from hf_decentral.run import rendezvous
 from hf_decentral.run.followers import WeightCopyTracker
 from hf_decentral.run.passes import LoaderIteration
+from hf_decentral.utils.log import warn_once
 from tests.processes import run
 from tests.test_house import INSIDE, PACKAGE, TEXTS
 

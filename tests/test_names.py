@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import (
+from hf_decentral.utils.names import (
     NameRegistry,
     ParsedCallExpression,
     RegistryEntry,

@@ -16,10 +16,10 @@ from transformers import Trainer
 from transformers.trainer_callback import CallbackHandler
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.log import warn_once
-from hf_decentral.patch_list import PATCHES, check_patched_names
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patch_list import PATCHES, check_patched_names
 from tests.test_house import INSIDE, TEXTS, places
 from tests.versions import IS_OLD
 
@@ -64,7 +64,7 @@ def test_every_replaced_function_is_listed():
     }
     unlisted = functions - {name.rpartition(".")[2] for *_, name in ROWS}
     found = [f"{place} {name}" for place, name in list_replaced_names() if name in unlisted]
-    assert not found, "\n".join(["add these to hf_decentral/patch_list.py:", *found])
+    assert not found, "\n".join(["add these to hf_decentral/utils/patch_list.py:", *found])
 
 
 def test_the_check_is_silent_and_imports_nothing(monkeypatch, caplog):

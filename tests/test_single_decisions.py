@@ -8,7 +8,7 @@ from dataclasses import fields
 import pytest
 
 from hf_decentral import DecentralizedTrainingArguments
-from hf_decentral.codecs.formats import FORMATS
+from hf_decentral.codecs.gradients.formats import FORMATS
 from hf_decentral.config.settings import NAMES, SettingsKwargs
 from tests.test_house import INSIDE, PACKAGE, PATHS, TEXTS, name, places
 from tests.warm import PYTHON
@@ -40,14 +40,14 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
             for place, node in places(INSIDE, ast.Constant)
             if node.value in (averaging, f"allreduce+{averaging}")
         }
-        assert named <= {"hf_decentral/codecs/formats.py", "hf_decentral/pictures.py"}
+        assert named <= {"hf_decentral/codecs/gradients/formats.py", "hf_decentral/utils/pictures.py"}
 
 
 def test_few_places_ask_whether_a_run_has_a_lighthouse():
     paths = [
         path
         for path in INSIDE
-        if path.parent in (PACKAGE / "plugin", PACKAGE / "trainer") and path.name != "elastic.py"
+        if path.relative_to(PACKAGE).parts[0] in ("plugin", "trainer") and path.name != "elastic.py"
     ]
     tests = [(place, ast.unparse(node.test).lower()) for place, node in places(paths, ast.If, ast.IfExp)]
     by_name = ("elastic", "lighthouse")
@@ -58,7 +58,8 @@ def test_few_places_ask_whether_a_run_has_a_lighthouse():
 
 
 def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
-    paths = [path for path in INSIDE if path.parent.name in ("plugin", "trainer", "balance", "handlers")]
+    rooms = ("plugin", "trainer", "balance", "handlers")
+    paths = [path for path in INSIDE if path.relative_to(PACKAGE).parts[0] in rooms]
     reading = {
         place.partition(":")[0] for place, node in places(paths, ast.Attribute) if node.attr == "slots"
     }
@@ -68,12 +69,12 @@ def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
 def test_one_module_builds_a_handlers_settings_and_one_unwraps_compiled_models():
     builders = {file for file in files_with("SyncConfig(") if "_former" not in file}
     assert builders == {"hf_decentral/plugin/sync_config.py"}
-    assert files_with('"_orig_mod", model)') == {"hf_decentral/wrappers.py"}
+    assert files_with('"_orig_mod", model)') == {"hf_decentral/utils/wrappers.py"}
 
 
 def test_one_module_parses_yaml():
     parsers = files_with("yaml.load(") | files_with("yaml.safe_load(") | files_with("yaml.compose(")
-    assert parsers <= {"hf_decentral/files.py"}
+    assert parsers <= {"hf_decentral/utils/files.py"}
 
 
 @pytest.mark.processes

@@ -47,7 +47,8 @@ from typing import Any
 
 import psutil
 
-from hf_decentral import network, startup
+from hf_decentral import startup
+from hf_decentral.utils import network
 
 ROOT = Path(__file__).resolve().parents[1]
 FOLDER = Path(os.environ.get("WARM_FOLDER") or tempfile.mkdtemp(prefix="warm"))
@@ -74,7 +75,7 @@ OPTIONAL_MODULES = (
 PACKAGES = (
     "allreduce", "handlers", "workers",
     "averaging", "checkpoint", "codecs", "engine", "optimizers", "plugin", "timing", "topology", "trainer",
-    "transport", "balance",
+    "transport", "balance", "codecs.gradients", "trainer.checkpoints", "trainer.evaluation", "transport.link",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
 READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP_", "MKL_", "LD_")
@@ -260,7 +261,7 @@ def _preload() -> None:
         with suppress(Exception):
             importlib.import_module(module)
     for package in PACKAGES:
-        for module in pkgutil.iter_modules([str(ROOT / "hf_decentral" / package)]):
+        for module in pkgutil.iter_modules([str(ROOT.joinpath("hf_decentral", *package.split(".")))]):
             if module.name != "elastic":
                 with suppress(Exception):  # the tests that need a broken module show its error
                     importlib.import_module(f"hf_decentral.{package}.{module.name}")

@@ -7,8 +7,8 @@ from torch.nn.functional import pad
 
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.codecs.blockwise import BLOCK
-from hf_decentral.codecs.formats import build_format
-from hf_decentral.codecs.tiles import Shapes, compute_bits_per_element
+from hf_decentral.codecs.gradients.formats import build_format
+from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
 
 
 def mean_in_codes(code: str, gradients: Tensor, lost: Tensor) -> Tensor:

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from hf_decentral import cli, files
+from hf_decentral import cli
 from hf_decentral.errors import CheckpointError, DecentralizedError, SettingsError, out_of_range_error
+from hf_decentral.utils import files
 
 if TYPE_CHECKING:
     from torch import Tensor

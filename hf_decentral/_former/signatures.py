@@ -255,7 +255,9 @@ def _cast_defaults_to_int_or_float(defaults: Sequence[Any], is_integer: Sequence
     return tuple(kinds.get(k, float)(x) if isinstance(x, int | float) else x for k, x in enumerate(defaults))
 
 
-@_register_old_signature_shim("names:RegistryEntry.__init__", "make whole", _make_positional_arg_predicate(4))
+@_register_old_signature_shim(
+    "utils.names:RegistryEntry.__init__", "make whole", _make_positional_arg_predicate(4)
+)
 def _adapt_averaging_entry_init(
     init: Function, self: Any, make: Function, summary: str, defaults: Any = (), whole: Any = ()
 ) -> None:

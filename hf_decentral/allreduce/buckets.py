@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
-from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.workers.parameters import to_local
 
 

@@ -19,13 +19,13 @@ from torch import Tensor
 from hf_decentral.allreduce import step_model
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.allreduce.residuals import fits_host_memory
-from hf_decentral.codecs import formats
-from hf_decentral.launched import read_launch_info
-from hf_decentral.log import PREFIX, format_seconds, format_with_unit, print_status
+from hf_decentral.codecs.gradients import formats
 from hf_decentral.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.processes import compute_ring_traffic_factor
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 
 TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
 _WORTH_SUGGESTING = 0.1  # of a step

@@ -31,17 +31,17 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.allreduce.buckets import count_trainable_elements
 from hf_decentral.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
 from hf_decentral.allreduce.mean import HostMean, split_by_parameter
-from hf_decentral.codecs.formats import build_format
-from hf_decentral.codecs.tiles import Shapes
+from hf_decentral.codecs.gradients.formats import build_format
+from hf_decentral.codecs.gradients.tiles import Shapes
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
 from hf_decentral.transport.layout import ShardLayout
+from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.checks import check_parameters
 from hf_decentral.workers.ddp import comm_hook, make_gradient_future
 from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_group
 from hf_decentral.workers.parameters import is_dtensor
-from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

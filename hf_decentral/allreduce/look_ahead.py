@@ -24,9 +24,9 @@ from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.allreduce.offsets import extrapolate, subtract_offsets
-from hf_decentral.combinations import GOSSIP, make_refusal
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.log import print_status, warn_once
+from hf_decentral.utils.combinations import GOSSIP, make_refusal
+from hf_decentral.utils.log import print_status, warn_once
 from hf_decentral.workers.parameters import find_trained_models, get_params, is_dtensor, to_local
 from hf_decentral.workers.steps import (
     can_load_state_entry,

@@ -26,10 +26,10 @@ from hf_decentral.allreduce.reduction import (
 )
 from hf_decentral.allreduce.residuals import fits_host_memory
 from hf_decentral.allreduce.step_model import StepTimer, build_wire_format
-from hf_decentral.codecs import formats
-from hf_decentral.codecs.tiles import GradientChunk, Shapes
-from hf_decentral.log import warn_once
+from hf_decentral.codecs.gradients import formats
+from hf_decentral.codecs.gradients.tiles import GradientChunk, Shapes
 from hf_decentral.transport.collectives import Steps, WorkerPosition
+from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
 _WITHOUT_RESIDUALS = "bf16"

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.codecs.formats import is_quantized
+from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.transport.groups import create_and_track_process_groups
 from hf_decentral.transport.layout import get_staged_backend
 

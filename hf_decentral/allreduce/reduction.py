@@ -30,9 +30,15 @@ import torch
 from torch import Tensor
 
 from hf_decentral.allreduce.residuals import OffloadedResidual, Residual
-from hf_decentral.codecs import tiles as tiling
-from hf_decentral.codecs.formats import build_format, count_hops_between_hosts
-from hf_decentral.codecs.tiles import CompilableQuantizer, GradientChunk, Shapes, TileFormat, TileQuantizer
+from hf_decentral.codecs.gradients import tiles as tiling
+from hf_decentral.codecs.gradients.formats import build_format, count_hops_between_hosts
+from hf_decentral.codecs.gradients.tiles import (
+    CompilableQuantizer,
+    GradientChunk,
+    Shapes,
+    TileFormat,
+    TileQuantizer,
+)
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.transport.collectives import (
     CollectiveKind,

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs import formats
-from hf_decentral.codecs.tiles import GradientChunk, Shapes, TileFormat
+from hf_decentral.codecs.gradients import formats
+from hf_decentral.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.transport.collectives import CollectiveKind, Steps, WorkerPosition
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 

@@ -7,10 +7,10 @@ from math import isfinite
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import codecs
-from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameRegistry, ParsedCallExpression, parse_call_expression
-from hf_decentral.names import RegistryEntry as Entry
+from hf_decentral.utils.lazy import make_lazy_getattr
+from hf_decentral.utils.names import NameRegistry, ParsedCallExpression, parse_call_expression
+from hf_decentral.utils.names import RegistryEntry as Entry
 
 if TYPE_CHECKING:
     from hf_decentral.averaging.base import (

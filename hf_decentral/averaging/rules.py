@@ -17,7 +17,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.wrappers import unwrap_compiled
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

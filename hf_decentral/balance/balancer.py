@@ -26,7 +26,7 @@ from hf_decentral.balance.shares import LossReduction, RowRange
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.patching import temporarily_set_attributes
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class WeightedMicroBatch(NamedTuple):

@@ -17,8 +17,8 @@ from torch import Tensor
 
 from hf_decentral.balance.fingerprint import compute_rows_checksum
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.log import warn_once
-from hf_decentral.seeding import iterate_with_own_seed
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.seeding import iterate_with_own_seed
 
 Rows = list[Any]
 """Indices into a data set, or the rows themselves if it is a stream."""

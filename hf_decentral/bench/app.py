@@ -9,12 +9,12 @@ from typing import Any
 
 import psutil
 
-from hf_decentral import files, pictures
 from hf_decentral.bench import launch, variants
 from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.bench.namespaces import check_namespace_requirements
 from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.errors import LaunchError, SettingsError, out_of_range_error
+from hf_decentral.utils import files, pictures
 
 # Modules that need torch are imported inside functions, so that --help and flag errors are instant.
 _PROCESS_BYTES = 4e8  # memory of a worker that has imported torch and transformers

@@ -33,7 +33,7 @@ from hf_decentral.bench.models import (
 )
 from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.bench.variants import BenchmarkVariant, parse_variant
-from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE

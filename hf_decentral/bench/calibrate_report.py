@@ -12,13 +12,13 @@ import numpy as np
 import psutil
 from rich.table import Table
 
-from hf_decentral import files
 from hf_decentral.bench.settings import CalibrationSettings
 from hf_decentral.errors import LaunchError
 from hf_decentral.timing.describe import get_link_estimates
 from hf_decentral.timing.measured import ClusterProfile, LinkEstimate, LinkProbeResult, deserialize_cluster
 from hf_decentral.timing.timers import StepTimeSummary
 from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.utils import files
 
 MAX_STEP_SPREAD = 0.25  # interquartile range of a worker's compute times, relative to their median
 MAX_LINK_SPREAD = 0.30  # the same for the repeats of one message size

@@ -18,8 +18,8 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.run.loop import UnmodifiedScriptPlugin
+from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.stopping import TrainerStops
 
 
 class _MeasurementFinished(BaseException):

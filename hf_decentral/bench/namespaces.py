@@ -20,8 +20,8 @@ from pathlib import Path
 
 from hf_decentral.bench.delay import emulate_link_latency
 from hf_decentral.errors import LaunchError
-from hf_decentral.log import warn_once
 from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.utils.log import warn_once
 
 MAX_HOSTS = 250
 DEVICE = "eth0"

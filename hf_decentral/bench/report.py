@@ -12,10 +12,10 @@ import numpy as np
 from numpy.typing import NDArray
 from rich.table import Table
 
-from hf_decentral import files, pictures
 from hf_decentral.bench.settings import BenchmarkSettings
-from hf_decentral.network import PACKET_BYTES
 from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.utils import files, pictures
+from hf_decentral.utils.network import PACKET_BYTES
 
 WIRE_OVER_PAYLOAD = 1514 / PACKET_BYTES
 """An Ethernet frame of 1514 bytes carries 1448 bytes of TCP payload (with timestamps, as Linux sends it)."""

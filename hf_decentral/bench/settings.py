@@ -6,11 +6,11 @@ import math
 from dataclasses import dataclass
 
 from hf_decentral.bench.namespaces import MAX_HOSTS
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.names import NameRegistry, split_outside_parentheses
 from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.utils.names import NameRegistry, split_outside_parentheses
 
 MODELS: NameRegistry[tuple[int, ...]] = NameRegistry(
     "model",

@@ -25,8 +25,8 @@ from hf_decentral.bench.launch import signal_process_group, start_worker
 from hf_decentral.bench.two_gpus_report import RUN_MARK, Outcome, Run, judge_figures
 from hf_decentral.launch.environment import make_rank_variables
 from hf_decentral.launch.store import serve_tcp_store
-from hf_decentral.launched import FORWARD_REQUESTS, LaunchInfo
-from hf_decentral.network import LOOPBACK, make_socket_ifname_vars
+from hf_decentral.utils.launched import FORWARD_REQUESTS, LaunchInfo
+from hf_decentral.utils.network import LOOPBACK, make_socket_ifname_vars
 
 WORKER = ("-m", "hf_decentral.bench.two_gpus_worker")
 _DEADLINES = {"direct": 0.6, "tunnel": 1.0}  # shares of the time, so that a hanging NCCL leaves some

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hf_decentral.codecs.formats import GRADIENT_ONLY
+from hf_decentral.codecs.gradients.formats import GRADIENT_ONLY
 from hf_decentral.launch.nccl import find_nccl_version
 from hf_decentral.launch.versions import get_library_versions, get_package_versions
 

@@ -21,11 +21,11 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from hf_decentral.bench.models import build_model
 from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.bench.two_gpus_report import RUN_MARK, STEPS, Run
-from hf_decentral.files import write_json
 from hf_decentral.run.process_groups import patch_process_groups
 from hf_decentral.trainer.arguments import DecentralizedTrainingArguments
 from hf_decentral.trainer.trainers import DecentralizedTrainer
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.files import write_json
 
 _SAVED_STEP, _BATCH_SIZE = STEPS // 2, 2
 _TOKENS = (torch.arange(64)[:, None] + torch.arange(16)) % 32  # [rows, length]; counting is learnt quickly

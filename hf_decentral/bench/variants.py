@@ -15,7 +15,12 @@ from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral import averaging, topology
-from hf_decentral.codecs.formats import QUANTIZED, check_gossip_averaging, is_quantized, normalize_format_name
+from hf_decentral.codecs.gradients.formats import (
+    QUANTIZED,
+    check_gossip_averaging,
+    is_quantized,
+    normalize_format_name,
+)
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
 from hf_decentral.workers.managed_ddp import manage_ddp
 

@@ -21,10 +21,10 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import WorkerContext, init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.codecs.formats import FORMATS, QUANTIZED
+from hf_decentral.codecs.gradients.formats import FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
-from hf_decentral.log import logger
 from hf_decentral.transport.background import run_on_side_stream
+from hf_decentral.utils.log import logger
 from hf_decentral.workers.managed_ddp import manage_ddp
 from hf_decentral.workers.parameters import to_local
 

@@ -28,7 +28,7 @@ from hf_decentral.checkpoint.position import read_position, read_state_entry
 from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.errors import CheckpointError
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)

@@ -19,8 +19,8 @@ from typing import Any
 
 import psutil
 
-from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
-from hf_decentral.launched import FOLDER_VARIABLE
+from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 
 RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
 """On any one machine, replaces ``resume_from_checkpoint`` of the script's first ``train()``."""

@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 from torch.utils.data._utils import worker as loader_worker
 
-from hf_decentral.launched import FOLDER_VARIABLE
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1)  # the last is SLURM's usual notice
 _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C

@@ -23,10 +23,10 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.workers import CUSTOM_OBJECTS
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.transport.groups import get_backend_string_with_gloo
 from hf_decentral.transport.layout import destroy_group
 from hf_decentral.transport.messages import get_group_device
+from hf_decentral.utils.log import format_with_unit, print_status
 from hf_decentral.workers.machines import get_machine, name_ranks
 from hf_decentral.workers.progress import TransferProgress
 

@@ -22,11 +22,11 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.codecs.formats import is_quantized, list_choices
+from hf_decentral.codecs.gradients.formats import is_quantized, list_choices
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler, describe_workers
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.parameters import all_finite, to_local
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"

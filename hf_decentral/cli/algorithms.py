@@ -10,8 +10,8 @@ from rich.table import Table
 
 from hf_decentral.cli.app import console
 from hf_decentral.config.options import option
-from hf_decentral.files import write_json
 from hf_decentral.optimizers.algorithms import TABLE
+from hf_decentral.utils.files import write_json
 
 _JSON_FIELDS = ("summary", "source", "optimizer", "order", "averaging", "topology", "period", "delay", "lr")
 

@@ -9,7 +9,7 @@ from hf_decentral.config.options import option
 from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
 from hf_decentral.experiments.runner import ExperimentRunner
-from hf_decentral.files import make_console
+from hf_decentral.utils.files import make_console
 
 _TINY_SIZE = TASKS["gpt2"].sizes["tiny"]
 DEFAULT_SECONDS = 50

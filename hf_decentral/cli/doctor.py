@@ -18,7 +18,7 @@ from hf_decentral.bench.settings import MODELS
 from hf_decentral.cli.app import console, errors
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.files import to_jsonable, write_json
+from hf_decentral.utils.files import to_jsonable, write_json
 
 _STATUS_COLOURS = {"ok": "green", "warn": "yellow", "fail": "red"}
 

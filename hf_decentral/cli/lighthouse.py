@@ -10,8 +10,8 @@ from hf_decentral.cli.app import console, errors
 from hf_decentral.config.options import option
 from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.files import write_json
-from hf_decentral.network import LIGHTHOUSE_PORT
+from hf_decentral.utils.files import write_json
+from hf_decentral.utils.network import LIGHTHOUSE_PORT
 
 
 @dataclass(frozen=True)

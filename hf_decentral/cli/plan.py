@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 from rich import box
 from rich.table import Table
 
-from hf_decentral import files
 from hf_decentral.timing.plan_report import (
     compare_with_one_machine,
     describe_batch_balancing_gain,
@@ -23,6 +22,7 @@ from hf_decentral.timing.plan_report import (
 )
 from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.units import format_number
+from hf_decentral.utils import files
 
 if TYPE_CHECKING:
     from hf_decentral.timing.planning import PlannerResult as PlanResult

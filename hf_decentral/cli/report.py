@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hf_decentral.config.options import option
 from hf_decentral.experiments.report import load_comparison
-from hf_decentral.files import make_console, write_json
+from hf_decentral.utils.files import make_console, write_json
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from hf_decentral.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.experiments.runner import ExperimentRunner
-from hf_decentral.files import make_console
+from hf_decentral.utils.files import make_console
 
 
 @dataclass(frozen=True)

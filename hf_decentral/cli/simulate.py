@@ -6,10 +6,10 @@ from dataclasses import asdict, dataclass
 from importlib.util import find_spec
 from typing import Any
 
-from hf_decentral import files
 from hf_decentral.cli.app import errors
 from hf_decentral.errors import LaunchError
 from hf_decentral.simulator.sweep_settings import SweepSettings
+from hf_decentral.utils import files
 
 
 @dataclass(frozen=True)

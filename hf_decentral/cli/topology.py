@@ -18,7 +18,6 @@ from hf_decentral.cli.app import add_command, console, errors
 from hf_decentral.config.flag_values import check_topology_spelling, parse_hosts_flag, parse_whole_numbers
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.files import write_json
 from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
 from hf_decentral.topology.base import group_by_host
 from hf_decentral.topology.files import read_topology
@@ -34,6 +33,7 @@ from hf_decentral.topology.report import (
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import measure_consensus_contraction
 from hf_decentral.topology.traffic import count_mean_model_copies_sent, count_model_copies_sent
+from hf_decentral.utils.files import write_json
 
 _MAX_LISTED = 8  # hosts, or rounds of a random topology, that are printed
 

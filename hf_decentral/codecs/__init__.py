@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from hf_decentral.names import NameRegistry
-from hf_decentral.names import RegistryEntry as AnyRow
+from hf_decentral.utils.names import NameRegistry
+from hf_decentral.utils.names import RegistryEntry as AnyRow
 
 
 @dataclass(frozen=True)

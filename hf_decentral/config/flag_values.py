@@ -9,12 +9,12 @@ from math import isfinite
 from typing import TypeVar
 
 from hf_decentral import averaging, codecs, topology
-from hf_decentral.codecs.formats import check_gossip_averaging
+from hf_decentral.codecs.gradients.formats import check_gossip_averaging
 from hf_decentral.config.hosts import assign_workers_to_hosts
 from hf_decentral.config.speeds import parse_speeds as parse_speeds
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
-from hf_decentral.names import split_outside_parentheses
 from hf_decentral.topology.base import Hosts
+from hf_decentral.utils.names import split_outside_parentheses
 
 T = TypeVar("T")
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 
 _EXPECTED = "the number of hosts, or the workers of each as in '4,4,2'"
 

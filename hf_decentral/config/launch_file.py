@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.files import read_config_dict
-from hf_decentral.log import warn_once
+from hf_decentral.utils.files import read_config_dict
+from hf_decentral.utils.log import warn_once
 
 PREFIX = "decentral_"
 _SECTION = "mpirun_config"

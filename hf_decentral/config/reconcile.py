@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hf_decentral.averaging.rules import parse_per_parameter_rules
-from hf_decentral.codecs.formats import (
+from hf_decentral.codecs.gradients.formats import (
     check_all_reduce_averaging,
     check_gossip_averaging,
     is_gradient_format,
@@ -19,8 +19,8 @@ from hf_decentral.codecs.formats import (
 from hf_decentral.config.settings import Settings, import_algorithms_module
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, SyncStrategy, is_auto_topology
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
-from hf_decentral.log import warn_once
-from hf_decentral.network import LIGHTHOUSE_COMM_TIMEOUT, split_host_port
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.network import LIGHTHOUSE_COMM_TIMEOUT, split_host_port
 
 
 def resolve_interdependent_settings(

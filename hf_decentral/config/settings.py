@@ -11,7 +11,7 @@ from dataclasses import Field, dataclass, fields, make_dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Optional, TypedDict, get_type_hints
 
-from hf_decentral.codecs.formats import FORMATS, PLAIN
+from hf_decentral.codecs.gradients.formats import FORMATS, PLAIN
 from hf_decentral.config.hosts import parse_hosts
 from hf_decentral.config.options import option
 from hf_decentral.config.strategy import SyncStrategy
@@ -27,8 +27,8 @@ from hf_decentral.config.values import (
     parse_topology,
 )
 from hf_decentral.engine import Order
-from hf_decentral.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from hf_decentral.optimizers import HORIZONS, LONG_RUN_STEPS
+from hf_decentral.utils.network import COMM_TIMEOUT, JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
 if TYPE_CHECKING:
     from hf_decentral.optimizers.algorithms import Algorithm

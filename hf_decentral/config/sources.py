@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.codecs.formats import check_all_reduce_averaging
+from hf_decentral.codecs.gradients.formats import check_all_reduce_averaging
 from hf_decentral.config.launch_file import PREFIX, read_settings_from_file
 from hf_decentral.config.reconcile import drop_gossip_settings, resolve_interdependent_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting

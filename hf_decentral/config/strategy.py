@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from hf_decentral.codecs.formats import get_gossip_compatible_averaging, is_quantized
+from hf_decentral.codecs.gradients.formats import get_gossip_compatible_averaging, is_quantized
 
 ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""

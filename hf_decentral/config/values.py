@@ -7,7 +7,7 @@ from typing import Any
 
 from hf_decentral import averaging, topology
 from hf_decentral.averaging.rules import parse_per_parameter_rules
-from hf_decentral.codecs.formats import (
+from hf_decentral.codecs.gradients.formats import (
     AUTO_FORMAT,
     GRADIENT_ONLY,
     check_gossip_averaging,

@@ -17,7 +17,7 @@ from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import find_own_address, start_tcp_store_server
 from hf_decentral.elastic.quorum import MAX_FAILED_JOINS, REFUSAL_TIMEOUTS, HostStatus, has_loopback_address
 from hf_decentral.errors import SettingsError
-from hf_decentral.network import get_local_address_for_host, split_host_port
+from hf_decentral.utils.network import get_local_address_for_host, split_host_port
 
 _CONNECT_SECONDS, _RETRY_SECONDS, _TRIES = 5.0, 0.5, 3
 _TRIAL_STEPS = 2  # a gossiping host first exchanges in its second step

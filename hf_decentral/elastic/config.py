@@ -7,8 +7,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
-from hf_decentral.launched import FOLDER_VARIABLE
-from hf_decentral.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
+from hf_decentral.utils.launched import FOLDER_VARIABLE
+from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 
 # In the folder that the launcher shares with its workers.
 RUN_STARTED_FILE, RUN_FINISHED_FILE = "run_started", "run_finished"

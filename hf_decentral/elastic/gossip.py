@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import topology
-from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.elastic.buffers import PersistentBuffers
 from hf_decentral.elastic.group import (
     GroupBrokenError,

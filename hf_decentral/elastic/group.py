@@ -19,15 +19,15 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
-from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LaunchError
-from hf_decentral.launched import read_launch_info
-from hf_decentral.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
 from hf_decentral.transport import striped, tunnel
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps
 from hf_decentral.transport.lost import summarize_distributed_error
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
 
 Job = Callable[..., Any]
 """Waits for background work and returns its result, like ``Future.result``."""

@@ -19,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.codecs.formats import is_quantized
+from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
@@ -32,8 +32,8 @@ from hf_decentral.errors import LeftBehind, ParameterError, PeerLost
 from hf_decentral.handlers.base import SyncConfig, SyncHandler, make_loop_not_fault_tolerant_error
 from hf_decentral.handlers.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.transport.processes import compute_ring_traffic_factor
+from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.parameters import get_params
-from hf_decentral.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.network import join_host_port, split_host_port
+from hf_decentral.utils.network import join_host_port, split_host_port
 
 _HEARTBEAT_SECONDS = 0.2
 SLOW_LINK_HEARTBEAT_TIMEOUT = 10.0

@@ -48,8 +48,8 @@ from hf_decentral.elastic.quorum import (
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind
 from hf_decentral.handlers.tally import StepStatistics
-from hf_decentral.network import split_host_port
 from hf_decentral.transport.link_test import LinkBandwidth, measure_link_bandwidth
+from hf_decentral.utils.network import split_host_port
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from hf_decentral.launched import read_launch_info
+from hf_decentral.utils.launched import read_launch_info
 
 
 def describe_hosts(slots: Iterable[int]) -> str:

@@ -12,8 +12,8 @@ from hf_decentral.elastic.names import describe_host, describe_hosts, describe_l
 from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, has_majority
 from hf_decentral.errors import PeerLost
 from hf_decentral.handlers.tally import StepStatistics
-from hf_decentral.launched import read_launch_info
-from hf_decentral.log import clear_progress_bars
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import clear_progress_bars
 from hf_decentral.workers.initial_weights import list_base_weights
 from hf_decentral.workers.progress import TransferProgress
 

@@ -12,7 +12,7 @@ from typing import Any
 from hf_decentral.elastic.config import is_majority
 from hf_decentral.elastic.names import describe_host
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError, MismatchError
-from hf_decentral.network import is_loopback, split_host_port
+from hf_decentral.utils.network import is_loopback, split_host_port
 
 MAX_FAILED_JOINS = 3  # of a slot, after which it is refused
 REFUSAL_TIMEOUTS = 5  # in multiples of comm_timeout

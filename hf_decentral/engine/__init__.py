@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import make_lazy_getattr
 from hf_decentral.rounds import Order
+from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.engine.attach import decentralize, gossip

@@ -18,11 +18,11 @@ from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.engine.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.engine.step import assign_averaging_rules
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range_error
-from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts, Topology
 from hf_decentral.transport import InMemoryTransport, ProcessTransport, Transport, find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups
 from hf_decentral.transport.processes import open_transport
+from hf_decentral.utils.network import COMM_TIMEOUT
 from hf_decentral.workers.checks import check_parameters, check_sharded_model
 from hf_decentral.workers.handshake import SettingRows, build_and_check_ranks_agree, describe_parameters
 from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_transport

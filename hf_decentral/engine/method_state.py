@@ -17,9 +17,9 @@ from hf_decentral.averaging.vectors import get_state_dtype
 from hf_decentral.codecs.base import SMALL_BUCKET_BYTES
 from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.errors import checkpoint_mismatch_error
-from hf_decentral.log import format_with_unit
 from hf_decentral.topology.traffic import count_mean_model_copies_sent
 from hf_decentral.transport.pinned import PinnedTensor, has_free_host_memory
+from hf_decentral.utils.log import format_with_unit
 from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)

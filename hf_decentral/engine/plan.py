@@ -10,7 +10,7 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.averaging.rules import parse_per_parameter_rules
-from hf_decentral.codecs.formats import check_gossip_averaging
+from hf_decentral.codecs.gradients.formats import check_gossip_averaging
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.rounds import Order
 from hf_decentral.topology.base import Hosts, Topology

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from hf_decentral.errors import LaunchError, SettingsError, not_writable_error
-from hf_decentral.files import write_text
+from hf_decentral.utils.files import write_text
 
 _PACKAGE = Path(__file__).resolve().parents[1]
 _FOLDERS = ("accelerate_configs", "scripts")

@@ -11,7 +11,7 @@ from hf_decentral.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
 )
-from hf_decentral.codecs.formats import QUANTIZED, get_gradient_format_title
+from hf_decentral.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
 from hf_decentral.errors import LaunchError
 
 PACKAGE = Path(__file__).resolve().parent.parent

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_decentral import pictures
 from hf_decentral.experiments.compare import (
     describe_methods_vs_baseline,
     format_duration,
@@ -15,6 +14,7 @@ from hf_decentral.experiments.compare import (
 )
 from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
 from hf_decentral.experiments.tables import ROWS, format_metric_cell
+from hf_decentral.utils import pictures
 
 Style = dict[str, str]
 

@@ -24,7 +24,7 @@ from hf_decentral.config.settings import get_settings_from_flags
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
+from hf_decentral.utils.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
 
 __all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
 

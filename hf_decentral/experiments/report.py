@@ -22,8 +22,8 @@ from hf_decentral.experiments.compare import (
 )
 from hf_decentral.experiments.results import MethodRuns, read_run
 from hf_decentral.experiments.significance import RESAMPLES, add_p_values
-from hf_decentral.files import write_json
 from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.utils.files import write_json
 
 INDEX = "experiment.json"
 Group = tuple[str, Sequence[Path]]

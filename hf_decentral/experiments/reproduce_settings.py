@@ -113,7 +113,7 @@ def _check_variant_name(name: str, workers: int) -> None:
     if variant.topology.isidentifier():
         check_known_name("variant", variant.topology, {*catalog.VARIANTS, *topology.names(), "auto"})
     if variant.topology == "allreduce":
-        from hf_decentral.codecs.formats import check_all_reduce_averaging  # imports torch
+        from hf_decentral.codecs.gradients.formats import check_all_reduce_averaging  # imports torch
 
         check_all_reduce_averaging(variant.averaging)
     elif not re.search(r"\b(allreduce|auto)\b", variant.topology):  # only the plugin knows these

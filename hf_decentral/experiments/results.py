@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_decentral.errors import DataError
-from hf_decentral.files import to_jsonable
+from hf_decentral.utils.files import to_jsonable
 
 
 class FinishedRun(NamedTuple):

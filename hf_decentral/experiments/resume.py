@@ -17,7 +17,7 @@ from hf_decentral.errors import CheckpointError, DataError, not_writable_error
 from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
 from hf_decentral.experiments.results import read_run
-from hf_decentral.files import write_json
+from hf_decentral.utils.files import write_json
 
 RECORD = "job.json"
 LOG = "log.txt"

@@ -11,7 +11,6 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from hf_decentral import files
 from hf_decentral.checkpoint.directory import (
     RUN_FOLDER_PREFIX,
     CheckpointDir,
@@ -19,6 +18,7 @@ from hf_decentral.checkpoint.directory import (
 from hf_decentral.checkpoint.folder import run_on_all_ranks
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.utils import files
 
 _KEPT_CHECKPOINTS = 2  # how many are kept
 logger = logging.getLogger(__name__)

@@ -14,7 +14,6 @@ from threading import Event, Thread
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
-from hf_decentral import files
 from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.errors import LaunchError
 from hf_decentral.experiments import catalog, launchers, report
@@ -23,6 +22,7 @@ from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.results import read_last_metrics, read_run
 from hf_decentral.experiments.resume import LOG, RunFolderState
 from hf_decentral.text.metrics import get_meteor_unavailable_warning
+from hf_decentral.utils import files
 
 COMMANDS = "commands.sh"
 POLL_SECONDS = 0.5

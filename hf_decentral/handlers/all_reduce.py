@@ -20,12 +20,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.codecs.formats import is_quantized
+from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.handlers.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
+from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers import replicas
 from hf_decentral.workers.ddp import (
     call_after_ddp_backward,
@@ -36,7 +37,6 @@ from hf_decentral.workers.ddp import (
 )
 from hf_decentral.workers.handshake import broadcast_from_first_worker
 from hf_decentral.workers.parameters import find_trained_models, get_trainable_params, to_local
-from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.allreduce.hooks import QuantizedAllReduce

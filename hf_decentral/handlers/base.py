@@ -19,12 +19,10 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
-from hf_decentral.codecs.formats import resolve_look_ahead_setting
-from hf_decentral.combinations import ELASTIC, make_refusal
+from hf_decentral.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.engine import registry
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.handlers.tally import StepStatistics, TrafficCounters
-from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import ProcessTransport, find_host_of_each_worker, messages
 from hf_decentral.transport.lost import WorkerStatusStore, is_connection_error, summarize_distributed_error
@@ -35,6 +33,8 @@ from hf_decentral.transport.processes import (
 )
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import Stopwatch
+from hf_decentral.utils.combinations import ELASTIC, make_refusal
+from hf_decentral.utils.network import COMM_TIMEOUT
 from hf_decentral.workers import replicas
 from hf_decentral.workers.parameters import find_trained_models, get_trainable_params
 

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.codecs.formats import get_gossip_compatible_averaging
+from hf_decentral.codecs.gradients.formats import get_gossip_compatible_averaging
 from hf_decentral.engine import consensus, registry
 from hf_decentral.engine.attach import gossip
 from hf_decentral.engine.handle import Gossip

@@ -13,7 +13,7 @@ from contextlib import suppress
 import psutil
 
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.network import (
+from hf_decentral.utils.network import (
     INTERFACE_VARIABLES,
     find_interface,
     get_local_address_for_host,

@@ -25,7 +25,7 @@ from hf_decentral.launch.messages import (
 from hf_decentral.launch.nccl import is_rdma_address
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.session import SILENT_BEFORE_TRAINING, LauncherSession
-from hf_decentral.network import LOOPBACK, find_interface, get_local_address_for_host, is_loopback
+from hf_decentral.utils.network import LOOPBACK, find_interface, get_local_address_for_host, is_loopback
 
 _REPLACE_SECONDS = 4.0  # after this silence, a joining machine may take the slot
 _SUSPECT_SECONDS = 2.0

@@ -11,7 +11,7 @@ from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo
 from hf_decentral.launch.options import MAX_CONNECTIONS
 from hf_decentral.launch.probe import ProbeTarget, probe_bandwidth
 from hf_decentral.launch.tunnel import Tunnel
-from hf_decentral.network import PACKET_BYTES
+from hf_decentral.utils.network import PACKET_BYTES
 
 DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""

@@ -15,7 +15,7 @@ from hf_decentral.launch.commands import (
 from hf_decentral.launch.devices import choose_num_processes, find_gpus
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.settings import make_settings_environment
-from hf_decentral.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
+from hf_decentral.utils.network import LIGHTHOUSE_PORT as LIGHTHOUSE_PORT
 
 
 def format_torchrun_commands(

@@ -13,8 +13,8 @@ from hf_decentral.launch.bandwidth import DISTANT_SECONDS, is_worth_compressing
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import SharedRunState
-from hf_decentral.launched import LaunchInfo
-from hf_decentral.network import make_socket_ifname_vars, read_nccl_setting
+from hf_decentral.utils.launched import LaunchInfo
+from hf_decentral.utils.network import make_socket_ifname_vars, read_nccl_setting
 
 
 def make_rank_variables(workers: Sequence[int], machine: int, store: Endpoint) -> list[dict[str, str]]:

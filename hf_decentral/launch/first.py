@@ -25,7 +25,7 @@ from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.tunnel import Tunnel
-from hf_decentral.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
+from hf_decentral.utils.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
 
 _LEAST_SILENCE_SECONDS = 3.0
 _OFFER_SECONDS = 30.0

@@ -20,8 +20,8 @@ from hf_decentral.launch.silence import SilenceReporter
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.supervisor import WorkerSupervisor, poll_until
 from hf_decentral.launch.workers import LocalWorkerProcesses
-from hf_decentral.launched import LaunchInfo
-from hf_decentral.network import LOOPBACK, get_local_address_for_host
+from hf_decentral.utils.launched import LaunchInfo
+from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host
 
 _SHUTDOWN_SECONDS = 3.0
 

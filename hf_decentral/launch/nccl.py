@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 
 from hf_decentral.launch.addresses import list_interface_addresses
-from hf_decentral.network import find_interface, read_nccl_setting
+from hf_decentral.utils.network import find_interface, read_nccl_setting
 
 _CLASSES = Path("/sys/class")
 

@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from hf_decentral.launch.addresses import CONNECT_SECONDS, describe_socket_error, open_listener
 from hf_decentral.launch.messages import ConnectionTestResult
-from hf_decentral.network import PACKET_BYTES, list_addresses, parse_ip
+from hf_decentral.utils.network import PACKET_BYTES, list_addresses, parse_ip
 
 STALLS = "small packets pass and large ones do not"
 _ECHO = b"e"

@@ -24,7 +24,7 @@ from hf_decentral.launch.messages import (
 from hf_decentral.launch.output import escape_control_characters
 from hf_decentral.launch.probe import ProbeTarget, may_probe, probe_links
 from hf_decentral.launch.store import SharedMessageLog
-from hf_decentral.network import list_peer_addresses
+from hf_decentral.utils.network import list_peer_addresses
 
 POLL_SECONDS = 0.05
 SILENT_BEFORE_TRAINING = 10.0

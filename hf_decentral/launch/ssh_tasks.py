@@ -13,7 +13,7 @@ import psutil
 from hf_decentral.launch.addresses import choose_training_address, find_reachable_endpoint
 from hf_decentral.launch.probe import ProbeServer, ProbeTarget, probe_links
 from hf_decentral.launch.ssh import ROLE_VARIABLE
-from hf_decentral.network import get_local_address_for_host
+from hf_decentral.utils.network import get_local_address_for_host
 
 MARK = "hf-decentral answers:"
 _CONNECT_SECONDS = 2.5  # covers a lost SYN packet; every start behind NAT waits this long

@@ -22,8 +22,8 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.launch.addresses import list_ports_of_this_launch, open_listener
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.ssh import SshTarget, end_client, read_marked_line
-from hf_decentral.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS
-from hf_decentral.network import COMM_TIMEOUT, LOOPBACK
+from hf_decentral.utils.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS
+from hf_decentral.utils.network import COMM_TIMEOUT, LOOPBACK
 
 _READY = "hf-decentral is connected"
 _POLL_SECONDS = 0.05

@@ -23,8 +23,8 @@ from pathlib import Path
 import psutil
 
 from hf_decentral.launch import guard
-from hf_decentral.launched import FOLDER_VARIABLE
 from hf_decentral.run.failure import CONSEQUENCE_FILE, PERMANENT_FILE
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500

@@ -25,8 +25,8 @@ from torch.optim.optimizer import (
 )
 
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
-from hf_decentral.log import warn_once
 from hf_decentral.optimizers import DECOUPLED, HORIZONS
+from hf_decentral.utils.log import warn_once
 
 
 class AccumAdam(Optimizer):

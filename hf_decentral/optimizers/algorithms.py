@@ -8,7 +8,7 @@ from typing import Any
 
 from hf_decentral.averaging import OPTIONAL_CODECS
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
-from hf_decentral.names import NameRegistry, split_outside_parentheses
+from hf_decentral.utils.names import NameRegistry, split_outside_parentheses
 
 
 @dataclass(frozen=True)

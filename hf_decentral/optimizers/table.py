@@ -17,8 +17,8 @@ from hf_decentral.errors import (
     out_of_range_error,
     unknown_name_error,
 )
-from hf_decentral.names import NameRegistry, import_object
-from hf_decentral.names import RegistryEntry as AnyRow
+from hf_decentral.utils.names import NameRegistry, import_object
+from hf_decentral.utils.names import RegistryEntry as AnyRow
 
 if TYPE_CHECKING:
     from torch import nn

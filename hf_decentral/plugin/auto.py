@@ -16,7 +16,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
@@ -24,7 +24,6 @@ from hf_decentral.engine.attach import restore_plan, switch_topology
 from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
-from hf_decentral.log import print_status
 from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
@@ -40,6 +39,7 @@ from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, write_cluster_file
 from hf_decentral.transport import find_host_of_each_worker
+from hf_decentral.utils.log import print_status
 from hf_decentral.workers.handshake import build_and_check_ranks_agree
 
 State = dict[str, Any]

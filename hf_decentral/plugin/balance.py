@@ -35,18 +35,18 @@ from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
 from hf_decentral.balance.shares import LossReduction, summarize_row_shares_by_host
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.combinations import BALANCE, FALLS_BACK
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.log import warn_once
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 _COLLECTIVES = ("wait_for_everyone", "save_state")
 _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")

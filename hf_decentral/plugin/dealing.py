@@ -12,10 +12,10 @@ from accelerate import Accelerator
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler, get_sampler
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from hf_decentral.combinations import ELASTIC, make_refusal
 from hf_decentral.config.settings import Settings
 from hf_decentral.errors import DataError
-from hf_decentral.seeding import use_temporary_seed
+from hf_decentral.utils.combinations import ELASTIC, make_refusal
+from hf_decentral.utils.seeding import use_temporary_seed
 
 
 def check_dataset_is_indexable(dataset: Any) -> None:

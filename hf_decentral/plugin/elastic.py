@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 from hf_decentral import topology
 from hf_decentral.balance.fingerprint import compute_fingerprints, describe_differences
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.combinations import ELASTIC, GOSSIP, make_refusal
 from hf_decentral.config.settings import Settings
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.config import ElasticConfig
@@ -27,8 +26,6 @@ from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.handlers.base import SyncConfig, describe_workers
-from hf_decentral.launched import read_launch_info
-from hf_decentral.network import JOIN_TIMEOUT
 from hf_decentral.plugin.code_check import CodeCheck
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.dealing import SeededBatchSampler
@@ -36,6 +33,9 @@ from hf_decentral.plugin.figures import RunSummary
 from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.start_line import describe_strategy, format_start_line
+from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.network import JOIN_TIMEOUT
 from hf_decentral.workers.hyperparameters import describe_training
 
 

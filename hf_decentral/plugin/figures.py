@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
-from hf_decentral.launched import read_launch_info
-from hf_decentral.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.plugin.gain import advise_on_full_link, describe_gain, describe_parts, explain_small_gain
 from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.gossip_advice import SmallerFormat

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.launched import read_launch_info
-from hf_decentral.log import format_seconds
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import format_seconds
 
 _WORTHWHILE = 1.2
 _ACCUMULATE = "try more gradient accumulation"

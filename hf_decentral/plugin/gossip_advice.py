@@ -14,8 +14,8 @@ from hf_decentral.engine.bucket import split_into_buckets
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.method_state import count_stateful_rounds
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.log import format_seconds, format_with_unit
 from hf_decentral.rounds import Order
+from hf_decentral.utils.log import format_seconds, format_with_unit
 from hf_decentral.workers.parameters import to_local
 
 _LARGER_FORMATS = ("plain", "bf16", "fp16", "int8")

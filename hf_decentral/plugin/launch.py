@@ -10,9 +10,9 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedType
 
-from hf_decentral.combinations import NOT_STOCK, make_refusal
 from hf_decentral.errors import LaunchError
-from hf_decentral.log import warn_once
+from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
+from hf_decentral.utils.log import warn_once
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

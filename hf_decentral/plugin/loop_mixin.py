@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
 
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.utils.log import warn_once
 
 if TYPE_CHECKING:
     from hf_decentral.checkpoint.workers import CheckpointablePlugin

@@ -27,8 +27,7 @@ from typing_extensions import Unpack
 
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.formats import PLAIN, is_quantized
-from hf_decentral.combinations import FSDP2, make_refusal
+from hf_decentral.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.config.settings import Settings, SettingsKwargs
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import AUTO, SyncStrategy
@@ -37,7 +36,6 @@ from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncHandler, gather_from_all_ranks
 from hf_decentral.optimizers import table
-from hf_decentral.patch_list import check_patched_names
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
@@ -45,6 +43,8 @@ from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
+from hf_decentral.utils.combinations import FSDP2, make_refusal
+from hf_decentral.utils.patch_list import check_patched_names
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

@@ -28,13 +28,11 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from hf_decentral.codecs.formats import AUTO_FORMAT
-from hf_decentral.combinations import BALANCE, FALLS_BACK
+from hf_decentral.codecs.gradients.formats import AUTO_FORMAT
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.handlers.tally import TrainingTotals
-from hf_decentral.log import format_with_unit, print_status
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
 from hf_decentral.plugin.start_line import describe_run
@@ -42,12 +40,14 @@ from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_re
 from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
+from hf_decentral.utils.log import format_with_unit, print_status
+from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.configs import Description, describe_models
 from hf_decentral.workers.hyperparameters import describe_loop
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import to_local
 from hf_decentral.workers.progress import transfer_totals
-from hf_decentral.wrappers import unwrap_compiled
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.code_check import CodeCheck

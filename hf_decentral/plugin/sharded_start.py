@@ -14,8 +14,8 @@ from accelerate.utils import fsdp_utils
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.transport import messages
+from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers import initial_weights
 from hf_decentral.workers.checksums import compute_tensor_checksum, split_into_views
 from hf_decentral.workers.progress import TransferProgress

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from hf_decentral.codecs.formats import AUTO_CHOICES, AUTO_FORMAT, PLAIN
+from hf_decentral.codecs.gradients.formats import AUTO_CHOICES, AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.handlers.base import describe_workers
-from hf_decentral.log import PREFIX
+from hf_decentral.utils.log import PREFIX
 
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 

@@ -28,14 +28,14 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
-from hf_decentral.codecs.formats import is_quantized
-from hf_decentral.combinations import GOSSIP, NOT_STOCK, make_refusal
+from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.engine.registry import find_gossip_handle
 from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.report import RunReport
+from hf_decentral.utils.combinations import GOSSIP, NOT_STOCK, make_refusal
 from hf_decentral.workers.initial_weights import replace_ddp_broadcast
 from hf_decentral.workers.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.workers.steps import find_optimizer_step_frame, is_nested_step

@@ -20,16 +20,16 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
-from hf_decentral.combinations import GOSSIP, make_refusal
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.methods import Method, wrap_method
+from hf_decentral.utils.combinations import GOSSIP, make_refusal
+from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.ddp import comm_hook
 from hf_decentral.workers.initial_weights import replace_ddp_broadcast
 from hf_decentral.workers.managed_ddp import IS_DDP_MANAGED, manage_ddp

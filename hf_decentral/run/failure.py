@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral import errors
-from hf_decentral.launched import FOLDER_VARIABLE
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 
 CONSEQUENCE_FILE, PERMANENT_FILE = "{}.consequence", "{}.permanent"  # with the local rank
 _PERMANENT = (errors.SettingsError, errors.TopologyError, errors.DataError, errors.ParameterError)

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from hf_decentral.config import settings
 from hf_decentral.config.sources import check_setting_values, read_raw_settings_with_sources
 from hf_decentral.errors import DecentralizedError, unknown_name_error
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 
 NAMES = ("optim", *settings.NAMES)
 GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}

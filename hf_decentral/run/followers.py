@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.engine import consensus
-from hf_decentral.log import warn_once
 from hf_decentral.transport import Transport
-from hf_decentral.wrappers import unwrap_compiled
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 Copy = list[tuple[Tensor, Tensor]]  # each tensor of a copy, with that of the model
 _MAX_DISTANCE = 0.5  # relative; two independent initializations are 1.4 apart

@@ -23,11 +23,11 @@ from accelerate import Accelerator
 from torch import nn
 
 from hf_decentral.checkpoint.folder import MANIFEST
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.run.followers import WeightCopyTracker
 from hf_decentral.run.passes import LoaderIteration
 from hf_decentral.run.rendezvous import AllRanksCallDetector
+from hf_decentral.utils.log import warn_once
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."

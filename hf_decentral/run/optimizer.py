@@ -11,7 +11,6 @@ import torch
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.config.settings import Settings
-from hf_decentral.log import warn_once
 from hf_decentral.optimizers import choose_horizon
 from hf_decentral.optimizers.accum_adam import (
     AccumAdam,
@@ -19,6 +18,7 @@ from hf_decentral.optimizers.accum_adam import (
     describe_horizon,
     warn_if_window_was_loaded,
 )
+from hf_decentral.utils.log import warn_once
 
 CONVERTIBLE = ("accumadam", "accumadamw")
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from types import FrameType
 
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 
 
 @dataclass(eq=False)

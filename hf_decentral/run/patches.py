@@ -21,13 +21,12 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import default_to_all_reduce, read_raw_settings_with_sources
 from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import make_loop_not_fault_tolerant_error
-from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import _PLUGIN
@@ -40,6 +39,7 @@ from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.startup import mark_as_training_process
 from hf_decentral.trainer.arguments import DecentralizedArguments
+from hf_decentral.utils.log import warn_once
 
 
 class ScriptPatches:

@@ -20,15 +20,15 @@ from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk, warn_if_disks_not_shared
 from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.log import warn_once
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.wrapping import send_only_differing_weights
 from hf_decentral.run.loop import GRACE_SECONDS
 from hf_decentral.run.rendezvous import AllRanksCallDetector
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.handshake import check_same_on_all_workers
-from hf_decentral.wrappers import unwrap_compiled
 
 Method = Callable[..., Any]
 _serial = count()

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from hf_decentral.launched import read_launch_info
 from hf_decentral.run.methods import Method, wrap_method
+from hf_decentral.utils.launched import read_launch_info
 
 
 def patch_process_groups() -> None:

@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 
 _COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
 

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor
 
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.names import NameRegistry, ParsedCallExpression, RegistryEntry, parse_call_expression
 from hf_decentral.simulator.pairs import NO_PARTNER, PairwiseGossipSimulator, Replicas
 from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.topology.base import Topology
+from hf_decentral.utils.names import NameRegistry, ParsedCallExpression, RegistryEntry, parse_call_expression
 
 BACKWARD_SHARE = 2 / 3  # of a step's compute time
 DELAYS = ("sublinear", "linear", "polynomial")  # how fast the delays of DecayingLRParameterServer may grow

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from hf_decentral import pictures
 from hf_decentral.simulator.tables import (
     Runs,
     RunsAcrossSeeds,
@@ -18,6 +17,7 @@ from hf_decentral.simulator.tables import (
     group_runs_across_seeds,
     select_runs_with_finite_loss,
 )
+from hf_decentral.utils import pictures
 
 
 class PlotAxis(NamedTuple):

@@ -6,7 +6,7 @@ import inspect
 from typing import TYPE_CHECKING, Any
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import NameRegistry, RegistryEntry
+from hf_decentral.utils.names import NameRegistry, RegistryEntry
 
 if TYPE_CHECKING:
     from hf_decentral.simulator.base import Problem

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 from tqdm import tqdm
 
-from hf_decentral import files
 from hf_decentral.errors import (
     CheckpointError,
     DataError,
@@ -28,6 +27,7 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import Problem, footprint, problems, simulate
 from hf_decentral.simulator.sweep_settings import SweepSettings
 from hf_decentral.simulator.tables import format_data_skew
+from hf_decentral.utils import files
 
 _SHARED_FLAGS = (
     *("problem", "dim", "steps", "batch_size", "averaging", "order", "period", "nan", "record"),

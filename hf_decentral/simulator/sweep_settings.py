@@ -24,10 +24,10 @@ from hf_decentral.config.flag_values import (
 )
 from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
-from hf_decentral.names import split_outside_parentheses
 from hf_decentral.optimizers import algorithms
 from hf_decentral.simulator import problems
 from hf_decentral.topology.report import is_independent_of_host_layout
+from hf_decentral.utils.names import split_outside_parentheses
 
 if TYPE_CHECKING:
     from hf_decentral.timing.cluster import Cluster

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError
-from hf_decentral.files import get_docs_page_path
 from hf_decentral.text import decoding, readers
+from hf_decentral.utils.files import get_docs_page_path
 
 logger = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import make_lazy_getattr
+from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.timing.clock import SimulatedClock as SimulatedClock

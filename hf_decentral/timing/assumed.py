@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range_error
-from hf_decentral.network import PACKET_BYTES
 from hf_decentral.timing.cluster import Cluster, Distribution
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from hf_decentral.timing.units import MODELS, format_rate, parse_bit_rate, serialize_rate
+from hf_decentral.utils.network import PACKET_BYTES
 
 
 def get_parameter_count(name: str) -> int:

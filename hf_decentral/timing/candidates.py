@@ -12,7 +12,7 @@ import torch
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import LocalStepInfo, State
-from hf_decentral.codecs.formats import (
+from hf_decentral.codecs.gradients.formats import (
     AUTO_CHOICES,
     AUTO_FORMAT,
     FORMATS,

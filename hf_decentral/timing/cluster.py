@@ -19,9 +19,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.names import NameRegistry
 from hf_decentral.timing.units import parse_bit_rate
 from hf_decentral.topology.base import Hosts
+from hf_decentral.utils.names import NameRegistry
 
 Vector = NDArray[np.float64]
 Numbers = tuple[float, ...]

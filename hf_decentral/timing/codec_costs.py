@@ -14,8 +14,8 @@ from torch import Tensor
 
 from hf_decentral import averaging
 from hf_decentral.averaging import ResumeOnMainThread, State
-from hf_decentral.codecs.formats import QUANTIZED, build_format
-from hf_decentral.codecs.tiles import (
+from hf_decentral.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.codecs.gradients.tiles import (
     GradientChunk,
     TileFormat,
     choose_chunk_size,

@@ -17,7 +17,7 @@ from functools import cached_property
 
 import numpy as np
 
-from hf_decentral.codecs.formats import count_hops_between_hosts
+from hf_decentral.codecs.gradients.formats import count_hops_between_hosts
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.timing.clock import SimulatedClock, StepTransfers
 from hf_decentral.timing.cluster import Cluster, Vector

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 
 from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.files import read_config_dict, write_json
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.timing.units import parse_bit_rate, serialize_rate
+from hf_decentral.utils.files import read_config_dict, write_json
 
 logger = logging.getLogger(__name__)
 

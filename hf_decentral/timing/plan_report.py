@@ -6,10 +6,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hf_decentral import pictures
-from hf_decentral.codecs.formats import AUTO_FORMAT, choose_most_exact, get_caution, is_gradient_only
+from hf_decentral.codecs.gradients.formats import (
+    AUTO_FORMAT,
+    choose_most_exact,
+    get_caution,
+    is_gradient_only,
+)
 from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
+from hf_decentral.utils import pictures
 
 if TYPE_CHECKING:
     from hf_decentral.timing.measured import ClusterProfile

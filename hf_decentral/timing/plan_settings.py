@@ -9,8 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from hf_decentral import files
-from hf_decentral.codecs.formats import is_gradient_only, normalize_format_name
+from hf_decentral.codecs.gradients.formats import is_gradient_only, normalize_format_name
 from hf_decentral.config.flag_values import (
     check_averaging_spelling,
     check_known_name,
@@ -23,6 +22,7 @@ from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, missing_flag_error
 from hf_decentral.timing import units
 from hf_decentral.timing.units import DTYPES, MODELS
+from hf_decentral.utils import files
 
 if TYPE_CHECKING:
     from hf_decentral.timing.measured import ClusterProfile

@@ -13,7 +13,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import NamedTuple
 
-from hf_decentral.codecs.formats import (
+from hf_decentral.codecs.gradients.formats import (
     FORMATS,
     GRADIENT_ONLY,
     PLAIN,
@@ -26,7 +26,6 @@ from hf_decentral.codecs.formats import (
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.config.values import EQUAL
 from hf_decentral.errors import missing_flag_error, out_of_range_error
-from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.timing.assumed import (
     MAX_WORKERS,
     check_equal_host_sizes,
@@ -43,6 +42,7 @@ from hf_decentral.timing.predict import (
 )
 from hf_decentral.timing.prices import GOSSIP, get_steps_to_loss_ratio, validate_steps_to_loss_ratios
 from hf_decentral.timing.units import format_number, parse_bit_rate
+from hf_decentral.utils.network import COMM_TIMEOUT
 
 TIE_RATIO = 1.03
 """Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""

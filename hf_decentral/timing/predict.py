@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from hf_decentral.codecs.formats import PLAIN, count_hops_between_hosts, is_quantized
-from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.codecs.gradients.formats import PLAIN, count_hops_between_hosts, is_quantized
+from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.bucket import MAX_BUCKETS
 from hf_decentral.timing.assumed import count_workers_per_host

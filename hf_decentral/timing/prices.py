@@ -14,7 +14,7 @@ from typing import Any
 
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.formats import (
+from hf_decentral.codecs.gradients.formats import (
     FORMATS,
     PLAIN,
     QUANTIZED,
@@ -25,7 +25,7 @@ from hf_decentral.codecs.formats import (
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
-from hf_decentral.files import read_config_dict
+from hf_decentral.utils.files import read_config_dict
 
 GOSSIP = "gossip"
 MEASURED_ON = "2,000 steps of a 1 M GPT-2"

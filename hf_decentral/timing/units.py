@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 
 from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.names import NameRegistry
+from hf_decentral.utils.names import NameRegistry
 
 MODELS = NameRegistry(
     "model",

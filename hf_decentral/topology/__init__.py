@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import make_lazy_getattr
 from hf_decentral.errors import TopologyError
-from hf_decentral.names import NameRegistry, RegistryEntry, import_object
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Hosts, Topology
+from hf_decentral.utils.lazy import make_lazy_getattr
+from hf_decentral.utils.names import NameRegistry, RegistryEntry, import_object
 
 if TYPE_CHECKING:
     from hf_decentral.topology.combinators import above, every, lazy, rounds, then, without

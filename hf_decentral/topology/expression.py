@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.names import ParsedCallExpression, parse_call_expression
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.combinators import above, every, lazy, rounds, then
+from hf_decentral.utils.names import ParsedCallExpression, parse_call_expression
 
 Kinds = tuple[type, ...]
 COMBINATORS: dict[str, tuple[Callable[..., Topology], Kinds]] = {

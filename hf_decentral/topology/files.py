@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError, out_of_range_error, unknown_name_error
-from hf_decentral.files import read_text
 from hf_decentral.topology import Topology, custom, from_graph
+from hf_decentral.utils.files import read_text
 
 _COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?]).*")  # not a spreadsheet's #DIV/0!
 

@@ -9,9 +9,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from hf_decentral import pictures
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
+from hf_decentral.utils import pictures
 
 _MAX_PANELS = 12
 _MAX_CLIQUE_SIZE = 16  # larger groups are drawn as stars

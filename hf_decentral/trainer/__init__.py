@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from hf_decentral.patch_list import check_patched_names
 from hf_decentral.trainer.arguments import (
     DecentralizedSeq2SeqTrainingArguments,
     DecentralizedTrainingArguments,
 )
 from hf_decentral.trainer.trainers import DecentralizedSeq2SeqTrainer, DecentralizedTrainer
+from hf_decentral.utils.patch_list import check_patched_names
 
 check_patched_names()
 

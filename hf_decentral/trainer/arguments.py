@@ -18,10 +18,10 @@ from hf_decentral.config.options import option
 from hf_decentral.config.settings import SettingFlags, Settings, get_settings_from_flags
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.log import warn_once
 from hf_decentral.optimizers import DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.utils.log import warn_once
 
 STOCK = tuple(name.value for name in OptimizerNames)
 _OPTIM_HELP = (

@@ -23,7 +23,6 @@ from hf_decentral.balance.collectives import PassInterrupted
 from hf_decentral.balance.losses import SplitRule, count_labels
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
@@ -34,6 +33,7 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.own_code import name_own_callback
+from hf_decentral.utils.log import warn_once
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
 _WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training")

@@ -11,10 +11,10 @@ from typing import Any
 from torch import nn
 from transformers import TrainerCallback
 
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.lockstep import make_desync_detecting_gather
+from hf_decentral.utils.log import warn_once
 
 _BEFORE_FIRST_STEP = ("on_init_end", "on_train_begin")
 _state_dict_checks: list[Callable[[nn.Module], None]] = []

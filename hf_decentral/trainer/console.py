@@ -9,7 +9,7 @@ from functools import partial
 from transformers.trainer_callback import PrinterCallback, ProgressCallback
 from transformers.utils.logging import disable_progress_bar
 
-from hf_decentral.launched import read_launch_info
+from hf_decentral.utils.launched import read_launch_info
 
 
 def silence_if_relayed(callbacks: list[object]) -> None:

@@ -16,25 +16,25 @@ from hf_decentral.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.combinations import ELASTIC, REFUSED
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
 from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.names import describe_host
 from hf_decentral.elastic.notices import announce
 from hf_decentral.errors import CheckpointError, LeftBehind
-from hf_decentral.launched import read_launch_info
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_refusal
 from hf_decentral.trainer.balance import MicroBatchPlaceholder
-from hf_decentral.trainer.checkpoints import SaveReason
+from hf_decentral.trainer.checkpoints.last_step import DUE_FLAGS, WeightSample
+from hf_decentral.trainer.checkpoints.loading import CheckpointLoader
+from hf_decentral.trainer.checkpoints.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
+from hf_decentral.trainer.checkpoints.stopping import TrainerStops
+from hf_decentral.trainer.checkpoints.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.last_step import DUE_FLAGS, WeightSample
-from hf_decentral.trainer.loading import CheckpointLoader
-from hf_decentral.trainer.resumed_step import ResumedStep
-from hf_decentral.trainer.saving import RESUME_LATEST
-from hf_decentral.trainer.stopping import TrainerStops
+from hf_decentral.utils.combinations import ELASTIC, REFUSED
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]

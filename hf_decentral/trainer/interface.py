@@ -14,7 +14,7 @@ from hf_decentral.trainer.consensus import WorkerMetrics
 from hf_decentral.trainer.upstream import TrainerMixin
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.trl_metrics import DeferredMetrics
+    from hf_decentral.trainer.trl.metrics import DeferredMetrics
 
 
 class PluginTrainer(TrainerMixin):

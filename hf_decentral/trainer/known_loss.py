@@ -8,9 +8,9 @@ from transformers import Trainer
 from hf_decentral.balance import heads, losses
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.shares import LossReduction
-from hf_decentral.combinations import BALANCE, FALLS_BACK
-from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer import trl_table
+from hf_decentral.trainer.trl import table as trl_table
+from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class TrainerLoss:

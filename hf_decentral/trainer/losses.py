@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from transformers import Trainer
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.log import warn_once
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 @contextmanager

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from torch.optim import Adam
 
-from hf_decentral.log import PREFIX, print_status, warn_once
 from hf_decentral.optimizers import DECOUPLED, LONG_RUN_STEPS, choose_horizon, table
 from hf_decentral.optimizers.accum_adam import (
     AccumAdam,
@@ -18,8 +17,9 @@ from hf_decentral.optimizers.accum_adam import (
     warn_if_window_was_loaded,
 )
 from hf_decentral.optimizers.muon_adamw import MuonAdamW
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer import arguments
+from hf_decentral.utils.log import PREFIX, print_status, warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
     from hf_decentral.trainer.interface import PluginTrainer

@@ -7,7 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.wrappers import unwrap_compiled
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 
 class QuantizationResidualCache:

@@ -11,8 +11,8 @@ from accelerate.utils import release_memory
 from transformers.hyperparameter_search import default_hp_search_backend
 from transformers.trainer_utils import default_hp_space_optuna
 
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.trainer.upstream import StockTrainer
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 def run_search(trainer: Any, search: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

@@ -15,12 +15,12 @@ from typing import Any
 from torch import Tensor
 
 from hf_decentral.balance.heads import STOCK, is_defined_in
-from hf_decentral.patching import Overlay, temporarily_set_attributes
 from hf_decentral.trainer import losses
+from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
-from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.upstream import StockTrainer, is_overridden
+from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 
 class StepEnd:

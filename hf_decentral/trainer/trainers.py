@@ -18,22 +18,23 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.workers import warn_if_replicas_differ
-from hf_decentral.combinations import GOSSIP, make_refusal
 from hf_decentral.config.values import EQUAL
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer import arguments, data, lockstep, losses, saving, upstream
-from hf_decentral.trainer.calls import TrainCall
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer import arguments, data, lockstep, losses, upstream
+from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.checkpoints.calls import TrainCall
+from hf_decentral.trainer.checkpoints.loading import CheckpointLoader
+from hf_decentral.trainer.checkpoints.resumed_step import ResumedStep
+from hf_decentral.trainer.checkpoints.stopping import TrainerStops
+from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.consensus import WeightAverager, WorkerMetrics
 from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.loading import CheckpointLoader
 from hf_decentral.trainer.residuals import QuantizationResidualCache
-from hf_decentral.trainer.resumed_step import ResumedStep
 from hf_decentral.trainer.step_end import StepEnd
-from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
+from hf_decentral.utils.combinations import GOSSIP, make_refusal
 
 # The methods that run on the consensus, and their names in errors.
 _ON_CONSENSUS = {
@@ -80,7 +81,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._decentral_checkpoints = TrainerCheckpoints(cast(PluginTrainer, self))
         self._residuals = QuantizationResidualCache()
         if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
-            from hf_decentral.trainer import trl_patches
+            from hf_decentral.trainer.trl import patches as trl_patches
 
             trl_patches.patch_before_init(self)
         super().__init__(*args, **kwargs)
@@ -306,7 +307,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _run_evaluation_loop(self, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run ``evaluation_loop``, with few exchanges between hosts."""
-        from hf_decentral.trainer.evaluation import run_evaluation_loop
+        from hf_decentral.trainer.evaluation.loop import run_evaluation_loop
 
         return run_evaluation_loop(cast(PluginTrainer, self), loop, *args, **kwargs)
 

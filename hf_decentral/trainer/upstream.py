@@ -10,8 +10,8 @@ import transformers
 from transformers import Trainer
 
 from hf_decentral.balance.heads import STOCK, is_defined_in
-from hf_decentral.combinations import NOT_STOCK, make_refusal
-from hf_decentral.log import warn_once
+from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
+from hf_decentral.utils.log import warn_once
 
 # The base of our mixin. Type checkers see a Trainer; at run time the concrete class chooses which one.
 if TYPE_CHECKING:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from hf_decentral._later import make_lazy_getattr
 from hf_decentral.transport.exchange import PendingExchange
 from hf_decentral.transport.processes import ProcessTransport, find_host_of_each_worker
 from hf_decentral.transport.wire import Send, Transport
+from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
     from hf_decentral.transport.memory import InMemoryTransport

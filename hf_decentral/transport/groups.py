@@ -16,7 +16,6 @@ from weakref import WeakKeyDictionary, ref
 
 import torch.distributed as dist
 
-from hf_decentral import network
 from hf_decentral.transport.layout import (
     ShardLayout,
     create_groups_and_get_own,
@@ -26,6 +25,7 @@ from hf_decentral.transport.layout import (
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.tunnel import is_tunnelled
+from hf_decentral.utils import network
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

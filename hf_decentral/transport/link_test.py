@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.processes import compute_ring_traffic_factor
+from hf_decentral.utils.launched import read_launch_info
 
 # Links pass the first tens of kB in a burst, so smaller messages would overstate the rate.
 _MIN_BYTES, _SMALL_MODEL_BYTES, _MAX_BYTES = 2**17, 2**20, 2**25

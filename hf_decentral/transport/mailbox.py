@@ -18,8 +18,8 @@ from torch import Tensor
 from torch._C._autograd import _enable_record_function
 from torch._C._distributed_c10d import Work
 
-from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.utils.launched import read_launch_info
 
 _MAX_EARLY_BYTES = 1 << 25  # beyond that, half a round trip is little beside the transfer
 _Slot = tuple[int, int]  # the sender, and the message's bytes

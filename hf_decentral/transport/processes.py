@@ -19,7 +19,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import LaunchError, MismatchError, PeerLost, join_worker_messages
-from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.rounds import Round
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
@@ -42,6 +41,7 @@ from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.sharded import Messages, compute_shard_length, run_sharded_two_host_average
 from hf_decentral.transport.wire import Send, T, Transport
+from hf_decentral.utils.network import COMM_TIMEOUT
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

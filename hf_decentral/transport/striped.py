@@ -21,10 +21,10 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore, Work
 
-from hf_decentral.launched import read_launch_info
-from hf_decentral.network import COMM_TIMEOUT
 from hf_decentral.transport import compression, tunnel
 from hf_decentral.transport.background import BackgroundThread
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.network import COMM_TIMEOUT
 
 _MIN_STRIPE_BYTES = 1 << 13
 _OPEN_FILES = 8192

@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 from torch._C._distributed_c10d import ProcessGroupGloo, TCPStore
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS, LaunchInfo, read_launch_info
-from hf_decentral.network import COMM_TIMEOUT, LOOPBACK, list_listening_ports
+from hf_decentral.utils.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS, LaunchInfo, read_launch_info
+from hf_decentral.utils.network import COMM_TIMEOUT, LOOPBACK, list_listening_ports
 
 T = TypeVar("T")
 _device_lock = threading.Lock()

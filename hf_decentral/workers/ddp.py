@@ -21,7 +21,7 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.transport.stopwatch import Stopwatch
-from hf_decentral.wrappers import unwrap_compiled
+from hf_decentral.utils.wrappers import unwrap_compiled
 
 logger = logging.getLogger(__name__)
 MakeContext = Callable[[], AbstractContextManager[None]]

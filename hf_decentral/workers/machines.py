@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.processes import Place, get_hostname_and_node_rank
+from hf_decentral.utils.launched import read_launch_info
 
 
 def get_machine() -> Place:

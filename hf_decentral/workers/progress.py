@@ -6,7 +6,7 @@ import threading
 import time
 from dataclasses import dataclass
 
-from hf_decentral.log import PREFIX, format_seconds, format_with_unit, print_status
+from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
 
 _FIRST_LINE_SECONDS, _LINE_SECONDS = 3.0, 10.0
 

@@ -17,8 +17,8 @@ from statistics import mean, median
 import torch
 import torch.distributed as dist
 
-from hf_decentral.launched import read_launch_info
 from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
+from hf_decentral.utils.launched import read_launch_info
 
 MARK = "result: "
 WARMUP = 3  # bursts

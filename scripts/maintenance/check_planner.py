@@ -24,14 +24,15 @@ from rich.table import Table
 from tqdm import tqdm
 from transformers import HfArgumentParser
 
-from hf_decentral import pictures, plan
+from hf_decentral import plan
 from hf_decentral.bench.variants import TABLE
-from hf_decentral.codecs.formats import PLAIN
+from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.files import read_yaml_or_json
 from hf_decentral.timing import measured
 from hf_decentral.timing.planning import TIE_RATIO, pick_best_prediction
 from hf_decentral.timing.predict import Prediction
+from hf_decentral.utils import pictures
+from hf_decentral.utils.files import read_yaml_or_json
 
 DEFAULT_PLAN = Path(__file__).resolve().parents[1] / "plans" / "planner.yaml"
 VARIANTS = ("ddp_tuned", "allreduce+int4", "complete", "ring", "aer", "aer+bf16", "aer+int8")

@@ -20,11 +20,12 @@ from typing import Any, NamedTuple
 
 from rich.table import Table
 
-from hf_decentral import files, pictures, topology
+from hf_decentral import topology
 from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal_spec
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_time
 from hf_decentral.timing.measured import EQUAL_LAYERS, ClusterProfile, ModelWorkload, Piece
+from hf_decentral.utils import files, pictures
 
 MS = 1e-3
 A100, A40, T4 = 1555e9, 696e9, 320e9

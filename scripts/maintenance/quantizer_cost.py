@@ -21,7 +21,7 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import QuantizedAllReduce
 from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs.formats import build_format
+from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.transport.collectives import Steps, WorkerPosition
 
 CASES = [("int4", "eager"), ("int4", "compiled"), ("int1", "eager"), ("subbit(32)", "eager")]

@@ -26,11 +26,11 @@ from hf_decentral.bench.launch import exit_on_signals, run_workers
 from hf_decentral.bench.models import BenchmarkTrainingRun, init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.bench.variants import parse_variant
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.experiments.launchers import emulate_hosts
-from hf_decentral.pictures import create_figure, save_figure
 from hf_decentral.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.utils.pictures import create_figure, save_figure
 
 WARMUP = 2
 WORKLOAD = WorkloadSettings(step_seconds=0.6, parameter_bytes=20e6, shapes="scaled", model="gpt2-small")

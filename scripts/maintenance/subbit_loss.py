@@ -35,7 +35,7 @@ from torch import Tensor
 
 from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.formats import PLAIN, resolve_look_ahead_setting
+from hf_decentral.codecs.gradients.formats import PLAIN, resolve_look_ahead_setting
 from hf_decentral.errors import exit_without_traceback
 
 OPTIMIZERS: dict[str, Any] = {

@@ -9,7 +9,7 @@ from typer._click.exceptions import NoSuchOption
 
 from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.errors import SettingsError
-from hf_decentral.names import split_outside_parentheses
+from hf_decentral.utils.names import split_outside_parentheses
 from tests.bench.typed import read
 
 BENCH, CALIBRATE = "bench", "calibrate"

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from hf_decentral.allreduce import reduction
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
-from hf_decentral.codecs import quantizer
+from hf_decentral.codecs.gradients import quantizer
 from hf_decentral.transport.mailbox import Mailbox
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
@@ -47,7 +47,7 @@ def test_damaged_messages_fail_every_case():
 
 def verify_fsdp_on_streams(world):
     delayed = []
-    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.codecs.tiles"):
+    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.codecs.gradients.tiles"):
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
         with (
             patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams),

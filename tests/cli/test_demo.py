@@ -17,7 +17,6 @@ import psutil
 import pytest
 from matplotlib.text import Text
 
-from hf_decentral import pictures
 from hf_decentral.bench.launch import LoopbackHosts
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
@@ -31,6 +30,7 @@ from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.plots import plot_comparison
 from hf_decentral.experiments.results import FinishedRun, read_last_step, read_run
 from hf_decentral.experiments.tables import build_comparison_table
+from hf_decentral.utils import pictures
 from tests.warm import PYTHON
 
 FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer")

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 import yaml
 
-from hf_decentral import pictures
 from hf_decentral.cli import main
 from hf_decentral.cli.plan import WIDTH
-from hf_decentral.codecs.formats import get_caution
+from hf_decentral.codecs.gradients.formats import get_caution
 from hf_decentral.timing import plan
 from hf_decentral.timing.measured import write_cluster_file
 from hf_decentral.timing.plan_report import MAX_ROWS, select_rows_to_print
 from hf_decentral.timing.planning import predict_scaling
+from hf_decentral.utils import pictures
 from tests.timing.clusters import CODINGS, cluster
 
 ASSUMED = (

@@ -5,10 +5,10 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
 
-from hf_decentral.codecs import subbit
-from hf_decentral.codecs.formats import build_format
-from hf_decentral.codecs.subbit import SubBitFormat
-from hf_decentral.codecs.tiles import compute_bits_per_element, split_gradients_into_chunks
+from hf_decentral.codecs.gradients import subbit
+from hf_decentral.codecs.gradients.formats import build_format
+from hf_decentral.codecs.gradients.subbit import SubBitFormat
+from hf_decentral.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.errors import SettingsError
 from tests.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 

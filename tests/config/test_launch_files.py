@@ -10,9 +10,9 @@ from accelerate.utils import prepare_multi_gpu_env
 from hf_decentral.config import sources
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.log import warn_once
 from hf_decentral.plugin import devices
 from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.utils.log import warn_once
 from tests.scripts.launches import CONFIGS
 
 HEAD = "distributed_type: MULTI_GPU\nmpirun_config:\n  "

@@ -17,8 +17,8 @@ from hf_decentral.config.settings import NAMES
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.values import parse_averaging
 from hf_decentral.errors import SettingsError
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.utils.log import warn_once
 from tests.warm import PYTHON
 
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from hf_decentral.elastic.group import GroupBrokenError, HostGroup, find_own_address, start_tcp_store_server
-from hf_decentral.launched import FORWARD_REQUESTS, LaunchInfo
+from hf_decentral.utils.launched import FORWARD_REQUESTS, LaunchInfo
 from tests import processes
 
 pytestmark = pytest.mark.processes

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.errors import SettingsError
 from tests.engine.launches import run_among
 from tests.engine.test_all_reduce_faults import Given, mean_of, noise, wrapped

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
 from tests.engine.launches import run_among
 from tests.processes import outcomes

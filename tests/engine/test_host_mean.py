@@ -11,7 +11,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.codecs import formats, tiles
+from hf_decentral.codecs.gradients import formats, tiles
 from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
 from hf_decentral.elastic.group import HostGroup
 from hf_decentral.errors import SettingsError

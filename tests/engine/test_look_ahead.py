@@ -15,7 +15,7 @@ from hf_decentral.allreduce.look_ahead import OFFSET, LookAhead
 from hf_decentral.errors import SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncConfig
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 from tests.operations import Operations
 
 ROWS = torch.randn(16, 6, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

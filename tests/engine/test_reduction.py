@@ -8,8 +8,8 @@ import torch
 from hf_decentral.engine.all_reduce import mean_in_codes
 
 from hf_decentral.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
-from hf_decentral.codecs.formats import QUANTIZED, build_format
-from hf_decentral.codecs.tiles import compute_bits_per_element, split_gradients_into_chunks
+from hf_decentral.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.errors import SettingsError
 from hf_decentral.transport.collectives import WorkerPosition
 from tests.engine.test_all_reduce_faults import noise

@@ -12,8 +12,8 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.experiments import paper, report, significance, tables
 from hf_decentral.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
 from hf_decentral.experiments.results import read_run
-from hf_decentral.files import make_console
 from hf_decentral.text.metrics import bleu
+from hf_decentral.utils.files import make_console
 from tests.text import small_wordnet
 
 REFERENCES = [f"the file number {k} could not be opened for reading today" for k in range(30)]

@@ -19,7 +19,7 @@ from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 EXCHANGES = """
 import json, re, subprocess
 import torch, torch.distributed as dist
-from hf_decentral.launched import read_launch_info
+from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
 
 def count_received():

@@ -20,7 +20,7 @@ EVERY_MODE = """
 import os, time
 import torch, torch.distributed as dist
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
-from hf_decentral.codecs.formats import FORMATS
+from hf_decentral.codecs.gradients.formats import FORMATS
 
 rows = [{"input_ids": torch.arange(8) + k % 8, "labels": torch.arange(8) + k % 8} for k in range(48)]
 modes = [{"topology": "allreduce", "averaging": name} for name in FORMATS]

@@ -15,8 +15,8 @@ from hf_decentral.allreduce import step_model
 from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.step_model import TimedStep, predict_step_seconds
 from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.codecs.formats import choose_most_exact
-from hf_decentral.codecs.tiles import split_gradients_into_chunks
+from hf_decentral.codecs.gradients.formats import choose_most_exact
+from hf_decentral.codecs.gradients.tiles import split_gradients_into_chunks
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import PeerLost, SettingsError
 from hf_decentral.plugin import report
@@ -30,7 +30,7 @@ from tests.plugin.test_low_bit import SWITCH, continued, weights, wide_mlp
 from tests.processes import run
 from tests.trainer import runs
 
-takes_the_most_exact = patch("hf_decentral.codecs.formats.get_slack", lambda _: 1e9)
+takes_the_most_exact = patch("hf_decentral.codecs.gradients.formats.get_slack", lambda _: 1e9)
 STEP = TimedStep(10, {"early": 8, "late": 10})
 
 
@@ -122,7 +122,7 @@ def save_and_resume(rank, folder):
         r.plugin.handler.tally.link = LinkBandwidth(10.0, False)
         r.train(5, noisy=False)
         r.accelerator.save_state(f"{folder}/{averaging}")
-        with patch("hf_decentral.log.logger.warning") as warn:
+        with patch("hf_decentral.utils.log.logger.warning") as warn:
             whole, (again, formats) = continued(r)[0], resume(rank, f"{folder}/{averaging}")
         assert rank or any(f"--averaging '{averaging}'" in c.args[0] for c in warn.call_args_list) != bool(
             kept

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.codecs.formats import QUANTIZED
+from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import MismatchError, PeerLost
 from hf_decentral.plugin import report

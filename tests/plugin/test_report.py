@@ -23,14 +23,12 @@ from transformers import TrainerCallback
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.allreduce import reduction
 from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
-from hf_decentral.codecs.formats import build_format
+from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
-from hf_decentral.launched import LaunchInfo
-from hf_decentral.log import print_status
 from hf_decentral.plugin import report
 from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.elastic import ElasticRunReport
@@ -40,6 +38,8 @@ from hf_decentral.run import plain_loop
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.transport.collectives import WorkerPosition
 from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.utils.launched import LaunchInfo
+from hf_decentral.utils.log import print_status
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.trainer import runs
@@ -356,8 +356,8 @@ def test_shares_that_favour_the_slowest_host_are_pointed_out(rows, is_reversed):
 
 @pytest.mark.parametrize("level", ["WARNING", "INFO"])
 def test_a_status_line_does_not_continue_a_progress_bar(capsys, caplog, monkeypatch, level):
-    caplog.set_level(level, "hf_decentral.log")
-    monkeypatch.setattr("hf_decentral.log.logger.handlers", [logging.StreamHandler(sys.stderr)])
+    caplog.set_level(level, "hf_decentral.utils.log")
+    monkeypatch.setattr("hf_decentral.utils.log.logger.handlers", [logging.StreamHandler(sys.stderr)])
     with tqdm(total=3, file=sys.stderr):
         print_status("a status")
     assert "a status" in capsys.readouterr().err.splitlines()

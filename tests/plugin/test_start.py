@@ -19,11 +19,11 @@ from transformers import PreTrainedTokenizerFast
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError
-from hf_decentral.launched import LaunchInfo
 from hf_decentral.plugin import report
 from hf_decentral.run.ddp import DDPPatches
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from hf_decentral.utils.launched import LaunchInfo
 from hf_decentral.workers import initial_weights
 from tests.plugin import test_sharded_workers as sharded
 from tests.plugin.loops import accelerator

@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 from hf_decentral.bench.variants import parse_variant
-from hf_decentral.codecs.formats import FORMATS
+from hf_decentral.codecs.gradients.formats import FORMATS
 from hf_decentral.errors import SettingsError
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 from tests.elastic import hosts, test_training
 from tests.elastic.test_two_hosts import as_launched, meet
 from tests.plugin import loops
@@ -21,14 +21,14 @@ from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes
 # The link is really measured, but the result does not depend on this machine's load.
-hides_everything = patch("hf_decentral.codecs.formats.get_slack", lambda _: 1e9)
+hides_everything = patch("hf_decentral.codecs.gradients.formats.get_slack", lambda _: 1e9)
 
 
 @hides_everything
 @patch.object(loops, "model", wide_mlp)
 def chosen_and_resumed(rank, folder):
     warn_once.cache_clear()
-    with patch("hf_decentral.log.logger.warning") as warn:
+    with patch("hf_decentral.utils.log.logger.warning") as warn:
         r = loops.Run("allreduce", averaging="subbit", hosts="1,1")
         first = continued(r)
     assert rank or sum(FORMATS["subbit"].caution in call.args[0] for call in warn.call_args_list) == 1

@@ -6,7 +6,7 @@ import psutil
 import pytest
 from safetensors.torch import load_file
 
-from hf_decentral import network
+from hf_decentral.utils import network
 from tests.launch.rig import Machines, needs_namespaces
 from tests.scripts.launches import ROOT, accelerate
 

@@ -10,9 +10,9 @@ import torch
 from hf_decentral import AccumAdam, AccumAdamW
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.log import warn_once
 from hf_decentral.run.flags import are_decentral_flags
 from hf_decentral.run.optimizer import convert_to_accumadam
+from hf_decentral.utils.log import warn_once
 from tests.scripts.launches import accelerate, environment
 
 

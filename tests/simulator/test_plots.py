@@ -12,7 +12,6 @@ import pytest
 from matplotlib.figure import Figure
 from matplotlib.text import Text
 
-from hf_decentral import pictures
 from hf_decentral.errors import SettingsError
 from hf_decentral.simulator import plots
 from hf_decentral.simulator.tables import (
@@ -22,6 +21,7 @@ from hf_decentral.simulator.tables import (
     format_mean_std,
     group_runs_across_seeds,
 )
+from hf_decentral.utils import pictures
 
 
 def run(algorithm: str = "dpsgd", topology: str = "ring", seed: int = 0, **more: Any) -> dict[str, Any]:

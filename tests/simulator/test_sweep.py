@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.files import to_jsonable
 from hf_decentral.simulator.sweep import SweepRunStore
+from hf_decentral.utils.files import to_jsonable
 
 ABOUT = {"algorithm": "dadam", "topology": "ring", "workers": 4, "seed": 0, "lr": 0.1}
 RUN = {"loss": 1.5, "points": [{"step": 0, "loss": 2.0}]}

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs.formats import QUANTIZED, build_format
+from hf_decentral.codecs.gradients.formats import QUANTIZED, build_format
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.candidates import CandidateStrategy, estimate_quantizer_cost
 from hf_decentral.timing.codec_costs import measure_quantizer_costs

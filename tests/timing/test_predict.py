@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.tiles import choose_chunk_size
+from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.simulator import simulate
 from hf_decentral.timing.candidates import CandidateStrategy

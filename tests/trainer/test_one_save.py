@@ -12,7 +12,7 @@ from transformers import TrainerCallback
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import CheckpointWriter, is_checkpoint_complete
 from hf_decentral.errors import CheckpointError
-from hf_decentral.trainer.saving import rotate_checkpoints
+from hf_decentral.trainer.checkpoints.saving import rotate_checkpoints
 from tests.processes import outcomes, run_cases
 from tests.trainer.runs import shallow_trainer
 

@@ -14,12 +14,13 @@ from transformers import TrainerCallback
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.checkpoint.folder import MANIFEST, SHARDS, CheckpointWriter
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.log import warn_once
 from hf_decentral.optimizers import LONG_RUN_STEPS
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
 from hf_decentral.plugin.start_line import describe_run
-from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, rescued_shards
+from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.trainer.checkpoints import rescued_shards
 from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer, keep_saved_decay
+from hf_decentral.utils.log import warn_once
 from tests.fixtures.write_runs import SCRIPTS
 from tests.fixtures.write_states import Net
 from tests.processes import run

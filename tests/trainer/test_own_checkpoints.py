@@ -18,8 +18,8 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError
-from hf_decentral.log import warn_once
-from hf_decentral.trainer import calls
+from hf_decentral.trainer.checkpoints import calls
+from hf_decentral.utils.log import warn_once
 from tests.processes import run_cases
 from tests.trainer import runs
 from tests.trainer.runs import weights

@@ -14,7 +14,7 @@ from hf_decentral import (
     DecentralizedTrainer,
     DecentralizedTrainingArguments,
 )
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 from tests.processes import run_cases
 from tests.trainer import runs
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from transformers.trainer_utils import rotate_checkpoints
 
-from hf_decentral.trainer import saving
+from hf_decentral.trainer.checkpoints import saving
 
 
 def _fill(folder: Path, finite: list[bool]) -> Path:

@@ -18,8 +18,9 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import IterableDataset
 
 from hf_decentral import trainer as ours
-from hf_decentral.trainer import evaluation_rounds, known_evaluation
-from hf_decentral.trainer.evaluation_plan import Costs, Delivery, make_plan
+from hf_decentral.trainer.evaluation import limits as known_evaluation
+from hf_decentral.trainer.evaluation import rounds as evaluation_rounds
+from hf_decentral.trainer.evaluation.plan import Costs, Delivery, make_plan
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests.balance.test_heads import build, make_tokenizer, trl
 from tests.processes import run, run_cases

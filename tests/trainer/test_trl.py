@@ -12,8 +12,9 @@ from datasets import Dataset, load_from_disk
 from tokenizers import pre_tokenizers
 from transformers import TrainerCallback
 
-from hf_decentral.trainer import trl_patches, trl_table
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from hf_decentral.trainer.trl import patches as trl_patches
+from hf_decentral.trainer.trl import table as trl_table
 from tests import processes
 from tests.balance.test_heads import build, make_tokenizer, trl
 from tests.trainer import runs

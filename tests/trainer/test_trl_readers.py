@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 from transformers import TrainerCallback
 
-from hf_decentral import log
+from hf_decentral.utils import log
 from tests import processes
 from tests.trainer.test_trl import UNTESTED, call, make_trainer, trl
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.codecs.quantizer import Quantizer
-from hf_decentral.launched import LaunchInfo
+from hf_decentral.codecs.gradients.quantizer import Quantizer
 from hf_decentral.transport import compression
 from hf_decentral.transport.link_test import measure_link_bandwidth
 from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
+from hf_decentral.utils.launched import LaunchInfo
 from tests.processes import run
 
 

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral import decentralize, gossip
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import EmulatedGPT2
-from hf_decentral.codecs import tiles
+from hf_decentral.codecs.gradients import tiles
 from hf_decentral.engine import attach
 from hf_decentral.engine import step as gossip_step
 from hf_decentral.errors import LaunchError

@@ -18,7 +18,7 @@ from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.bench.models import build_model
 from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.codecs.formats import build_format, resolve_look_ahead_setting
+from hf_decentral.codecs.gradients.formats import build_format, resolve_look_ahead_setting
 from hf_decentral.transport.collectives import WorkerPosition
 from tests.virtual_gpu import events
 

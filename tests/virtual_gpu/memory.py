@@ -16,8 +16,8 @@ from transformers import TrainerCallback
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.reduction import OffloadingReducer, QuantizedReducer
-from hf_decentral.codecs import tiles
-from hf_decentral.codecs.formats import build_format
+from hf_decentral.codecs.gradients import tiles
+from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 from hf_decentral.transport import collectives, pinned
 from tests.virtual_gpu.install import CARD

@@ -22,7 +22,7 @@ from hf_decentral.bench.drill.plan import LIGHTHOUSE, FaultDrillSettings
 from hf_decentral.bench.namespaces import DEVICE, NamespaceHosts
 from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import LaunchError, exit_without_traceback
-from hf_decentral.network import split_host_port
+from hf_decentral.utils.network import split_host_port
 
 _PRELOAD = [
     *("torch._dynamo", "torch.distributed.run", "transformers.models.gpt2.modeling_gpt2"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
-from hf_decentral.codecs.formats import FORMATS
+from hf_decentral.codecs.gradients.formats import FORMATS
 from hf_decentral.errors import out_of_range_error
 
 LIGHTHOUSE, DONOR = "lighthouse", "donor"

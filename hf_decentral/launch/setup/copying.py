@@ -15,7 +15,7 @@ from hf_decentral.launch import shell
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.setup.plan import SetupPlan, format_names
 from hf_decentral.launch.setup.remote.files import finish_copy
-from hf_decentral.log import format_with_unit
+from hf_decentral.utils.log import format_with_unit
 
 _REPLACED = ".hf-decentral-replaced"
 _FLAGS = (

@@ -16,7 +16,7 @@ from hf_decentral.launch.setup.connection import SetupConnection
 from hf_decentral.launch.setup.packages import TORCH_FAMILY, InstalledPackages
 from hf_decentral.launch.setup.remote.environment import Package, list_missing, survey_machine
 from hf_decentral.launch.setup.remote.files import LARGEST_HASHED, compare_files, hash_files
-from hf_decentral.log import format_with_unit
+from hf_decentral.utils.log import format_with_unit
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 _MOST_NAMES = 12

@@ -24,9 +24,9 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.position import ScriptPosition, read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.errors import SettingsError
-from hf_decentral.log import warn_once
+from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.saving import RESUME_LATEST
+from hf_decentral.utils.log import warn_once
 
 REPEATED_PREFIX = "repeated-calls-"
 history = defaultdict[str, list[str]](list)  # by output_dir: the stage of each call that counts

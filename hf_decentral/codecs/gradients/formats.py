@@ -10,10 +10,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.names import import_object, parse_call_expression
+from hf_decentral.utils.names import import_object, parse_call_expression
 
 if TYPE_CHECKING:
-    from hf_decentral.codecs.tiles import TileFormat
+    from hf_decentral.codecs.gradients.tiles import TileFormat
 
 PLAIN, AUTO_FORMAT = "plain", "auto"
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"

@@ -34,17 +34,17 @@ from hf_decentral.checkpoint.missing import list_missing_files, list_shared_file
 from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
-from hf_decentral.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.errors import PeerLost
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.trainer import rescued_shards
-from hf_decentral.trainer.calls import TrainCall
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints import rescued_shards
+from hf_decentral.trainer.checkpoints.calls import TrainCall
+from hf_decentral.trainer.checkpoints.last_step import StepProgress, WeightSample, write_model_and_optimizer
+from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.last_step import StepProgress, WeightSample, write_model_and_optimizer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
+from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import all_finite, get_params, to_local
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs.tiles import (
+from hf_decentral.codecs.gradients.tiles import (
     SCALE_BITS,
     GradientChunk,
     GradientRowRange,

@@ -11,9 +11,9 @@ from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch import Tensor, nn
 
 from hf_decentral.balance.heads import is_method_defined_in
-from hf_decentral.log import warn_once
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import name_own_callback, name_own_layer
+from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
@@ -63,11 +63,11 @@ def find_limit(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Li
         # Unknown code may leave something behind in each step, for the script to read right after it.
         callback = name_own_callback(trainer, "on_prediction_step")
         if callback and not own:
-            return Limit(Freedom.NONE)  # trl_causes.py names a callback that may read TRL's metrics
+            return Limit(Freedom.NONE)  # trl/causes.py names a callback that may read TRL's metrics
         if reader := callback or ("batch_eval_metrics" if trainer.args.batch_eval_metrics else ""):
             cause = f"{reader} may read what {own or 'TRL'} leaves behind"
             return Limit(Freedom.NONE, f"{cause}. Leave it out to save those round trips")
-        # Where TRL's gathers can be avoided, trl_causes.py says how.
+        # Where TRL's gathers can be avoided, trl/causes.py says how.
         return Limit(Freedom.AHEAD, own and f"{own} may keep state or need other workers. {_SHRINK}")
     # The script's function may keep state, so it gets only its worker's batches.
     if trainer.preprocess_logits_for_metrics is not None:

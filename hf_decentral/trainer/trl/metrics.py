@@ -23,11 +23,10 @@ from torch import Tensor
 
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.log import logger
-from hf_decentral.patching import Overlay, temporarily_set_attributes
-from hf_decentral.trainer import trl_causes as causes
-from hf_decentral.trainer import trl_table as table
-from hf_decentral.trainer.trl_readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
+from hf_decentral.trainer.trl import causes, table
+from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
+from hf_decentral.utils.log import logger
+from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _Values = dict[str, tuple[float, float]]  # each metric's value and weight
 _Round = tuple[int, str, int]  # the step, "train" or "eval", and the round's number

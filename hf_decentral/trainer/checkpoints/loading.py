@@ -14,11 +14,11 @@ from hf_decentral.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.checkpoint.folder import has_rescued_shards, lacks_averaged_weights
 from hf_decentral.checkpoint.position import read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
-from hf_decentral.log import warn_once
-from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer import calls, earlier_runs, resuming, saving, unsaved_parameters
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
+from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
+from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
 Method = Callable[..., Any]
@@ -112,7 +112,7 @@ class CheckpointLoader:
         return True
 
     def _load_shards(self, folder: Path, part: str) -> None:
-        from hf_decentral.trainer.rescued_shards import load_shards
+        from hf_decentral.trainer.checkpoints.rescued_shards import load_shards
 
         load_shards(self._trainer, folder, part)
 

@@ -17,7 +17,7 @@ from hf_decentral.checkpoint import shards
 from hf_decentral.checkpoint.folder import SHARDS, CheckpointWriter, read_manifest, run_on_all_ranks
 from hf_decentral.checkpoint.snapshot import State, load_weights_non_strict
 from hf_decentral.checkpoint.workers import describe_partly_loaded_checkpoint
-from hf_decentral.trainer import saving
+from hf_decentral.trainer.checkpoints import saving
 
 
 def list_weights(trainer: Any) -> State:

@@ -19,13 +19,13 @@ from transformers.trainer_callback import EarlyStoppingCallback
 from hf_decentral.checkpoint.folder import SHARDS, read_manifest
 from hf_decentral.checkpoint.position import read_position, read_state_entry
 from hf_decentral.checkpoint.workers import can_resume_exactly
-from hf_decentral.log import warn_once
-from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer.checkpoints import SaveReason, TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.stopping import TrainerStops
+from hf_decentral.trainer.checkpoints.writer import SaveReason, TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.step_end import StepEnd
-from hf_decentral.trainer.stopping import TrainerStops
 from hf_decentral.trainer.upstream import StockTrainer
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 class ResumedStep:

@@ -19,18 +19,18 @@ from accelerate.utils import honor_type
 from torch import Tensor
 
 from hf_decentral.balance.heads import STOCK, is_defined_in, is_method_defined_in
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer import data
-from hf_decentral.trainer.evaluation_rounds import PADDING, Result, SharedRounds, get_main_input, list_leaves
-from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.known_evaluation import (
+from hf_decentral.trainer.evaluation.limits import (
     Freedom,
     Limit,
     compare_replicas,
     describe_replica,
     find_limit,
 )
+from hf_decentral.trainer.evaluation.rounds import PADDING, Result, SharedRounds, get_main_input, list_leaves
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs import tiles
-from hf_decentral.codecs.low_bit import LowBitQuantizer
-from hf_decentral.codecs.quantizer import IntegerFormat
-from hf_decentral.codecs.tiles import GradientChunk, GradientRowRange, TileFormat, TileQuantizer
+from hf_decentral.codecs.gradients import tiles
+from hf_decentral.codecs.gradients.low_bit import LowBitQuantizer
+from hf_decentral.codecs.gradients.quantizer import IntegerFormat
+from hf_decentral.codecs.gradients.tiles import GradientChunk, GradientRowRange, TileFormat, TileQuantizer
 
 _FACTOR_BITS = 8
 _LARGEST_TILE = 1 << 20  # elements; factors weigh less in large tiles

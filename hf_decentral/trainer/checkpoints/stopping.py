@@ -21,15 +21,15 @@ from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.checkpoint.rescue import RescueFolder
-from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer.calls import TrainCall
-from hf_decentral.trainer.checkpoints import SaveReason, SaveRequest, TrainerCheckpoints
+from hf_decentral.trainer.checkpoints.calls import TrainCall
+from hf_decentral.trainer.checkpoints.writer import SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
-    from hf_decentral.trainer.rescue import LastStepRescuer
+    from hf_decentral.trainer.checkpoints.rescue import LastStepRescuer
 
 logger = logging.getLogger(__name__)
 _NEED_MEAN = ("should_evaluate", "should_save")
@@ -72,7 +72,9 @@ class TrainerStops:
             stack.callback(signals.close)
             stack.enter_context(temporarily_set_attributes(self, _signals=signals))
             if trial is None and (folder := RescueFolder.find()):
-                from hf_decentral.trainer.rescue import LastStepRescuer  # only `hf-decentral launch` has one
+                from hf_decentral.trainer.checkpoints.rescue import (
+                    LastStepRescuer,  # only `hf-decentral launch` has one
+                )
 
                 rescuer = LastStepRescuer(trainer, self._checkpoints, folder, call, lambda: self.position)
                 stack.enter_context(temporarily_set_attributes(self, rescuer=rescuer))

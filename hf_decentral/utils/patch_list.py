@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.log import warn_once
+from hf_decentral.utils.log import warn_once
 
 
 class Patch(NamedTuple):
@@ -98,7 +98,7 @@ PATCHES = {
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
         Patch("trainer.checkpoints", "TrainerState.save_to_json", "an evaluation marks the best checkpoint"),
-        Patch("trainer.saving", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
+        Patch("trainer.checkpoints.saving", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
         Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
     ],
     "transformers.trainer:CallbackHandler": [
@@ -107,15 +107,15 @@ PATCHES = {
         Patch("trainer", "on_epoch_begin on_step_begin on_pre_optimizer_step on_step_end", _PLUGINS),
     ],
     "trl": [
-        Patch("trainer.trl_table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
-        Patch("trainer.trl_table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
-        Patch("trainer.trl_table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),
-        Patch("trainer.trl_patches", "GRPOTrainer._generate_and_score_completions", _LATENCY, "ignore"),
-        Patch("trainer.trl_patches", "GRPOTrainer._calculate_rewards", _LATENCY, "ignore"),
-        Patch("trainer.trl_patches", "trainer.grpo_trainer.gather_object", _LATENCY, "ignore"),
+        Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
+        Patch("trainer.trl.table", "DPOTrainer._compute_loss KTOTrainer._compute_loss", _LATENCY, "ignore"),
+        Patch("trainer.trl.table", "GRPOTrainer._compute_loss GRPOTrainer._generate", _LATENCY, "ignore"),
+        Patch("trainer.trl.patches", "GRPOTrainer._generate_and_score_completions", _LATENCY, "ignore"),
+        Patch("trainer.trl.patches", "GRPOTrainer._calculate_rewards", _LATENCY, "ignore"),
+        Patch("trainer.trl.patches", "trainer.grpo_trainer.gather_object", _LATENCY, "ignore"),
         # And watches the attributes _metrics and _total_train_tokens, which only instances have.
-        Patch("trainer.trl_metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
-        Patch("trainer.trl_patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
+        Patch("trainer.trl.metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
+        Patch("trainer.trl.patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
     ],
 }
 

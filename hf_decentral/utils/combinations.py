@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from hf_decentral.errors import DataError, DecentralizedError, LaunchError, SettingsError
-from hf_decentral.files import get_docs_page_path
+from hf_decentral.utils.files import get_docs_page_path
 
 
 class Conflict(NamedTuple):

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from hf_decentral import network
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
-from hf_decentral.log import format_with_unit, warn_once
-from hf_decentral.patching import Overlay, temporarily_set_attributes
-from hf_decentral.trainer import trl_causes, trl_table
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.trl_metrics import DeferredMetrics
+from hf_decentral.trainer.trl import causes, table
+from hf_decentral.trainer.trl.metrics import DeferredMetrics
+from hf_decentral.utils import network
+from hf_decentral.utils.log import format_with_unit, warn_once
+from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _Method = Callable[..., Any]
 _PRECOMPUTE, _SCORE = "_precompute_ref_logps", "_generate_and_score_completions"
@@ -34,11 +34,11 @@ def patch_before_init(trainer: Any) -> None:
 def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     """Defer the metrics of a known trainer that has other workers. TRL's constructor may not have ended."""
     _warn_of_remote_vllm_server(trainer)
-    row = trl_table.find_known_trainer(trainer)
+    row = table.find_known_trainer(trainer)
     if trainer.plugin.settings.has_one_worker(trainer.plugin.processes):
         return None
     if row is None:
-        _warn_when_loss_gathers(trainer, partial(trl_causes.explain_unknown_class, trainer))
+        _warn_when_loss_gathers(trainer, partial(causes.explain_unknown_class, trainer))
         return None
     metrics = DeferredMetrics(trainer, row)
     _warn_when_loss_gathers(trainer, metrics.explain_gathers)
@@ -58,7 +58,7 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     trainer.evaluation_loop = partial(evaluate, trainer.evaluation_loop)
     trainer._run_epoch = partial(run_epoch, trainer._run_epoch)
     trainer._finalize_training = partial(finalize, trainer._finalize_training)
-    if row is trl_table.GRPO:
+    if row is table.GRPO:
         setattr(trainer, _SCORE, partial(_score_with_one_gather_of_texts, trainer, metrics))
     return metrics
 
@@ -78,7 +78,7 @@ def _warn_when_loss_gathers(trainer: PluginTrainer, explain: Callable[[], str]) 
     def warn_and_gather(cause: str, gather: _Method, tensor: object) -> object:
         nonlocal has_warned
         has_warned = True
-        trl_causes.warn_of_cost(trainer.plugin, "TRL gathers each of its metrics in every micro-batch", cause)
+        causes.warn_of_cost(trainer.plugin, "TRL gathers each of its metrics in every micro-batch", cause)
         return gather(tensor)
 
     # As a wrapper, so that a function of the script's is still recognized.
@@ -114,7 +114,7 @@ def _precompute_on_each_disk(trainer: Any, dataset: Any, *args: object, **kwargs
 
     gather, rank = trainer.plugin.handler.gather, trainer.accelerator.process_index
     precompute = getattr(type(trainer), _PRECOMPUTE)
-    if not all(gather(trl_table.is_version_tested())):  # it may ask for the file on only one rank
+    if not all(gather(table.is_version_tested())):  # it may ask for the file on only one rank
         return precompute(trainer, dataset, *args, **kwargs)
     accelerator = Overlay(trainer.accelerator, is_main_process=rank == 0)
 

@@ -30,9 +30,9 @@ from hf_decentral.checkpoint.position import read_state_entry
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.handlers.base import describe_workers
-from hf_decentral.log import print_status, warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
+from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
+from hf_decentral.utils.log import print_status, warn_once
 from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)

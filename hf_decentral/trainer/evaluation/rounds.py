@@ -17,14 +17,14 @@ from torch import Tensor
 
 from hf_decentral.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.launched import read_launch_info
-from hf_decentral.patching import temporarily_set_attributes
-from hf_decentral.trainer.evaluation_plan import Costs, Delivery, Plan, make_plan
+from hf_decentral.trainer.evaluation.limits import KEEPS_RESULTS, Freedom, Limit, keeps_labels
+from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan, make_plan
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.known_evaluation import KEEPS_RESULTS, Freedom, Limit, keeps_labels
 from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.handshake import check_same_on_all_workers
 
 PADDING = -100

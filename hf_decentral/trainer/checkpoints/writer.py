@@ -22,11 +22,11 @@ from hf_decentral.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.checkpoint.folder import TRAINER_STATE, CheckpointWriter
 from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.errors import CheckpointError
-from hf_decentral.log import warn_once
-from hf_decentral.patching import temporarily_set_attributes
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.trainer import saving
+from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 
 logger = logging.getLogger(__name__)

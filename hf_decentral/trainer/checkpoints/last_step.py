@@ -22,11 +22,11 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState, TrainerControl
 
 from hf_decentral.checkpoint.position import ScriptPosition
-from hf_decentral.patching import Overlay
-from hf_decentral.trainer import unsaved_parameters
-from hf_decentral.trainer.checkpoints import TrainerCheckpoints
-from hf_decentral.trainer.saving import allow_save_pretrained_on_any_rank
+from hf_decentral.trainer.checkpoints import unsaved_parameters
+from hf_decentral.trainer.checkpoints.saving import allow_save_pretrained_on_any_rank
+from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.transport import interception
+from hf_decentral.utils.patching import Overlay
 from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)

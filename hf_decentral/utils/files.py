@@ -190,7 +190,7 @@ def make_console(width: int = 160) -> Console:
 
 def get_docs_page_path(name: str) -> Path:
     """Return the path of a page of the manual, for messages. A wheel has the pages inside the package."""
-    package = Path(__file__).resolve().parent
+    package = Path(__file__).resolve().parents[1]
     installed = package / "_docs"
     return (installed if installed.is_dir() else package.parent / "docs") / name
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from hf_decentral.codecs import low_bit
-from hf_decentral.codecs.low_bit_format import LowBitFormat
-from hf_decentral.codecs.tiles import (
+from hf_decentral.codecs.gradients import low_bit
+from hf_decentral.codecs.gradients.low_bit_format import LowBitFormat
+from hf_decentral.codecs.gradients.tiles import (
     GradientChunk,
     GradientRowRange,
     TileFormat,

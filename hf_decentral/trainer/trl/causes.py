@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from hf_decentral.log import warn_once
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.trainer.trl_readers import Reader
-from hf_decentral.trainer.trl_table import TESTED_VERSIONS
+from hf_decentral.trainer.trl.readers import Reader
+from hf_decentral.trainer.trl.table import TESTED_VERSIONS
+from hf_decentral.utils.log import warn_once
 
 TENSOR_PARALLELISM = "they are not deferred under tensor parallelism. Keep all workers on a fast link"
 

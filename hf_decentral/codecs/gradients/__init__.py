@@ -1,0 +1,1 @@
+"""The formats in which All-Reduce sends gradients; formats.py lists them."""

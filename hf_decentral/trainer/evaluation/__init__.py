@@ -1,0 +1,1 @@
+"""Evaluate a Trainer with few exchanges between machines."""

@@ -1,0 +1,1 @@
+"""Small modules that any part of the package may use."""
