@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING
 
 from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -21,6 +23,9 @@ class PluginTrainer(TrainerMixin):
     """Declares what ``DecentralizedTrainer`` adds to a Trainer. Only for type checkers."""
 
     model: nn.Module
+    optimizer: Optimizer
+    lr_scheduler: LRScheduler  # type: ignore[assignment]  # transformers declares only LambdaLR
+    gossips: bool
     plugin: DecentralizedPlugin
     _is_plain_ddp: bool
     _use_averaged_weights: Callable[[str], AbstractContextManager[None]]

@@ -97,7 +97,7 @@ def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
                 warn_once(f"{name}={getattr(run, name)} is not used: the optimizer was built with {used}.")
 
 
-def describe_optimizer(trainer: Any, resumes: bool = False) -> str:
+def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
     """Return the optimizer's name for the start line, and each argument that acts otherwise than in AdamW."""
     args = trainer.args
     name = arguments.parse_optimizer_name(args.optim)

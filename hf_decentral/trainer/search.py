@@ -11,11 +11,12 @@ from accelerate.utils import release_memory
 from transformers.hyperparameter_search import default_hp_search_backend
 from transformers.trainer_utils import default_hp_space_optuna
 
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
-def run_search(trainer: Any, search: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def run_search(trainer: PluginTrainer, search: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Run ``hyperparameter_search``. Collective."""
     call = inspect.signature(StockTrainer.hyperparameter_search).bind(trainer, *args, **kwargs)
     call.apply_defaults()
@@ -56,7 +57,7 @@ def run_search(trainer: Any, search: Callable[..., Any], *args: Any, **kwargs: A
 
 
 @contextmanager
-def _share_trial(trainer: Any) -> Iterator[None]:
+def _share_trial(trainer: PluginTrainer) -> Iterator[None]:
     """Run one trial's training in this context. If it is pruned, all stop first, and then worker 0 raises."""
     from optuna import TrialPruned
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
@@ -35,6 +35,9 @@ from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
+
+if TYPE_CHECKING:
+    from hf_decentral.trainer.trl.interface import TrlTrainer
 
 # The methods that run on the consensus, and their names in errors.
 _ON_CONSENSUS = {
@@ -83,7 +86,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         if is_trl := any(kind.__module__.startswith("trl.") for kind in type(self).__mro__):
             from hf_decentral.trainer.trl import patches as trl_patches
 
-            trl_patches.patch_before_init(self)
+            trl_patches.patch_before_init(cast("TrlTrainer", self))
         super().__init__(*args, **kwargs)
         if not self._is_plain_ddp:
             upstream.check_accelerate_prepares_model(self)
@@ -95,7 +98,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._take_over_checkpoints()
         if not self._is_plain_ddp:
             self._keep_workers_in_lockstep()
-        self._deferred_metrics = trl_patches.patch_after_init(self) if is_trl else None
+        self._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", self)) if is_trl else None
         self._patch_for_balance_and_lost_hosts()
         for name, part in _TIMED_PARTS.items():
             upstream.wrap_instance_method(self, name, self._time_part(part))
@@ -393,7 +396,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         """Search as the Trainer does, with all workers ending each trial, and the search, together."""
         from hf_decentral.trainer.search import run_search
 
-        return run_search(self, super().hyperparameter_search, *args, **kwargs)
+        return run_search(cast(PluginTrainer, self), super().hyperparameter_search, *args, **kwargs)
 
     def _reset_for_training(self, checkpoint: str | None, gather: Gather) -> None:
         revertible = (

@@ -25,6 +25,7 @@ from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.trainer.checkpoints import unsaved_parameters
 from hf_decentral.trainer.checkpoints.saving import allow_save_pretrained_on_any_rank
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
+from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.transport import interception
 from hf_decentral.utils.patching import Overlay
 from hf_decentral.workers.parameters import to_local
@@ -41,7 +42,7 @@ class StepProgress:
         due: the flags of TrainerControl whose work is not done yet.
     """
 
-    def __init__(self, trainer: Any, control: TrainerControl, position: ScriptPosition) -> None:
+    def __init__(self, trainer: PluginTrainer, control: TrainerControl, position: ScriptPosition) -> None:
         self.due, self.position = [flag for flag in DUE_FLAGS if getattr(control, flag)], position
         self._state, self._logged = copy.copy(trainer.state), len(trainer.state.log_history)
         self._random_state = _get_random_state(trainer.args.device)
@@ -49,7 +50,8 @@ class StepProgress:
         for callback in trainer.callback_handler.callbacks:
             if isinstance(callback, ExportableState):
                 exported.setdefault(type(callback).__name__, []).append(copy.deepcopy(callback.state()))
-        self._state.stateful_callbacks = {name: own if own[1:] else own[0] for name, own in exported.items()}
+        states = {name: own if own[1:] else own[0] for name, own in exported.items()}
+        self._state.stateful_callbacks = states  # type: ignore[assignment]  # declared as its argument is
 
     def write(self, folder: Path, ranks: Sequence[int]) -> None:
         """Write the Trainer's state, and this worker's random state as that of ``ranks``."""
@@ -74,28 +76,28 @@ class WeightSample:
     would miss a write to ``.data``.
     """
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: PluginTrainer) -> None:
         self._model, self._values = trainer.model, _sample_trained_weights(trainer)
 
-    def matches(self, trainer: Any) -> bool:
+    def matches(self, trainer: PluginTrainer) -> bool:
         """Return whether the Trainer still has the sampled model and weights."""
         return self._model is trainer.model and self._values.equal(_sample_trained_weights(trainer))
 
 
 @torch.no_grad()
-def _sample_trained_weights(trainer: Any) -> torch.Tensor:
+def _sample_trained_weights(trainer: PluginTrainer) -> torch.Tensor:
     params = (p for group in trainer.optimizer.param_groups for p in group["params"] if p.requires_grad)
     flats, device = (to_local(p).flatten() for p in params), trainer.args.device
     samples = [flat[:: len(flat) // _SAMPLES | 1].to(device) for flat in flats]
     return torch.cat(samples) if samples else torch.empty(0)
 
 
-def write_model_and_optimizer(trainer: Any, folder: Path) -> None:
+def write_model_and_optimizer(trainer: PluginTrainer, folder: Path) -> None:
     """Write the model, optimizer, scheduler and scaler, as the only process of a run would.
 
     A subclass may have its own file format, so its methods are used, unless they need another worker.
     """
-    alone = copy.copy(trainer)  # the main thread may be using the original
+    alone: Any = copy.copy(trainer)  # the main thread may be using the original
     alone.args, alone._decentral_checkpoints = copy.copy(trainer.args), TrainerCheckpoints(alone)
     alone.args.distributed_state = None
     alone.accelerator = Overlay(

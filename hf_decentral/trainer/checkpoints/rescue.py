@@ -14,10 +14,9 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import torch
-from torch.optim import Optimizer
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
 from hf_decentral.balance.heads import is_method_defined_in
@@ -255,7 +254,7 @@ class LastStepRescuer:
             return
         if self._is_sharded:
             self._folder.request.touch()  # the others may be waiting for this process in a collective
-            params = get_params(cast(Optimizer, trainer.optimizer))
+            params = get_params(trainer.optimizer)
             is_finite = all_finite([to_local(p) for p in params if p.requires_grad])
         else:
             is_finite = has_finite_weights(trainer.plugin)

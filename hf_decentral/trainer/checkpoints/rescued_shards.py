@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch.utils._pytree import tree_map_only
@@ -18,9 +17,10 @@ from hf_decentral.checkpoint.folder import SHARDS, CheckpointWriter, read_manife
 from hf_decentral.checkpoint.snapshot import State, load_weights_non_strict
 from hf_decentral.checkpoint.workers import describe_partly_loaded_checkpoint
 from hf_decentral.trainer.checkpoints import saving
+from hf_decentral.trainer.interface import PluginTrainer
 
 
-def list_weights(trainer: Any) -> State:
+def list_weights(trainer: PluginTrainer) -> State:
     """Return the model's own tensors, without an adapter's base model. FSDP2 reshards the model for this."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     state = model.state_dict(keep_vars=True)
@@ -29,7 +29,9 @@ def list_weights(trainer: Any) -> State:
     return {name: item for name, item in state.items() if name not in base}
 
 
-def write_shards(trainer: Any, weights: State, writer: CheckpointWriter, rank: int, count: int) -> list[str]:
+def write_shards(
+    trainer: PluginTrainer, weights: State, writer: CheckpointWriter, rank: int, count: int
+) -> list[str]:
     """Write this process's ``weights`` and optimizer state, and return the files of all. Collective."""
     names = [f"decentral_shard_{k}_of_{count}.pt" for k in range(count)]
     state = {"optimizer": trainer.optimizer.state_dict(), "scheduler": trainer.lr_scheduler.state_dict()}
@@ -49,7 +51,7 @@ def keep_model_files(scheduled: Path, staged: Path) -> None:
             os.link(path, staged / path.name)
 
 
-def load_shards(trainer: Any, folder: Path, part: str) -> None:
+def load_shards(trainer: PluginTrainer, folder: Path, part: str) -> None:
     """Load the ``"weights"``, or the ``"optimizer"`` with its scheduler, for any sharding. Collective."""
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
 

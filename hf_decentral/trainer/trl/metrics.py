@@ -24,6 +24,7 @@ from torch import Tensor
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.trainer.trl import causes, table
+from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
 from hf_decentral.utils.log import logger
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
@@ -53,7 +54,7 @@ class _Plan(NamedTuple):
 class _LocalCall:
     """Answers the collectives of one call with this worker's own tensors, and weights what the call logs."""
 
-    def __init__(self, trainer: Any, row: table.KnownTrainer, rank: int) -> None:
+    def __init__(self, trainer: TrlTrainer, row: table.KnownTrainer, rank: int) -> None:
         self._trainer, self._row, self._rank = trainer, row, rank
         self.logged = defaultdict[str, list[float]](list)
         self._gathered: list[Tensor] = []
@@ -92,7 +93,7 @@ class _LocalCall:
 class DeferredMetrics:
     """Patches one of TRL's trainers to keep each pass's metrics on its worker until they are exchanged."""
 
-    def __init__(self, trainer: Any, row: table.KnownTrainer) -> None:
+    def __init__(self, trainer: TrlTrainer, row: table.KnownTrainer) -> None:
         self._trainer, self.row = trainer, row
         self._gather: Gather = trainer._make_desync_detecting_gather("the metrics of TRL")
         self._passes: list[tuple[_Round, _Values]] = []
@@ -164,7 +165,7 @@ class DeferredMetrics:
         handler = self._trainer.callback_handler
         begin_update = handler.on_pre_optimizer_step
 
-        def flush_and_begin_update(*args: object, **kwargs: object) -> object:
+        def flush_and_begin_update(*args: Any, **kwargs: Any) -> object:
             if self._interval >= Interval.STEP:
                 self.flush()
             return begin_update(*args, **kwargs)

@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
-from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.trl import causes, table
+from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.metrics import DeferredMetrics
 from hf_decentral.utils import network
 from hf_decentral.utils.log import format_with_unit, warn_once
@@ -25,13 +25,13 @@ _Method = Callable[..., Any]
 _PRECOMPUTE, _SCORE = "_precompute_ref_logps", "_generate_and_score_completions"
 
 
-def patch_before_init(trainer: Any) -> None:
+def patch_before_init(trainer: TrlTrainer) -> None:
     """Patch what TRL's constructors call."""
     if hasattr(trainer, _PRECOMPUTE) and is_method_defined_in(trainer, _PRECOMPUTE, ("trl.",)):
         setattr(trainer, _PRECOMPUTE, partial(_precompute_on_each_disk, trainer))
 
 
-def patch_after_init(trainer: Any) -> DeferredMetrics | None:
+def patch_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
     """Defer the metrics of a known trainer that has other workers. TRL's constructor may not have ended."""
     _warn_of_remote_vllm_server(trainer)
     row = table.find_known_trainer(trainer)
@@ -63,7 +63,7 @@ def patch_after_init(trainer: Any) -> DeferredMetrics | None:
     return metrics
 
 
-def _warn_when_loss_gathers(trainer: PluginTrainer, explain: Callable[[], str]) -> None:
+def _warn_when_loss_gathers(trainer: TrlTrainer, explain: Callable[[], str]) -> None:
     """Warn with the cause that ``explain`` returns, once a pass is seen to gather while there is one."""
     patched, has_warned = vars(trainer).get("compute_loss"), False
 
@@ -85,7 +85,9 @@ def _warn_when_loss_gathers(trainer: PluginTrainer, explain: Callable[[], str]) 
     vars(trainer)["compute_loss"] = wraps(patched)(compute_loss) if patched else compute_loss
 
 
-def _score_with_one_gather_of_texts(trainer: Any, metrics: DeferredMetrics, *args: Any, **kwargs: Any) -> Any:
+def _score_with_one_gather_of_texts(
+    trainer: TrlTrainer, metrics: DeferredMetrics, *args: Any, **kwargs: Any
+) -> Any:
     """Generate and score GRPO's completions, and answer the four gathers for its tables from one message."""
     score, module = getattr(type(trainer), _SCORE), sys.modules[metrics.row.module]
     if not (metrics.is_unchanged(_SCORE) and metrics.is_tested):
@@ -108,7 +110,7 @@ def _score_with_one_gather_of_texts(trainer: Any, metrics: DeferredMetrics, *arg
         return score(Overlay(trainer, _calculate_rewards=calculate_rewards), *args, **kwargs)
 
 
-def _precompute_on_each_disk(trainer: Any, dataset: Any, *args: object, **kwargs: object) -> object:
+def _precompute_on_each_disk(trainer: TrlTrainer, dataset: Any, *args: object, **kwargs: object) -> object:
     """Compute the reference model's log-probabilities, which TRL would cache on rank 0's disk alone."""
     from datasets.fingerprint import generate_random_fingerprint, get_temporary_cache_files_directory
 
@@ -132,7 +134,7 @@ def _precompute_on_each_disk(trainer: Any, dataset: Any, *args: object, **kwargs
         return precompute(Overlay(trainer, accelerator=accelerator), dataset, *args, **kwargs)
 
 
-def _warn_of_remote_vllm_server(trainer: Any) -> None:
+def _warn_of_remote_vllm_server(trainer: TrlTrainer) -> None:
     args = trainer.args
     if (
         args.process_index
