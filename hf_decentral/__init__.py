@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
     CodedAllReduce = QuantizedAllReduce
 
+# pyproject.toml reads this. The metadata of an editable install keeps the number of its installation.
+__version__ = "0.2.0"
+
 __all__ = [
     "AccumAdam",
     "AccumAdamW",

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from hf_decentral import __version__
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -45,6 +47,10 @@ def test_it_holds(unpacked: Path, name: str):
 def test_it_holds_its_license_and_no_tests(unpacked: Path):
     assert list(unpacked.glob("*.dist-info/licenses/LICENSE"))
     assert not (unpacked / "tests").exists()
+
+
+def test_it_has_the_version_of_the_code(unpacked: Path):
+    assert (unpacked / f"hf_decentral-{__version__}.dist-info").is_dir()
 
 
 def test_the_demo_finds_its_script_inside(unpacked: Path, tmp_path: Path):

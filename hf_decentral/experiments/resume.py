@@ -6,10 +6,10 @@ import hashlib
 import json
 import os
 import shutil
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from hf_decentral import __version__
 from hf_decentral.checkpoint.directory import (
     CheckpointDir,
 )
@@ -18,6 +18,7 @@ from hf_decentral.experiments.catalog import TASKS
 from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
 from hf_decentral.experiments.results import read_run
 from hf_decentral.utils.files import write_json
+from hf_decentral.utils.log import warn_once
 
 RECORD = "job.json"
 LOG = "log.txt"
@@ -49,7 +50,7 @@ class RunFolderState:
             task=experiment.task,
             workers=f"{experiment.workers} on {experiment.hosts} host(s)",
             platform=platform,
-            version=metadata.version("hf-decentral"),
+            version=__version__,
         )
 
     @property
@@ -65,24 +66,35 @@ class RunFolderState:
         """List how the settings of the folder's results or checkpoints differ from the job's."""
         if not self.finished and not self._checkpoints.list_all_checkpoints():
             return []
-        try:
-            before: dict[str, Any] = dict(json.loads((self.job.folder / RECORD).read_text(encoding="utf-8")))
-        except (OSError, ValueError, TypeError):
+        if (before := self._read_record()) is None:
             return [f"it has no readable {RECORD}"]
         return [
             f"{name} was {before.get(name, 'not set')} and is {self.settings.get(name, 'not set')}"
             for name in {**before, **self.settings}
             if before.get(name) != self.settings.get(name)
             and (name in before or name not in self._added_flags)
+            and name != "version"  # the runs of an earlier release stay usable
         ]
 
+    def _read_record(self) -> dict[str, Any] | None:
+        try:
+            return dict(json.loads((self.job.folder / RECORD).read_text(encoding="utf-8")))
+        except (OSError, ValueError, TypeError):
+            return None
+
     def check_settings(self) -> None:
-        """Raise CheckpointError if the folder holds a run with other settings."""
+        """Raise CheckpointError if the folder holds a run with other settings; warn of another version."""
         if changes := self.list_changed_settings():
             raise CheckpointError(
                 f"{str(self.job.folder)!r} holds a run with other settings: {'; '.join(changes)}",
                 "a run is reused or continued only with the settings that it was made with",
                 "give another --output-dir, or replace such runs with --overwrite",
+            )
+        has_run = self.finished or self._checkpoints.list_all_checkpoints()
+        if has_run and (version := (self._read_record() or {}).get("version")) != __version__:
+            warn_once(
+                f"{str(self.job.folder)!r} holds a run of hf-decentral {version}, and this is {__version__}. "
+                "The run is kept, but its times may not compare with new ones. To repeat it, delete it."
             )
 
     def get_resume_flags(self) -> list[str]:

@@ -8,7 +8,6 @@ import re
 import sys
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from importlib import metadata
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -34,6 +33,8 @@ _SHARED_FLAGS = (
     *("compute", "link", "latency", "hosts", "slow_worker", "deaths", "joins"),
 )
 """The flags that are common to all runs and affect their results."""
+_RESULTS_VERSION = "0.1.0"
+"""The last release that changed a simulation's result. Raising it makes stored sweeps run again."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +83,7 @@ def collect_run_identity(settings: SweepSettings, combination: SweepCombination)
     shared |= {name: value for name in ("deadline", "diagnostics") if (value := getattr(settings, name))}
     if settings.delay is not None:
         shared["delay"] = settings.delay
-    return {**asdict(combination), **shared, "version": metadata.version("hf-decentral")}
+    return {**asdict(combination), **shared, "version": _RESULTS_VERSION}
 
 
 def make_run_file_name(description: dict[str, Any]) -> str:

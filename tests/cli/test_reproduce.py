@@ -219,3 +219,14 @@ def test_a_paper_run_from_before_the_protocol_is_resumed():
     with pytest.raises(CheckpointError, match="paper_protocol was not set"):
         reproduce(f"{same} -- --paper_protocol true")
     assert "--resume" in reproduce(same)
+
+
+def test_a_run_of_an_earlier_release_is_resumed_with_a_warning(caplog):
+    same = "gpt2 --size paper --variants aer --output-dir out"
+    reproduce(same)
+    record, checkpoint = Path("out/aer/job.json"), Path("out/aer/checkpoints/step_00000005")
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "decentral.json").write_text("{}")
+    assert "--resume" in reproduce(same) and "holds a run of" not in caplog.text
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"version": "0.1.0"}))
+    assert "--resume" in reproduce(same) and "holds a run of hf-decentral 0.1.0" in caplog.text

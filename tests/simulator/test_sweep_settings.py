@@ -172,6 +172,7 @@ def test_what_a_run_depends_on_gives_it_another_name():
     assert len(names) == 1 + len(others)
     assert all(name.startswith("dadam-every_8_ring_-4-seed0-") for name in names)
     assert named(lr=str(algorithms.build("dadam").lr), resume=True, json="elsewhere") == named()
+    assert named().endswith("-a4c1ea6741ba6759")  # as release 0.1.0 has stored it
 
 
 def test_every_event_rule_is_accepted_as_averaging():
