@@ -178,7 +178,7 @@ def test_a_tokenizer_that_is_not_there(tmp_path: Path, monkeypatch: pytest.Monke
 def test_gpt2s_own_two_files_are_enough(tmp_path: Path) -> None:
     data = Path(__file__).parents[3] / "shared" / "data" / "gpt2-bpe"
     if not data.exists():
-        pytest.skip("GPT-2's vocabulary is not beside this checkout")
+        pytest.skip("../shared/data is absent")
     loaded = tokenizers.load_tokenizer(str(data), made_of(["a"]), 0.1)
     assert loaded("Hello world")["input_ids"] == [15496, 995]
     assert (len(loaded), loaded.eos_token_id) == (50257, 50256)
