@@ -21,7 +21,8 @@ from hf_decentral.trainer.arguments import DecentralizedArguments
 from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
 
-PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md"))]
+MAINTENANCE = ROOT / "scripts" / "maintenance"
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), MAINTENANCE / "README.md"]
 PAGE_WORDS, README_LINES = 2_500, 130
 
 
@@ -67,6 +68,11 @@ def test_every_path_that_they_name_is_there() -> None:
 
 def test_the_readme_links_to_every_page() -> None:
     assert not [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name}" not in read_page(PAGES[0])]
+
+
+def test_the_index_of_maintenance_scripts_is_complete() -> None:
+    listed = re.findall(r"^\| `(\w+\.py)`", read_page(MAINTENANCE / "README.md"), flags=re.M)
+    assert sorted(listed) == sorted(path.name for path in MAINTENANCE.glob("*.py"))
 
 
 def test_every_page_and_section_that_the_code_cites_is_there() -> None:

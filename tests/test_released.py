@@ -15,7 +15,14 @@ import typer
 import hf_decentral
 from hf_decentral._former.moved import MODULES, NAMES
 from hf_decentral.cli.app import build_app
-from tests.fixtures.write_api import command_flags, imported, listed_names, parameters, script_flags
+from tests.fixtures.write_api import (
+    command_flags,
+    imported,
+    listed_names,
+    parameters,
+    released_maintenance_scripts,
+    script_flags,
+)
 from tests.scripts import launches
 from tests.scripts.launches import ROOT, begin, summary_of
 from tests.warm import PYTHON
@@ -92,6 +99,13 @@ def test_flags(release):
         spell = str if program.endswith(".py") else lambda flag: normalize(flag.lstrip("-"))
         missing += [f"{program} {flag}" for flag in flags.split() if spell(flag) not in map(spell, today)]
     assert not missing, "\n".join(missing)
+
+
+@releases
+def test_no_released_script_is_declared_internal(release):
+    recorded = {line.partition(":")[0] for line in (release / "flags.txt").read_text().splitlines()}
+    present = {path.name for path in ROOT.glob("scripts/maintenance/*.py")}
+    assert recorded & present <= released_maintenance_scripts(ROOT) < present
 
 
 def test_every_row_of_the_tables_resolves():
