@@ -22,7 +22,7 @@ from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
 
 MAINTENANCE = ROOT / "scripts" / "maintenance"
-PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), MAINTENANCE / "README.md"]
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), ROOT / "CONTRIBUTING.md", MAINTENANCE / "README.md"]
 PAGE_WORDS, README_LINES = 2_500, 130
 
 
@@ -64,6 +64,16 @@ def test_every_path_that_they_name_is_there() -> None:
         )
     }
     assert named and not {path for path in named if not (ROOT / path.rstrip(".")).exists()}
+
+
+@pytest.mark.parametrize(
+    "page", ["architecture.md", ROOT / "CONTRIBUTING.md"], ids=["architecture", "contributing"]
+)
+def test_the_modules_that_contributors_are_sent_to_are_there(page: str | Path) -> None:
+    named = re.findall(r"`([\w/]+/(?:\w+\.py)?)`", read_page(page))
+    assert named and not [
+        path for path in named if not ((ROOT / path).exists() or (ROOT / "hf_decentral" / path).exists())
+    ]
 
 
 def test_the_readme_links_to_every_page() -> None:
