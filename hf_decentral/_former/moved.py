@@ -150,4 +150,6 @@ NAMES: dict[str, str] = {
     "timing.neighbours": "simulator.members.find_neighbours",
     "trainer.saving.load_owed": "trainer.checkpoints.saving.load_residuals",
     "trainer.saving.save_owed": "trainer.checkpoints.saving.save_residuals",
+    "transport.processes.find_host_of_each_worker": "transport.places.find_host_of_each_worker",
+    "transport.processes.find_hosts": "transport.places.find_host_of_each_worker",
 }

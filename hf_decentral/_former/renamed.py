@@ -242,7 +242,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "hurry": "shorten_deadline",
         "inside": "gather_in_shard_group",
     },
-    "transport.processes": {"Processes": "ProcessTransport", "find_hosts": "find_host_of_each_worker"},
+    "transport.processes": {"Processes": "ProcessTransport"},
     "transport.processes:ProcessTransport": {
         "behind": "run_in_background",
         "explain": "translate_error",

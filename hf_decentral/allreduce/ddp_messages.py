@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import count
+from itertools import count, product
 from typing import Any
 
 import torch
@@ -22,7 +22,8 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import CollectivePipeline, Steps, UncountedRequest
 from hf_decentral.transport.layout import get_staged_backend
-from hf_decentral.transport.mailbox import Mailbox, find_gloo_backend
+from hf_decentral.transport.link.channel import Channel
+from hf_decentral.transport.link.core import Link, find_gloo_backend
 from hf_decentral.transport.staged import ProcessGroup, make_completed_work
 from hf_decentral.workers.ddp import comm_hook
 
@@ -87,13 +88,13 @@ def broadcast_buffers_early(model: DistributedDataParallel) -> None:
     # NCCL needs no notice from the receiver. The Python reducer compiles the broadcast into its graph.
     uses_gloo = model.device_type == "cpu" or get_staged_backend()
     if uses_gloo and not model._use_python_reducer and (gloo := find_gloo_backend(model.process_group)):
-        mailbox = Mailbox(gloo, next(_first_tags))
-        vars(model)["_distributed_broadcast_coalesced"] = _BufferBroadcast(model, mailbox)
+        channel = Channel(Link(gloo, gloo.options._timeout), next(_first_tags))
+        vars(model)["_distributed_broadcast_coalesced"] = _BufferBroadcast(model, channel)
 
 
 class _BufferBroadcast:
-    def __init__(self, model: DistributedDataParallel, mailbox: Mailbox) -> None:
-        self._model, self._group, self._mailbox = weakref.ref(model), model.process_group, mailbox
+    def __init__(self, model: DistributedDataParallel, channel: Channel) -> None:
+        self._model, self._group, self._channel = weakref.ref(model), model.process_group, channel
         self._original: Callable[..., None] = type(model)._distributed_broadcast_coalesced
 
     @_disable_dynamo
@@ -114,14 +115,14 @@ class _BufferBroadcast:
         sizes, is_root = [x.nbytes for x in tensors], self._group.rank() == 0
         flat = torch.empty(sum(sizes), dtype=torch.uint8, device=tensors[0].device if is_root else "cpu")
         if not is_root:
-            self._mailbox.start({}, {0: flat}, recurs=True)()
+            self._channel.start(receives=[(0, flat)], recurs=True).wait()
             flat = flat.to(tensors[0].device)
         for tensor, part in zip(tensors, torch.split(flat, sizes), strict=True):
             view = part.view(tensor.dtype).view(tensor.shape)
             target, source = (view, tensor) if is_root else (tensor, view)
             target.copy_(source)
         if is_root:
-            self._mailbox.start(dict.fromkeys(self._mailbox.peers, flat.cpu()), {})()
+            self._channel.start(sends=product(self._channel.link.peers, [flat.cpu()])).wait()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return partial, (self._original, self._model())  # a copy of the model gets torch's own method

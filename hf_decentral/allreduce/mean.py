@@ -4,7 +4,7 @@ DDP's hook, FSDP2's hook (hooks.py), a lighthouse's hooks (elastic/gradient_mean
     |   plan once; in each step begin, submit as gradients arrive, wait, finish_step
 HostMean    which chunks are ready; the format; residuals and their checkpoints
     |   for each chunk a generator of collectives (reduction.py)
-runner      CollectivePipeline, which raises for a lost worker, or a lighthouse's group, which is replaced
+runner      CollectivePipeline, with or without a lighthouse
 """
 
 from __future__ import annotations
@@ -92,12 +92,16 @@ class HostMean:
         self._unsent: list[GradientChunk] = []
         self._preparations: list[Callable[[], object]] = []
 
+    def choose_place_of_residuals(self, numel: int) -> None:
+        """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
+        self._offloads = fits_host_memory(numel, self._runner.position.workers_per_host)
+
     def check_memory(self, numel: int, like: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> None:
         """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
         lacks the memory, ``auto`` begins without any on all workers. Collective.
         """
         position = self._runner.position
-        self._offloads = fits_host_memory(numel, position.workers_per_host)
+        self.choose_place_of_residuals(numel)
         if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
             return
         row = like.new_tensor([[self._offloads]], dtype=torch.float32)

@@ -46,7 +46,7 @@ from hf_decentral.timing.measured import ClusterProfile, serialize_cluster
 from hf_decentral.timing.predict import build_sync_method
 from hf_decentral.timing.probe import Progress, translate_connection_errors
 from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
-from hf_decentral.transport.processes import assign_host_numbers, get_hostname_and_node_rank
+from hf_decentral.transport.places import assign_host_numbers, get_hostname_and_node_rank
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 
 STEPS_SHARE, LINKS_SHARE, CODECS_SHARE, OVERHEADS_SHARE = 0.25, 0.25, 0.1, 0.4

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
 
@@ -35,6 +34,7 @@ from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.engine import stopping
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.transport.link import rings
 from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.workers.parameters import is_dtensor
 
@@ -187,7 +187,7 @@ class _StateDictAverager:
             total = self._totals.pop(name)
             if all_reduce_device is not None:
                 total = total.to(all_reduce_device)
-                dist.all_reduce(total)
+                rings.sum_(total)
             total = total / (processes // parts) if processes > parts else total
             mean[name] = total.to("cpu", self._like[name].dtype)
         return mean

@@ -7,11 +7,13 @@ import shutil
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
@@ -25,6 +27,7 @@ from hf_decentral.checkpoint.workers import CUSTOM_OBJECTS
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.groups import get_backend_string_with_gloo
 from hf_decentral.transport.layout import destroy_group
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.messages import get_group_device
 from hf_decentral.utils.log import format_with_unit, print_status
 from hf_decentral.workers.machines import get_machine, name_ranks
@@ -90,6 +93,7 @@ def send_checkpoint_files(
         timeout = timedelta(seconds=handler.config.comm_timeout)
         group = dist.new_group(backend=get_backend_string_with_gloo(), timeout=timeout)
         stack.callback(destroy_group, group)
+        carry = partial(_carry, group, Link.open(group), receiver)
         progress = stack.enter_context(TransferProgress(f"sending {route}", total, shown=me == 0))
         if me == receiver:
             shutil.rmtree(staged, ignore_errors=True)
@@ -98,13 +102,19 @@ def send_checkpoint_files(
             path = (staged if me == receiver else folder) / name
             for start in range(0, source.size or 1, _CHUNK_BYTES):
                 size = min(_CHUNK_BYTES, source.size - start)
-                _copy_chunk(path, start, size, source.rank, receiver, group, run_on)
+                _copy_chunk(path, start, size, source.rank, receiver, carry, run_on)
                 progress.advance(size)
         run_on(receiver, lambda: _verify_and_install(staged, folder, files, manifest, is_addition))
 
 
 def _copy_chunk(
-    path: Path, start: int, size: int, sender: int, receiver: int, group: Any, run_on: _RunOnRank
+    path: Path,
+    start: int,
+    size: int,
+    sender: int,
+    receiver: int,
+    carry: Callable[[Tensor, int], None],
+    run_on: _RunOnRank,
 ) -> None:
     """Append ``size`` bytes of the sender's file to the receiver's. Collective."""
     chunk = torch.empty(size, dtype=torch.uint8, device="cpu")
@@ -118,15 +128,24 @@ def _copy_chunk(
     def write() -> None:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("ab") as file:
-            file.write(chunk.cpu().numpy().data)
+            file.write(chunk.numpy().data)
 
     run_on(sender, read)
-    chunk = chunk.to(get_group_device(group))
-    if size and dist.get_rank() == sender:
-        dist.send(chunk, receiver, group)
-    elif size and dist.get_rank() == receiver:
-        dist.recv(chunk, sender, group)
+    if size and dist.get_rank() in (sender, receiver):
+        carry(chunk, sender)
     run_on(receiver, write)
+
+
+def _carry(group: Any, link: Link | None, receiver: int, chunk: Tensor, sender: int) -> None:
+    """Send a chunk on one rank, and receive it on the other."""
+    sends = dist.get_rank() == sender
+    if link is not None:
+        (link.send(chunk, receiver, 0) if sends else link.receive(chunk, sender, 0)).wait()
+    elif sends:  # over NCCL, since gloo cannot connect
+        dist.send(chunk.to(get_group_device(group)), receiver, group)
+    else:
+        dist.recv(received := chunk.to(get_group_device(group)), sender, group)
+        chunk.copy_(received)
 
 
 def _verify_and_install(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import math
 from collections.abc import Iterable, Iterator, Sequence
@@ -183,7 +184,9 @@ class ElasticAllReduce(ElasticHandler):
     def _get_gradient_averager(self) -> GradientAverager:
         group = self._membership.group
         if self._mean is None or self._mean.group is not group:
-            self._mean = None  # frees its buffers first
+            if self._mean is not None:  # free its buffers first, which a failed exchange's errors refer to
+                self._mean = None
+                gc.collect()
             whole = group.size == self.elastic.slots  # compiling for another size would prolong a recovery
             averaging = "".join(self.tally.chosen_formats) or self.config.averaging
             with self._membership.extend_stall_deadline():
@@ -203,7 +206,7 @@ class ElasticAllReduce(ElasticHandler):
         mean.submit_remaining_gradients(ScalarsSentWithGradients(rate, loss, self._wants_check))
         buffers = self._buffers.list_tensors()
         sending = mean.group.broadcast(buffers, MessageTag.BUFFERS) if buffers else lambda timeout: None
-        mean.host_mean.wait()
+        mean.wait()
         (first_hosts_buffers,) = self._membership.wait_for_jobs([sending])
         # Inside the attempt, since a format that measures the link communicates.
         mean.host_mean.finish_step(while_planning=self._membership.extend_stall_deadline)

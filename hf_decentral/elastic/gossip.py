@@ -19,13 +19,12 @@ from hf_decentral.elastic.group import (
     Job,
     MessageTag,
     choose_unquantized_chunk_size,
-    iter_scatter_gather_for_mean,
 )
 from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.names import describe_host
-from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LeftBehind, ParameterError
 from hf_decentral.rounds import Round
+from hf_decentral.transport.link.staging import allocate_on_host
 
 logger = logging.getLogger(__name__)
 _build = cache(topology.build)
@@ -60,9 +59,7 @@ class ElasticGossip(ElasticHandler):
                 own = _flatten(list(self._params.values())).to(wire)
                 self._round = (
                     group,
-                    group.run_in_background(
-                        partial(_exchange_weights, group, round, own, PinnedMemoryStager(own))
-                    ),
+                    group.run_in_background(partial(_exchange_weights, group, round, own), own),
                 )
 
     def _check_params_finite(self, step: int) -> None:
@@ -155,12 +152,7 @@ class ElasticGossip(ElasticHandler):
             chunks = torch.split(
                 flat if finite else flat.zero_(), choose_unquantized_chunk_size(flat, group.size)
             )
-            membership.wait_for_jobs(
-                [
-                    group.start_all_reduce(iter_scatter_gather_for_mean(p, group.size), MessageTag.MEAN, p)
-                    for p in chunks
-                ]
-            )
+            membership.average_(*chunks)
             return flat[:-1].div_(float(flat[-1]))
 
         for p, mean in _split_into_param_shapes(membership.run_collective_with_retry(attempt), params):
@@ -186,33 +178,28 @@ class ElasticGossip(ElasticHandler):
                 p.detach().copy_(saved)
 
 
-def _exchange_weights(
-    group: HostGroup, round: Round, flat_params: Tensor, staging: PinnedMemoryStager
-) -> Tensor:
+def _exchange_weights(group: HostGroup, round: Round, flat_params: Tensor) -> Tensor:
     """Exchange model parameters with this gossip round's neighbours, and return the update to add to this
     host's.
 
     The update is the sum of ``mixing weight * (neighbour's parameters - own parameters)``. Adding differences
     preserves the mean of all hosts, also in bf16.
     """
-    with staging.on_side_stream():
-        sent, size = staging.to_cpu(flat_params), choose_chunk_size(len(flat_params))
-        received = {
-            peer: staging.allocate_cpu_tensor(len(flat_params), dtype=flat_params.dtype)
-            for peer in round.get_in_neighbours(group.rank)
-        }
+    size = choose_chunk_size(len(flat_params))
+    allocate = partial(allocate_on_host, flat_params.shape, flat_params.dtype, flat_params.is_cuda)
+    sent = flat_params if flat_params.is_cpu else allocate().copy_(flat_params)
+    received = {peer: allocate() for peer in round.get_in_neighbours(group.rank)}
     inbox = [(peer, chunk) for peer, theirs in received.items() for chunk in torch.split(theirs, size)]
     outbox = [
         (peer, chunk) for peer in round.get_out_neighbours(group.rank) for chunk in torch.split(sent, size)
     ]
     group.wait_for_works(group.post_sends_and_receives(MessageTag.ROUND, inbox, outbox))
-    with staging.on_side_stream():
-        change = torch.zeros_like(flat_params, dtype=torch.float32)
-        for peer, weight in round.rows[group.rank]:
-            if peer in received:  # in chunks, so that the device holds no copy of a neighbour's weights
-                chunks = (torch.split(whole, size) for whole in (change, received[peer], flat_params))
-                for total, theirs, ours in zip(*chunks, strict=True):
-                    total.add_(staging.to_device(theirs).float().sub_(ours), alpha=weight)
+    change = torch.zeros_like(flat_params, dtype=torch.float32)
+    for peer, weight in round.rows[group.rank]:
+        if peer in received:  # in chunks, so that the device holds no copy of a neighbour's weights
+            chunks = (torch.split(whole, size) for whole in (change, received[peer], flat_params))
+            for total, theirs, ours in zip(*chunks, strict=True):
+                total.add_(theirs.to(ours.device, non_blocking=True).float().sub_(ours), alpha=weight)
     return change
 
 

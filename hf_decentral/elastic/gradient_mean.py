@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from hf_decentral.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.elastic.group import HostGroup, Job, MessageTag
-from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps, WorkerPosition
 
 
 class ScalarsSentWithGradients(NamedTuple):
@@ -23,23 +21,6 @@ class ScalarsSentWithGradients(NamedTuple):
     wants_check: float
 
 
-class _GroupRunner:
-    """Runs a :class:`HostMean`'s collectives on a group of hosts."""
-
-    def __init__(self, group: HostGroup, wait_for_jobs: Callable[[list[Job]], object]) -> None:
-        self._group, self._wait_for_jobs = group, wait_for_jobs
-        self._jobs: list[Job] = []
-        self.position, self.waited_seconds = WorkerPosition(group.rank, group.size), 0.0
-
-    def submit(self, collectives: Steps, like: Tensor | None, nbytes: int = 0) -> None:
-        self._jobs.append(self._group.start_all_reduce(collectives, MessageTag.GRADIENTS, like))
-
-    def wait(self) -> None:
-        jobs, self._jobs, began = self._jobs, [], time.monotonic()
-        self._wait_for_jobs(jobs)
-        self.waited_seconds += time.monotonic() - began
-
-
 class GradientAverager:
     """Averages copies of the gradients over one group of hosts, so that the originals survive for a retry.
 
@@ -48,7 +29,7 @@ class GradientAverager:
 
     Attributes:
         host_mean: averages the copies.
-        means: the averaged gradients as flat tensors by name; valid after ``host_mean.wait()``.
+        means: the averaged gradients as flat tensors by name; valid after :meth:`wait`.
         used: for each parameter, whether any host had a gradient for it.
         notes: the :class:`ScalarsSentWithGradients` that each host passed to
             :meth:`submit_remaining_gradients`.
@@ -61,7 +42,7 @@ class GradientAverager:
         params: Mapping[str, Tensor],
         averaging: str,
         fuse: bool,
-        wait_for_jobs: Callable[[list[Job]], object],
+        wait_for_jobs: Callable[[list[Job]], list[Any]],
     ) -> None:
         self.group, self._params = group, dict(reversed(list(params.items())))
         sizes = {name: p.numel() for name, p in self._params.items()}
@@ -71,9 +52,11 @@ class GradientAverager:
         self.notes: list[ScalarsSentWithGradients] = []
         self.stale = False
         self._offered: set[str] = set()
-        self._runner = _GroupRunner(group, wait_for_jobs)
+        self._wait_for_jobs, self._scalars = wait_for_jobs, list[Job]()
+        pipeline = group.open_pipeline(MessageTag.GRADIENTS, wait_for_jobs)
         # In a fixed order, since hosts may use different parameters.
-        self.host_mean = HostMean(averaging, self._runner, in_order=True, compiles=fuse)
+        self.host_mean = HostMean(averaging, pipeline, in_order=True, compiles=fuse)
+        self.host_mean.choose_place_of_residuals(len(flat))
         self.host_mean.plan({name: p.shape for name, p in self._params.items()}, flat.device, len(flat))
 
     def submit_gradient(
@@ -100,17 +83,14 @@ class GradientAverager:
         for name, p in self._params.items():
             if name not in self._offered:
                 self.submit_gradient(name, p.grad)
-        used = torch.tensor(
-            [[*scalars, *(p.grad is not None for p in self._params.values())]],
-            dtype=torch.float32,
-            device="cpu",
-        )
-        self._runner.submit(self._gather_scalars_and_grad_flags(used), None)
+        own = [*scalars, *(p.grad is not None for p in self._params.values())]
+        self._scalars = [self.group.start_all_gather(torch.tensor(own, dtype=torch.float32, device="cpu"))]
         self._offered = set()
 
-    def _gather_scalars_and_grad_flags(self, local_values: Tensor) -> Steps:
-        received = yield CollectiveRequest(CollectiveKind.GATHER, local_values)
-        fields = len(ScalarsSentWithGradients._fields)
+    def wait(self) -> None:
+        """Wait for the means, and for the other hosts' scalars."""
+        self.host_mean.wait()
+        (received,), fields = self._wait_for_jobs(self._scalars), len(ScalarsSentWithGradients._fields)
         self.notes = [ScalarsSentWithGradients(*row) for row in received[:, :fields].tolist()]
         self.used = received[:, fields:].any(0).tolist()
 

@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from enum import IntEnum
 from functools import partial
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any, TypeVar
 
 import psutil
 import torch
@@ -20,20 +21,23 @@ from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
 from hf_decentral.codecs.gradients.tiles import choose_chunk_size
-from hf_decentral.elastic.staging import PinnedMemoryStager
 from hf_decentral.errors import LaunchError
-from hf_decentral.transport import striped, tunnel
+from hf_decentral.transport import tunnel
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.collectives import CollectiveKind, CollectiveRequest, Steps
+from hf_decentral.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest, Steps
+from hf_decentral.transport.exchange import Waits
+from hf_decentral.transport.link import stripes
+from hf_decentral.transport.link.channel import CHANNEL_TAGS, Channel, Messages
+from hf_decentral.transport.link.chunks import CHUNK_BYTES, split_into_views
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
 
+T = TypeVar("T")
 Job = Callable[..., Any]
 """Waits for background work and returns its result, like ``Future.result``."""
-Messages = Iterable[tuple[int, Tensor]]
 _CONNECT_SECONDS = 30.0
-_CHUNK_BYTES = 1 << 20  # the deadline applies to each, so a slow link is not taken for a lost host
 
 
 class GroupBrokenError(Exception):
@@ -41,11 +45,9 @@ class GroupBrokenError(Exception):
 
 
 class MessageTag(IntEnum):
-    """Gloo send/recv tags, one for each kind of message. A reduction also uses ``tag + 1``, for its
-    all-gather.
-    """
+    """The number of each kind of message's channel. A reduction also uses the next, for its gather."""
 
-    GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, SMALL, UNANSWERED = range(0, 18, 2)
+    GRADIENTS, MEAN, ROUND, BARRIER, STATE, END, BUFFERS, SMALL = range(0, 16, 2)
 
 
 def find_own_address(lighthouse: str) -> str:
@@ -75,7 +77,7 @@ def start_tcp_store_server(host: str) -> tuple[Any, str]:
     if tunnel.is_tunnelled():
         tunnel.get_gloo_device()  # now, so that no other host waits for its forward
         if read_launch_info().connections > 1:
-            striped.start_forwarding_devices().result()
+            stripes.start_forwarding_devices().result()
     store, port = tunnel.open_forwarded(listen) if tunnel.is_tunnelled() else listen()
     return store, join_host_port(host, port)
 
@@ -95,7 +97,7 @@ def _translate_gloo_errors() -> Iterator[None]:
         raise GroupBrokenError(summarize_distributed_error(error)) from None
 
 
-def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> Job:
+def _start_background_job(thread: BackgroundThread, work: Callable[[], Any], like: Tensor | None) -> Job:
     """Run ``work`` on a background thread, and return a function that waits for its result.
 
     If ``work`` raises GroupBrokenError, only the message is stored for the waiting function to raise, since
@@ -108,7 +110,7 @@ def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> 
         except GroupBrokenError as error:
             return None, str(error)
 
-    outcome = thread.submit(attempt)
+    outcome = thread.submit_for(like, attempt, lane=0)
 
     def result(timeout: float | None = None) -> Any:
         value, cause = outcome(timeout)
@@ -119,37 +121,51 @@ def _start_background_job(thread: BackgroundThread, work: Callable[[], Any]) -> 
     return result
 
 
-class _PendingExchange(NamedTuple):
-    """The pending sends and receives of one phase (scatter or gather) of an All-Reduce, and the receives that
-    were posted early for the next phase.
-    """
+class _GroupWaiter:
+    """Lets a pipeline wait for a group of hosts. ``wait_for_jobs`` gives up as soon as one has left."""
 
-    works: list[Any]
-    received: Tensor
-    following: tuple[list[Any], Tensor] | None
+    loss_error: type[Exception] = GroupBrokenError
+
+    def __init__(self, group: HostGroup, wait_for_jobs: Callable[[list[Job]], list[Any]]) -> None:
+        self._group, self._wait_for_jobs, self.seconds = group, wait_for_jobs, 0.0
+
+    def translate_errors(self, peers: tuple[int, ...], round: int) -> AbstractContextManager[None]:
+        return _translate_gloo_errors()
+
+    def wait(self, waits: Waits, round: int) -> None:
+        self._group.wait_for_works([work for _, work in waits])
+
+    def wait_for_job(self, get_result: Job, other_workers: tuple[int, ...]) -> Any:
+        began = time.monotonic()
+        (result,) = self._wait_for_jobs([get_result])
+        self.seconds += time.monotonic() - began
+        return result
+
+    def time_stream_wait(self, wait: Callable[[], T]) -> T:
+        return wait()
+
+    def close(self) -> None:
+        pass
 
 
 class HostGroup:
-    """A gloo process group of the live hosts. Blocking calls run in threads, so that training can abandon
-    them.
-
-    Gloo sends nothing until the receiver has announced its buffer, which costs half a round trip. Barriers
-    and the gather phase of an All-Reduce therefore post their receives ahead of time.
+    """The link between the live hosts. Blocking calls run in threads, so that training can abandon them.
 
     Attributes:
         peers: the other ranks.
-        sent_bytes: the bytes sent, counted separately for each message tag since several threads send.
     """
 
     def __init__(self, rank: int, size: int, timeout: float) -> None:
         self.rank, self.size, self._timeout = rank, size, timeout
         self.peers = [peer for peer in range(size) if peer != rank]
-        self.sent_bytes = [0] * max(MessageTag)
-        self._gloo: Any = None
-        self._backends: list[Any] = []  # one for each connection to a peer
+        self._link: Link | None = None
+        self._channels: dict[int, Channel] = {}
         self._closed = False
-        self._next_barrier: dict[MessageTag, list[Any]] = {}
-        self._threads = [BackgroundThread() for _ in range(3)]
+        self._thread = BackgroundThread()
+
+    def count_sent_bytes(self, *left_out: MessageTag) -> int:
+        """Return the bytes sent, except those of some kinds of message."""
+        return sum(channel.sent_bytes for tag, channel in self._channels.items() if tag not in left_out)
 
     def connect(self, store: str, name: str, address: str) -> None:
         """Connect to the other hosts through the TCPStore at ``store``, and block until gloo's group is
@@ -162,16 +178,19 @@ class HostGroup:
             options._devices, options._threads = [device], 1
             options._timeout = timedelta(seconds=min(self._timeout, _CONNECT_SECONDS))
             dial = partial(TCPStore, *split_host_port(store), is_master=False, timeout=options._timeout)
-            first, stripes = gloo(PrefixStore(name, dial()), self.rank, self.size, options), []
+            first, striping = gloo(PrefixStore(name, dial()), self.rank, self.size, options), None
             if self.peers and read_launch_info().connections > 1:
-                stripes = striped.connect_stripes(first, lambda _: dial(), name, options._timeout)
-        self._backends = [first, *stripes]
+                striping = Future[list[Any]]()
+                striping.set_result(stripes.connect_stripes(first, lambda _: dial(), name, options._timeout))
+        link = Link(first, timedelta(seconds=self._timeout), striping)
         # Only gradients: weights are posted all at once, and their compressed copies would add up to a model.
-        tags = (MessageTag.GRADIENTS, MessageTag.GRADIENTS + 1) if read_launch_info().compresses else ()
-        wrapped = striped.StripedGloo(first, lambda: stripes or [first], tags.__contains__)
-        self._gloo = wrapped if stripes or tags else first
+        compressed = (MessageTag.GRADIENTS, MessageTag.GRADIENTS + 1) if read_launch_info().compresses else ()
+        self._channels = {
+            k: Channel(link, k * CHANNEL_TAGS, k in compressed) for k in range(max(MessageTag) + 1)
+        }
+        self._link = link
         if self._closed:
-            self._gloo, self._backends = None, []
+            self.close()
 
     def start_connecting(self, store: str, name: str, address: str) -> Job:
         """Run :meth:`connect` in the background, and give it up after the group's timeout.
@@ -191,24 +210,26 @@ class HostGroup:
 
         return wait
 
-    def run_in_background(self, work: Callable[[], Any]) -> Job:
-        """Queue ``work`` on the group's background thread, and return a function that waits for its
-        result.
-        """
-        return _start_background_job(self._threads[0], work)
+    def run_in_background(self, work: Callable[[], Any], like: Tensor | None = None) -> Job:
+        """Queue ``work`` for the device of ``like``, and return a function that waits for it."""
+        return _start_background_job(self._thread, work, like)
 
-    def post_sends_and_receives(self, tag: int, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
-        """Start non-blocking receives and sends of ``(rank, contiguous CPU tensor)`` pairs; return their work
-        handles.
-        """
-        if (gloo := self._gloo) is None:
+    def _get_link(self) -> Link:
+        if (link := self._link) is None:
             raise GroupBrokenError("the group was closed")
+        return link
+
+    def post_sends_and_receives(
+        self, tag: MessageTag, inbox: Messages = (), outbox: Messages = (), recurs: bool = False
+    ) -> list[Any]:
+        """Start receives and sends of contiguous CPU tensors, and return their handles.
+
+        Args:
+            recurs: also post the receives of the next such exchange, which then takes half a round trip.
+        """
+        self._get_link()
         with _translate_gloo_errors():
-            works = [gloo.recv([tensor], peer, tag) for peer, tensor in inbox]
-            for peer, tensor in outbox:
-                works.append(gloo.send([tensor], peer, tag))
-                self.sent_bytes[tag] += tensor.nbytes
-        return works
+            return [self._channels[tag].start(inbox, outbox, recurs)]
 
     def wait_for_works(self, works: list[Any], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed; raise GroupBrokenError if one fails or
@@ -222,29 +243,20 @@ class HostGroup:
 
     def barrier(self, tag: MessageTag = MessageTag.BARRIER, timeout: float | None = None) -> None:
         """Block until all members have called this. Takes half a round trip."""
-        first, following, own = (
-            [(peer, torch.zeros(1, dtype=torch.uint8)) for peer in self.peers] for _ in range(3)
-        )
-        works = self._next_barrier.pop(tag, None) or self.post_sends_and_receives(tag, first)
-        # Before sending: then no peer has left yet.
-        self._next_barrier[tag] = self.post_sends_and_receives(tag, following)
-        self.wait_for_works(works + self.post_sends_and_receives(tag, outbox=own), timeout)
+        inbox, outbox = ([(peer, torch.zeros(1, dtype=torch.uint8)) for peer in self.peers] for _ in range(2))
+        self.wait_for_works(self.post_sends_and_receives(tag, inbox, outbox, recurs=True), timeout)
 
     def start_all_gather(self, tensor: Tensor) -> Job:
-        """Start an all-gather of a small CPU tensor; return a function that waits for all tensors, stacked by
-        rank.
-        """
+        """Start to gather a small CPU tensor; return a function that waits for all, stacked by rank."""
+        every = torch.stack([tensor] * self.size)
+        inbox, outbox = [(peer, every[peer]) for peer in self.peers], product(self.peers, [tensor])
+        works = self.post_sends_and_receives(MessageTag.SMALL, inbox, outbox, recurs=True)
 
-        def exchange() -> Tensor:
-            every = torch.stack([tensor] * self.size)
-            inbox, outbox = (
-                [(peer, every[peer]) for peer in self.peers],
-                [(peer, tensor) for peer in self.peers],
-            )
-            self.wait_for_works(self.post_sends_and_receives(MessageTag.SMALL, inbox, outbox))
+        def wait() -> Tensor:
+            self.wait_for_works(works)
             return every
 
-        return self.run_in_background(exchange)
+        return self.run_in_background(wait)
 
     def broadcast(self, tensors: Sequence[Tensor], tag: MessageTag) -> Job:
         """Start to broadcast rank 0's tensors, and return a function that waits for the result.
@@ -257,7 +269,7 @@ class HostGroup:
             data = torch.cat([t.detach().contiguous().view(-1).view(torch.uint8).cpu() for t in tensors])
 
         def transfer() -> list[Tensor] | None:
-            chunks = torch.split(data, _CHUNK_BYTES)
+            chunks = list(split_into_views(data, CHUNK_BYTES))
             if not self.rank:
                 self.wait_for_works(
                     self.post_sends_and_receives(
@@ -271,68 +283,28 @@ class HostGroup:
 
         return self.run_in_background(transfer)
 
-    def start_all_reduce(self, collectives: Steps, tag: MessageTag, device_like: Tensor | None = None) -> Job:
-        """Run an All-Reduce in the background, and return a function that waits for it.
+    def open_pipeline(
+        self, tag: MessageTag, wait_for_jobs: Callable[[list[Job]], list[Any]]
+    ) -> CollectivePipeline:
+        """Return a pipeline for reductions among the hosts. Only one may use a tag at a time."""
+        self._get_link()
+        channels = {
+            CollectiveKind.SCATTER: self._channels[tag],
+            CollectiveKind.GATHER: self._channels[tag + 1],
+        }
+        return CollectivePipeline({}, _GroupWaiter(self, wait_for_jobs), tuple(self.peers), channels)
 
-        The generator ``collectives`` yields its collectives: one gather, or a scatter and then a gather of
-        equal size. Each of the two has its own thread, so that successive reductions overlap.
-
-        Args:
-            device_like: a tensor on the device on which the steps compute; None is the CPU.
-        """
-        staging = PinnedMemoryStager(device_like)
-        job: Job = lambda: None  # noqa: E731
-        for stage, thread in enumerate(self._threads):
-            job = _start_background_job(
-                thread, partial(self._run_next_scatter_or_gather, collectives, job, tag + stage, staging)
-            )
-        return job
-
-    def _run_next_scatter_or_gather(
-        self, collectives: Steps, previous_job: Job, tag: int, staging: PinnedMemoryStager
-    ) -> _PendingExchange | None:
-        if self._closed:
-            raise GroupBrokenError("the group was closed")
-        if flight := previous_job():
-            self.wait_for_works(flight.works)
-        with staging.on_side_stream():
-            try:
-                if flight:
-                    hop, tensor, _ = collectives.send(staging.to_device(flight.received.flatten(0, 1)))
-                else:
-                    hop, tensor, _ = next(collectives)
-            except StopIteration:
-                return None
-            own = staging.to_cpu(tensor)
-            parts: Sequence[Tensor] = [own] * self.size if hop.is_gather else own.chunk(self.size)
-            works, received = flight.following if flight else self._post_receives(tag, parts[0], staging)
-            following = None if hop.is_gather else self._post_receives(tag + 1, parts[0], staging)
-            works += self.post_sends_and_receives(tag, outbox=[(peer, parts[peer]) for peer in self.peers])
-            received[self.rank] = parts[self.rank]
-        return _PendingExchange(works, received, following)
-
-    def _post_receives(self, tag: int, like: Tensor, staging: PinnedMemoryStager) -> tuple[list[Any], Tensor]:
-        received = staging.allocate_cpu_tensor(self.size, *like.shape, dtype=like.dtype)
-        return self.post_sends_and_receives(tag, [(peer, received[peer]) for peer in self.peers]), received
-
-    def check_connection(self, peer: int) -> list[Any]:
-        """Test the connection to a peer by posting a receive that is never answered; raise GroupBrokenError
-        if it is closed.
-
-        This extra receive is needed because gloo does not fail a partly received message when its connection
-        closes.
-        """
-        return self.post_sends_and_receives(MessageTag.UNANSWERED, [(peer, torch.zeros(1))])
+    def check_connection(self, peer: int) -> None:
+        """Raise GroupBrokenError if the connection to a peer is closed."""
+        with _translate_gloo_errors():
+            self._get_link().probe(peer)
 
     def close(self) -> None:
-        """Close the gloo connections to the other hosts. The background threads then end by themselves."""
-        for gloo, peer in product(self._backends, self.peers):
-            # Gloo's abort() leaves the sockets open, but a receive that times out closes them all.
-            with suppress(RuntimeError):
-                gloo.recv([torch.zeros(1)], peer, MessageTag.UNANSWERED).wait(timedelta(milliseconds=1))
-        self._closed, self._gloo, self._backends = True, None, []
-        self._next_barrier.clear()
-        self._threads = [BackgroundThread() for _ in self._threads]
+        """Close the connections to the other hosts. The background threads then end by themselves."""
+        link, self._link, self._closed = self._link, None, True
+        if link is not None:
+            link.abort()
+        self._thread = BackgroundThread()
 
 
 def choose_unquantized_chunk_size(values: Tensor, hosts: int) -> int:

@@ -21,7 +21,6 @@ from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.group import MessageTag, iter_scatter_gather_for_mean
 from hf_decentral.elastic.host import LocalProcessGroup
 from hf_decentral.elastic.membership import HostFinishedBeforeMajority, HostMembership, RunFinished
 from hf_decentral.elastic.names import describe_host, get_elastic_flag
@@ -37,7 +36,7 @@ from hf_decentral.workers.parameters import get_params
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "14"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "15"  # raise it when messages between hosts change, the quantized ones included
 
 
 class HostDataCheck(Protocol):
@@ -283,10 +282,7 @@ class ElasticHandler(SyncHandler):
             return value
 
         def attempt() -> float:
-            group, own = self._membership.group, torch.tensor([value], dtype=torch.float64, device="cpu")
-            self._membership.wait_for_jobs(
-                [group.start_all_reduce(iter_scatter_gather_for_mean(own, group.size), MessageTag.MEAN)]
-            )
+            self._membership.average_(own := torch.tensor([value], dtype=torch.float64, device="cpu"))
             return float(own)
 
         return self._run_on_first_process(lambda: self._membership.run_collective_with_retry(attempt))

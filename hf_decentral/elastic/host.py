@@ -13,9 +13,9 @@ from torch._C._distributed_c10d import _broadcast_coalesced
 
 from hf_decentral import errors
 from hf_decentral.elastic import transfer
-from hf_decentral.elastic.group import Messages
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.transport import messages
+from hf_decentral.transport.link.channel import Messages
 
 T = TypeVar("T")
 

@@ -114,7 +114,7 @@ class HostMembership:
     @property
     def sent_bytes(self) -> int:
         """Bytes sent to other hosts, in all groups, without the state transfers, which are counted apart."""
-        return self._sent_before + sum(self.group.sent_bytes) - self.group.sent_bytes[MessageTag.STATE]
+        return self._sent_before + self.group.count_sent_bytes(MessageTag.STATE)
 
     def join(self, step: int, saved_step: int) -> tuple[int, bool]:
         """Join the run with this host's state at ``step``; return the step to continue from, and whether the
@@ -195,6 +195,13 @@ class HostMembership:
             for peer in self.group.peers:
                 if live and self._names[peer] not in live:
                     self.group.check_connection(peer)
+
+    def average_(self, *chunks: torch.Tensor) -> None:
+        """Replace flat tensors by their means over the group; raise GroupBrokenError if a host leaves."""
+        pipeline = self.group.open_pipeline(MessageTag.MEAN, self.wait_for_jobs)
+        for chunk in chunks:
+            pipeline.submit(iter_scatter_gather_for_mean(chunk, self.group.size), chunk, chunk.nbytes)
+        pipeline.wait(recurs=False)
 
     def _has_member_left(self) -> bool:
         return any(h.name in self._names and h.group != self.status.group for h in self._monitor.hosts)
@@ -371,19 +378,12 @@ class HostMembership:
         """Measure the network's speed when a run begins; later groups reuse that result, to keep recoveries
         short.
         """
-        group = self.group
-
-        def average_(values: torch.Tensor) -> None:
-            self.wait_for_jobs(
-                [group.start_all_reduce(iter_scatter_gather_for_mean(values, group.size), MessageTag.MEAN)]
-            )
-
-        if not plan.committed and group.size > 1:
-            counted = list(group.sent_bytes), self.waited_seconds
+        if not plan.committed and self.group.size > 1:
+            sent, waited = self.sent_bytes, self.waited_seconds
             self.status.link = list(
-                measure_link_bandwidth(average_, group.size, self._model_bytes, torch.device("cpu"))
+                measure_link_bandwidth(self.average_, self.group.size, self._model_bytes, torch.device("cpu"))
             )
-            group.sent_bytes, self.waited_seconds = counted
+            self._sent_before, self.waited_seconds = self._sent_before - (self.sent_bytes - sent), waited
         self.status.link = self.status.link or plan.donor.link
         self._tally.link = (
             LinkBandwidth(*self.status.link) if len(self.status.link) == len(LinkBandwidth._fields) else None

@@ -18,9 +18,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from hf_decentral.elastic.chunks import Chunk, allocate_transfer_buffers, assign_chunks_to_buffers
-from hf_decentral.elastic.group import HostGroup, Job, Messages, MessageTag
+from hf_decentral.elastic.group import HostGroup, Job, MessageTag
 from hf_decentral.elastic.state import TrainingState, make_state_mismatch_error
+from hf_decentral.transport.link.channel import Messages
+from hf_decentral.transport.link.chunks import Chunk, allocate_transfer_buffers, assign_chunks_to_buffers
 from hf_decentral.workers.progress import TransferProgress
 
 _WINDOW = 16  # messages in flight; 16 MB fill 1 Gbit/s at a round trip of 130 ms

@@ -13,7 +13,7 @@ from typing import Any
 
 import xxhash
 
-from hf_decentral.transport.processes import Place
+from hf_decentral.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.workers.machines import name_machines
 

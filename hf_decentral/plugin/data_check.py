@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.transport.processes import Place
+from hf_decentral.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.workers.machines import name_machines
 

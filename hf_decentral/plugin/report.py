@@ -37,7 +37,8 @@ from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
-from hf_decentral.transport.processes import assign_host_numbers, get_comm_device
+from hf_decentral.transport.places import assign_host_numbers
+from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK

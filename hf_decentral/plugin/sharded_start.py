@@ -15,9 +15,11 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from hf_decentral.transport import messages
+from hf_decentral.transport.link import rings
+from hf_decentral.transport.link.chunks import split_into_views
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers import initial_weights
-from hf_decentral.workers.checksums import compute_tensor_checksum, split_into_views
+from hf_decentral.workers.checksums import compute_tensor_checksum
 from hf_decentral.workers.progress import TransferProgress
 
 _REPLICAS, _SHARDS = "dp_replicate", "dp_shard_cp"
@@ -102,7 +104,7 @@ def _distribute_weights(
         if dist.get_rank(group) == 0:
             full.copy_(loaded[name])
         for piece in split_into_views(full.view(-1).view(torch.uint8), initial_weights.MESSAGE_BYTES):
-            dist.broadcast(piece, group=group, group_src=0)
+            rings.broadcast_(piece, group)
             initial_weights.wait_for_device(piece)
             advance(piece.nbytes)
         if not isinstance(like, DTensor):

@@ -12,7 +12,7 @@ from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.plugin.membership import Membership
-from hf_decentral.transport.processes import get_hostname_and_node_rank
+from hf_decentral.transport.places import get_hostname_and_node_rank
 from hf_decentral.workers.handshake import check_same_on_all_workers
 
 if TYPE_CHECKING:

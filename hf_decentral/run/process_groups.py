@@ -48,10 +48,7 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
 
 def _list_machines(ranks: Sequence[int], size: int) -> list[int]:
     """Return the machine of each member of a new group; the default group names no ranks."""
-    if os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE"):  # as with --elastic
-        return [0] * size
-    machines = [machine for machine, workers in enumerate(read_launch_info().workers) for _ in range(workers)]
-    return [machines[rank] for rank in ranks or range(size)]
+    return read_launch_info().list_machines(ranks or range(size)) or [0] * size
 
 
 def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, object]:
@@ -97,7 +94,7 @@ def _init_gloo_on_forwarded_device(
         options._devices, options._timeout = [get_gloo_device()], timeout
         # Now, so that they are ready before the model is. With --elastic, only some workers need them.
         if read_launch_info().connections > 1 and size > int(os.environ.get("LOCAL_WORLD_SIZE", size)):
-            from hf_decentral.transport.striped import start_forwarding_devices
+            from hf_decentral.transport.link.stripes import start_forwarding_devices
 
             start_forwarding_devices()
     original(backend, store, rank, size, options)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from hf_decentral.transport.exchange import PendingExchange
-from hf_decentral.transport.processes import ProcessTransport, find_host_of_each_worker
+from hf_decentral.transport.places import find_host_of_each_worker
+from hf_decentral.transport.processes import ProcessTransport
 from hf_decentral.transport.wire import Send, Transport
 from hf_decentral.utils.lazy import make_lazy_getattr
 

@@ -15,26 +15,26 @@ from datetime import timedelta
 from enum import Enum
 from functools import partial
 from itertools import count
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.errors import PeerLost
 from hf_decentral.topology.base import Hosts, group_by_host
 from hf_decentral.transport.background import BackgroundThread, get_side_stream, run_on_side_stream
-from hf_decentral.transport.exchange import DeadlineWaiter
+from hf_decentral.transport.exchange import DeadlineWaiter, Waiter
 from hf_decentral.transport.layout import (
     ShardLayout,
     create_groups_and_get_own,
     destroy_group,
     get_staged_backend,
 )
+from hf_decentral.transport.link.channel import CHANNEL_TAGS, Channel
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import WorkerStatusStore
-from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
 from hf_decentral.transport.stopwatch import wait_wrappers
+from hf_decentral.utils.launched import read_launch_info
 
 # Eight round trips of 50 ms at 1 Gbit/s, and all of an adapter with 12 M parameters in float32.
 _MAX_BYTES_IN_FLIGHT = 48 << 20
@@ -101,9 +101,10 @@ class CollectivePipeline:
 
     Args:
         groups: one process group for each kind of collective that the reductions use; :meth:`close` destroys
-            them.
+            them. None are needed if each host has one worker and there are ``channels``.
         waiter: the helper that waits with a timeout, and reports which worker did not answer.
         peers: the other workers.
+        channels: for the scatters and gathers between hosts, unless NCCL sends them.
 
     Attributes:
         position: this worker's host, and its place in that host.
@@ -112,25 +113,25 @@ class CollectivePipeline:
     """
 
     def __init__(
-        self, groups: Mapping[CollectiveKind, Any], waiter: DeadlineWaiter, peers: tuple[int, ...]
+        self,
+        groups: Mapping[CollectiveKind, Any],
+        waiter: Waiter,
+        peers: tuple[int, ...],
+        channels: Mapping[CollectiveKind, Channel],
     ) -> None:
-        self._groups, self._waiter, self._peers = dict(groups), waiter, peers
-        self._staged = dist.is_initialized() and bool(get_staged_backend())
+        self._groups, self._waiter, self._peers, self._channels = dict(groups), waiter, peers, channels
+        self._staged = not groups or bool(get_staged_backend())
         self.partners = peers
-        axes = [
-            groups[hop] for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE) if hop in groups
-        ]
-        self.position = WorkerPosition(*(number for group in axes for number in (group.rank(), group.size())))
+        # Each member's place and their number, by hop.
+        self._places = {hop: (group.rank(), group.size()) for hop, group in groups.items()}
+        self._places |= {hop: (channel.link.rank, channel.link.size) for hop, channel in channels.items()}
+        axes = [hop for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE) if hop in self._places]
+        self.position = WorkerPosition(*(number for hop in axes for number in self._places[hop]))
         self._threads = [BackgroundThread() for _ in range(2 * len(axes) + 1)]
         self._pending: list[Callable[[], object]] = []
         self._in_flight: deque[tuple[int, Callable[[], object]]] = deque()  # bytes, and the host's wait
         self._sent = dict.fromkeys(CollectiveKind, 0)  # by hop, since each is started by another thread
-        self._lost: PeerLost | None = None
-        self._mailboxes = {
-            hop: Mailbox(gloo)
-            for hop in (CollectiveKind.SCATTER, CollectiveKind.GATHER)
-            if (hop.is_gather or self.position.hosts != 2) and (gloo := open_striped_backend(groups[hop]))
-        }
+        self._lost: Exception | None = None
 
     @classmethod
     def open(cls, layout: ShardLayout, hosts: Hosts, timeout: timedelta | None) -> CollectivePipeline:
@@ -154,7 +155,10 @@ class CollectivePipeline:
         notes = WorkerStatusStore(me, f"gradients{next(_serial)}.{layout.shard}")
         seconds = (timeout or dist.constants.default_pg_timeout).total_seconds()
         waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
-        pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me))
+        link = Link.open(groups[CollectiveKind.GATHER])
+        hops, compresses = (CollectiveKind.SCATTER, CollectiveKind.GATHER), read_launch_info().compresses
+        channels = {hop: Channel(link, hop.value * CHANNEL_TAGS, compresses) for hop in hops if link}
+        pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me), channels)
         across = next(group for group in zip(*machines, strict=True) if me in group)
         pipeline.partners = tuple(worker for worker in across if worker != me)
         return pipeline
@@ -211,11 +215,16 @@ class CollectivePipeline:
             _, wait = flights.popleft()
             for wrap in wait_wrappers:
                 wait = wrap(wait)
-            with suppress(PeerLost):  # wait() raises it, once the host's GPUs have all made the same calls
+            with suppress(
+                self._waiter.loss_error
+            ):  # wait() raises it, once the host's GPUs have all made the same calls
                 wait()
 
-    def wait(self) -> None:
+    def wait(self, recurs: bool = True) -> None:
         """Wait for all reductions; under NCCL only the current stream waits.
+
+        Args:
+            recurs: whether the next step has the same ones, whose receives are then posted now.
 
         Raises:
             PeerLost: a worker did not answer.
@@ -224,8 +233,8 @@ class CollectivePipeline:
         self._in_flight.clear()
         for done in pending:
             done()
-        for mailbox in self._mailboxes.values():
-            mailbox.expect_again()
+        for channel in self._channels.values() if recurs else ():
+            channel.expect_again()
 
     def gather_in_shard_group(self, tensor: Tensor) -> Tensor:
         """Gather a small tensor from all processes that share this worker's sharded model, and return the
@@ -242,7 +251,7 @@ class CollectivePipeline:
         for thread in self._threads:
             thread.close()
         self._waiter.close()
-        self._mailboxes = {}
+        self._channels = {}
         while self._groups:
             destroy_group(self._groups.popitem()[1])
 
@@ -264,13 +273,13 @@ class CollectivePipeline:
             )
         except StopIteration:
             return None
-        except PeerLost as error:
+        except self._waiter.loss_error as error:
             self._lost = error
             raise
 
     def _start_collective(self, exchange: CollectiveRequest) -> _PendingCollective:
         hop, tensor, _ = exchange
-        members = self._groups[hop].size()
+        _, members = self._places[hop]
         if hop.is_gather:  # all_gather runs on a ring, and would pay the latency once for each member
             tensor = tensor.expand(members, *tensor.shape).contiguous().flatten(0, 1)
         received = tensor.new_empty(tensor.shape)
@@ -278,17 +287,14 @@ class CollectivePipeline:
             work = self._start_all_to_all(hop, received, tensor)
         if not isinstance(exchange, UncountedRequest):
             self._sent[hop] += received.nbytes // members * (members - 1)
-        # A staged group has queued its copy of the expanded tensor on this stream.
-        is_copied = self._staged and hop.is_gather and hop in self._mailboxes
+        # The link has queued its copy of the expanded tensor on this stream.
+        is_copied = self._staged and hop.is_gather and hop in self._channels
         return _PendingCollective(exchange if is_copied else exchange._replace(tensor=tensor), received, work)
 
     def _start_all_to_all(self, hop: CollectiveKind, received: Tensor, sent: Tensor) -> Any:
-        group, mailbox = self._groups[hop], self._mailboxes.get(hop)
-        if mailbox is not None and self._staged:
-            return group.stage(mailbox.start_all_to_all, received, sent)
-        if mailbox is not None and sent.is_cpu:
-            return SimpleNamespace(wait=mailbox.start_all_to_all(received, sent))
-        return dist.all_to_all_single(received, sent, group=group, async_op=True)
+        if hop in self._channels and (self._staged or sent.is_cpu):
+            return self._channels[hop].start_all_to_all(received, sent)
+        return dist.all_to_all_single(received, sent, group=self._groups[hop], async_op=True)
 
     def _wait_for_collective(self, pending: _PendingCollective) -> Tensor:
         self._waiter.wait([(self._peers, pending.work)], -1)

@@ -10,16 +10,16 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import TimeoutError as FutureTimeout
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
-from hf_decentral.errors import LaunchError
+from hf_decentral.errors import LaunchError, PeerLost
 from hf_decentral.rounds import Round
 from hf_decentral.transport.lost import (
     NOTE_SECONDS,
@@ -64,6 +64,35 @@ class PendingExchange:
         return self._answer()
 
 
+class Waiter(Protocol):
+    """How a pipeline of collectives waits. See :class:`DeadlineWaiter` for the methods.
+
+    Attributes:
+        loss_error: what it raises if a peer does not answer.
+    """
+
+    loss_error: type[Exception]
+
+    @property
+    def seconds(self) -> float:
+        """Total seconds spent waiting."""
+
+    def translate_errors(self, peers: tuple[int, ...], round: int) -> AbstractContextManager[None]:
+        """Return a context that turns a connection error into :attr:`loss_error`."""
+
+    def wait(self, waits: Waits, round: int) -> None:
+        """Wait for work handles."""
+
+    def wait_for_job(self, get_result: Callable[..., T], other_workers: tuple[int, ...]) -> T:
+        """Wait for a background job."""
+
+    def time_stream_wait(self, wait: Callable[[], T]) -> T:
+        """Call a function that makes the current CUDA stream wait."""
+
+    def close(self) -> None:
+        """Stop the waiter's threads."""
+
+
 class DeadlineWaiter:
     """Waits for torch.distributed operations with a deadline, measures the time waited, and raises an error
     that names the worker that did not answer.
@@ -71,6 +100,8 @@ class DeadlineWaiter:
     During a long wait, a background thread tells the other workers that this one is alive and whom it waits
     for.
     """
+
+    loss_error: type[Exception] = PeerLost
 
     def __init__(self, notes: WorkerStatusStore, deadline_seconds: float, timed: bool) -> None:
         self._notes = notes

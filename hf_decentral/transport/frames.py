@@ -1,6 +1,6 @@
 """Exchange a short message of any length with every rank in half a round trip, or agree not to.
 
-As in mailbox.py, each receive is posted one exchange ahead. Gloo lets a message be shorter than its buffer.
+Each receive is posted one exchange ahead. Gloo lets a message be shorter than its buffer.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._C._autograd import _enable_record_function
 from torch._C._distributed_c10d import Work
 
+from hf_decentral.transport.link.channel import Channel, hide_from_profiler
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import is_connection_error
 
 _HEADER = struct.Struct("<16sqq")  # the kind of call, its size, and the bytes that follow
 _DECLINED = -1
-_TAG = 0x68650000  # far from a script's own tags
+_FIRST_TAG = 0x68600000  # far from a script's own tags
 _BYTES_TO_ALL = 1 << 17  # up to which latency matters more than a copy for each rank
 _MAX_UNREAD = 256
 _Receives = dict[int, tuple[Tensor, Work]]
@@ -33,9 +34,9 @@ class FrameExchange:
     """
 
     def __init__(self, gloo: Any) -> None:
-        self._gloo, self.rank, self.ranks = gloo, gloo.rank(), gloo.size()
+        self._channel = Channel(Link(gloo, gloo.options._timeout), _FIRST_TAG)
+        self.rank, self.ranks = gloo.rank(), gloo.size()
         self.max_bytes, self._is_closed = _BYTES_TO_ALL // self.ranks, False
-        self._posted: _Receives = {}
         # Kept after closing too: a message for a freed buffer would block its connection.
         self._unread: deque[tuple[bytes, _Receives, list[Work]]] = deque()
 
@@ -66,25 +67,21 @@ class FrameExchange:
         self._is_closed = True
 
     def _start(self, kind: bytes, size: int, payloads: Sequence[bytes]) -> None:
+        channel, capacity = self._channel, _HEADER.size + self.max_bytes
         receives, sends = {}, []
-        for peer in (k for k in range(self.ranks) if k != self.rank):
+        for peer in channel.link.peers:
             frame = bytearray(_HEADER.pack(kind, size, len(payloads[peer])) + payloads[peer])
-            _enable_record_function(False)  # a profiler's event must not outlive the profile
             try:
-                receives[peer] = self._posted.get(peer) or self._post_receive(peer)
-                self._posted[peer] = self._post_receive(peer)  # before the peer can finish and exit
-                sends.append(self._gloo.send([torch.frombuffer(frame, dtype=torch.uint8)], peer, _TAG))
+                receives[peer] = channel.receive(
+                    peer, torch.empty(capacity, dtype=torch.uint8, device="cpu"), recurs=True
+                )
+                with hide_from_profiler():
+                    sends.append(channel.send(peer, torch.frombuffer(frame, dtype=torch.uint8), capacity))
             except RuntimeError as error:
                 self._is_closed = True
                 if not is_connection_error(error):  # which the other way raises, if it needs that peer
                     raise
-            finally:
-                _enable_record_function(True)
         self._unread.append((kind, receives, sends))
-
-    def _post_receive(self, peer: int) -> tuple[Tensor, Work]:
-        buffer = torch.empty(_HEADER.size + self.max_bytes, dtype=torch.uint8, device="cpu")
-        return buffer, self._gloo.recv([buffer], peer, _TAG)
 
     def _read_oldest(self) -> dict[int, tuple[int, bytes]]:
         (own_kind, receives, sends), frames, kinds = self._unread[0], {}, set()

@@ -22,6 +22,8 @@ from hf_decentral.transport.layout import (
     destroy_group,
     get_staged_backend,
 )
+from hf_decentral.transport.link.channel import Channel
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.tunnel import is_tunnelled
@@ -29,8 +31,6 @@ from hf_decentral.utils import network
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
-
-    from hf_decentral.transport.mailbox import Mailbox
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -55,7 +55,7 @@ class TransportGroups:
         new_group: a collective function that creates a group of the given workers; non-members get None.
         shared: the script's own group of all workers, for the GPU tensors of blocking collectives; None if
             ``calls`` sends them.
-        mailbox: for the gathers on ``calls``, if that has gloo.
+        gathers: the channel for small gathers on ``calls``, if that has gloo.
     """
 
     layout: ShardLayout
@@ -64,7 +64,7 @@ class TransportGroups:
     shards: Any
     new_group: Callable[[Sequence[int]], Any]
     shared: Any = None
-    mailbox: Mailbox | None = None
+    gathers: Channel | None = None
 
     @classmethod
     def open(
@@ -76,8 +76,6 @@ class TransportGroups:
             mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
             rounds: whether to create the group for gossip messages too.
         """
-        from hf_decentral.transport.mailbox import open_mailbox  # a worker alone does not load it
-
         backend = get_staged_backend() or get_backend_string_with_gloo()
         all_workers = range(len(layout.ranks_by_worker))
         config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
@@ -92,7 +90,8 @@ class TransportGroups:
         shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, small) if sharded else None
         for_rounds = new_group(all_workers) if rounds else None
         calls = layout.new_group([all_workers], timeout, small)
-        return cls(layout, for_rounds, calls, shards, new_group, shared, open_mailbox(calls))
+        link = Link.open(calls, is_striped=False)
+        return cls(layout, for_rounds, calls, shards, new_group, shared, Channel(link) if link else None)
 
 
 def get_backend_string_with_gloo() -> str | None:

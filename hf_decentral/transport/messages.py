@@ -21,7 +21,7 @@ from enum import Enum
 from fractions import Fraction
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import numpy as np
@@ -31,9 +31,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import MismatchError, join_worker_messages
-
-if TYPE_CHECKING:
-    from hf_decentral.transport.mailbox import Mailbox
+from hf_decentral.transport.link import rings
+from hf_decentral.transport.link.channel import Channel
 
 MAX_BYTES = 2**31
 _LENGTH = struct.Struct("<Q")
@@ -189,7 +188,7 @@ def gather(
     *,
     device: torch.device | None = None,
     max_bytes: int = MAX_BYTES,
-    mailbox: Mailbox | None = None,
+    mailbox: Channel | None = None,
 ) -> list[Any]:
     """Gather a Python value from all ranks of a group without pickle, and return the values in the order of
     ranks. Collective.
@@ -198,7 +197,7 @@ def gather(
         group: None is the default group.
         device: where the group's tensors must be; by default the CPU, if its backend allows that.
         max_bytes: the largest message of one process; checked before memory is allocated for it.
-        mailbox: the group's, with which a small value takes half a round trip.
+        mailbox: a channel on the group, with which a small value takes half a round trip.
 
     Raises:
         MismatchError: on every process, if a value cannot be sent or is too large.
@@ -249,16 +248,16 @@ def _all_gather_small_tensor(tensor: Tensor, group: Any = None) -> Tensor:
 
 
 def _gather_bytes(
-    data: bytes, size: int, group: Any, device: torch.device, mailbox: Mailbox | None = None
+    data: bytes, size: int, group: Any, device: torch.device, mailbox: Channel | None = None
 ) -> list[bytes]:
     with torch.inference_mode(False):  # gloo's threads cannot write to inference tensors
         own = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8).to(device)
         if mailbox is not None:
             received = own.repeat(dist.get_world_size(group), 1)
-            mailbox.start_all_to_all(received, received.clone(), recurs=True)()
+            mailbox.start_all_to_all(received, received.clone(), recurs=True).wait()
         elif size <= _SMALL_BYTES:
             received = _all_gather_small_tensor(own, group)
         else:
             received = own.new_empty((dist.get_world_size(group), size))
-            dist.all_gather(list(received), own, group=group)
+            rings.all_gather(received, own, group)
     return [row.tobytes() for row in received.cpu().numpy()]

@@ -11,6 +11,8 @@ import psutil
 import torch
 from torch import Tensor
 
+from hf_decentral.transport.link.staging import allocate_on_host
+
 _PAGE = 1 << 21  # elements
 _CGROUP = Path("/sys/fs/cgroup")
 # The file with a container's limit, and the entry of memory.stat that counts its use without cached files.
@@ -25,7 +27,7 @@ class PinnedTensor:
         # torch rounds each pinned allocation up to a power of two, so all parts but the last are one.
         pages, rest = divmod(math.prod(shape), _PAGE)
         self._sizes = [_PAGE << bit for bit in range(pages.bit_length()) if pages >> bit & 1] + [rest]
-        self._parts = [like.new_empty(size, device="cpu", pin_memory=True) for size in self._sizes]
+        self._parts = [allocate_on_host([size], like.dtype, for_gpu=True) for size in self._sizes]
 
     def read_into(self, out: Tensor) -> Tensor:
         """Queue a copy to the GPU on the current stream, and return ``out``."""

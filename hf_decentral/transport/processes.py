@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-import os
-import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
@@ -37,6 +34,8 @@ from hf_decentral.transport.groups import (
     destroy_unused_groups,
 )
 from hf_decentral.transport.layout import ShardLayout, destroy_group
+from hf_decentral.transport.link import rings
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed_error
 from hf_decentral.transport.messages import gather
 from hf_decentral.transport.sharded import Messages, compute_shard_length, run_sharded_two_host_average
@@ -47,14 +46,8 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 _CPU_BACKEND = "gloo"
-# Set by torchrun (and so by `accelerate launch`) and by SLURM: the number of the launcher or node. Two
-# launchers on one machine count as two hosts.
-_NODE_VARIABLES = ("GROUP_RANK", "SLURM_NODEID")
 _TAG_BUCKETS, _TAG_PHASES = 256, 4  # a message's tag holds its step, bucket and phase in 31 bits
 _serial = count()
-
-Place = tuple[str, str]
-"""A machine's host name, and the launcher's node rank."""
 
 
 class _RoundPeers(NamedTuple):
@@ -90,30 +83,6 @@ def get_comm_device(device: torch.device) -> torch.device:
 def compute_ring_traffic_factor(group_size: int) -> float:
     """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
     return 2 * (group_size - 1) / group_size
-
-
-def get_hostname_and_node_rank() -> Place:
-    """Return this process's host name and node rank."""
-    node = next((os.environ[name] for name in _NODE_VARIABLES if name in os.environ), "")
-    return socket.gethostname(), node
-
-
-def assign_host_numbers(hostnames_and_node_ranks: Sequence[Place]) -> tuple[int, ...]:
-    """Return each worker's host number, counted from 0, given each worker's ``(host name, node rank)``.
-
-    Workers share a host if both the host name and the launcher's node rank agree.
-    """
-    numbers: dict[Place, int] = {}
-    return tuple(numbers.setdefault(place, len(numbers)) for place in hostnames_and_node_ranks)
-
-
-def find_host_of_each_worker(transport: Transport) -> tuple[int, ...] | None:
-    """Return each worker's host number, or None if all workers are in one process. Collective."""
-    if len(transport.local) == transport.workers:
-        return None
-    return assign_host_numbers(
-        transport.gather(transport.gather_in_shard_group(get_hostname_and_node_rank())[0])
-    )
 
 
 class ProcessTransport:
@@ -156,6 +125,7 @@ class ProcessTransport:
         self._shards: dict[str, ShardAssignment] = {}
         self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
         self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
+        self._link: Link | None = None  # for the messages of gossip's rounds, unless NCCL sends them
         if groups.rounds is not None:
             self._set_gossip_process_group(groups.rounds)
         self._notes = WorkerStatusStore(self.local[0], f"{next(_serial)}.{self._layout.shard}")
@@ -185,6 +155,7 @@ class ProcessTransport:
     def _set_gossip_process_group(self, group: Any) -> None:
         self._owned_groups = replace(self._process_groups, rounds=group)
         self._groups[tuple(range(self.workers))] = group
+        self._link = Link.open(group)
         if self._nccl:
             # NCCL connects a group in its first call, which could hang if only some pairs took part.
             joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
@@ -233,8 +204,15 @@ class ProcessTransport:
         if self._shards and round.fingerprint in self._shards and request.codec is None:
             return self._start_hierarchical_average(request, self._shards[round.fingerprint], step, bucket)
         if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
+            if self._link and self._link.is_striped:  # torch's All-Reduce would take one connection
+                return self._start_in_shards(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
+
+    def _start_in_shards(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
+        if len(peers.group) == 2:  # as many bytes, in one message
+            return self._start_point_to_point(request, peers, step, bucket)
+        return self._start_hierarchical_average(request, ShardAssignment(peers.group, (), 0.0), step, bucket)
 
     def _start_all_reduce(
         self, request: Send, group: tuple[int, ...], step: int, bucket: int
@@ -339,10 +317,11 @@ class ProcessTransport:
                 "use NCCL: leave out --ddp_backend gloo, or call init_process_group('nccl')",
             )
         with self._waiter.translate_errors(peers, step):
-            if on_gpu and self._nccl:
+            if self._link is None or (on_gpu and self._nccl):
                 ops = [dist.P2POp(call, box, group=group, group_peer=j) for call, box, j in calls]
                 return [(peers, work) for work in dist.batch_isend_irecv(ops)]
-            return [((j,), call(box, None, group, tag, j)) for call, box, j in calls]
+            start = {dist.irecv: self._link.receive, dist.isend: self._link.send}
+            return [((j,), start[call](box, j, tag)) for call, box, j in calls]
 
     def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
         if like.is_cuda:
@@ -380,13 +359,13 @@ class ProcessTransport:
     def average_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
         total = tensor.to(torch.float32) if tensor.dtype in HALF_DTYPES else tensor
-        self._run_collective(dist.all_reduce, total)
+        self._run_collective(rings.sum_, total)
         self._add_ring_all_reduce_bytes(self.averaged_to, range(self.workers), total)
         return tensor.copy_(total.div_(self.workers))
 
     def broadcast_(self, tensor: Tensor) -> Tensor:
         """Replace a tensor by worker 0's. Collective."""
-        self._run_collective(partial(dist.broadcast, group_src=0), tensor)
+        self._run_collective(rings.broadcast_, tensor)
         return tensor
 
     def _run_collective(self, collective: Callable[..., object], tensor: Tensor) -> None:
@@ -426,7 +405,7 @@ class ProcessTransport:
         """
         groups = self._process_groups
         with self._waiter.translate_errors(self._list_other_workers(), -1):
-            return gather(value, groups.calls, mailbox=groups.mailbox)
+            return gather(value, groups.calls, mailbox=groups.gathers)
 
     def gather_in_shard_group(self, value: T) -> list[T]:
         """Gather a Python value from all the processes that share this worker's sharded model. Collective
@@ -453,18 +432,13 @@ class ProcessTransport:
     def abort_gossip_exchanges(self) -> None:
         """Abort all gossip exchanges over gloo, on this worker and its neighbours; blocking collectives such
         as :meth:`gather` keep working.
-
-        Any thread may call it. gloo cannot cancel an operation, so this forces a timeout, which closes the
-        group's connections.
+        Any thread may call it.
         """
         self.shorten_deadline(0.0)  # a wait for a message that is half sent does not notice the closing
-        for members, group in list(self._groups.items()):
-            if self.local[0] in members:
-                # Never free it: at exit its destructor would wait for such a message.
-                ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
-                other = (members.index(self.local[0]) + 1) % len(members)
-                with suppress(RuntimeError):
-                    dist.irecv(torch.zeros(1), None, group, 2**31 - 1, other).wait(timedelta(milliseconds=1))  # type: ignore[union-attr]
+        groups = [group for members, group in list(self._groups.items()) if self.local[0] in members]
+        for link in filter(None, (self._link, *(Link.open(group, is_striped=False) for group in groups))):
+            # Never free them: at exit their destructors would wait for such a message.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object([groups, link.abort()]))
 
     def close(self, step: int) -> None:
         """Tell the other workers that this process ends normally after ``step`` steps."""
@@ -478,7 +452,7 @@ class ProcessTransport:
             self._waiter.close()
             for group in (*self._groups.values(), groups.calls, groups.shards):
                 destroy_group(group)
-            self._groups, self._buffers, self._combine = {}, {}, WeightedSumCalculator()
+            self._groups, self._buffers, self._combine, self._link = {}, {}, WeightedSumCalculator(), None
 
     def _list_other_workers(self) -> tuple[int, ...]:
         return tuple(j for j in range(self.workers) if j != self.local[0])

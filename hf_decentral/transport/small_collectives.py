@@ -21,7 +21,7 @@ from torch._compile import _disable_dynamo
 
 from hf_decentral.transport.frames import FrameExchange
 from hf_decentral.transport.interception import intercept, is_blocking, runners, wrap_process_group_methods
-from hf_decentral.transport.mailbox import find_gloo_backend
+from hf_decentral.transport.link.core import find_gloo_backend
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.staged import StagedGroup, make_completed_work
 
@@ -105,7 +105,7 @@ class _SmallCollectives:
             return None
         group, *args, options = *call.args, *call.keywords.values()
         is_staged, ranks = isinstance(group, StagedGroup), self._frames.ranks
-        if options.timeout.total_seconds() >= 0 or (is_staged and group.list_running_works()):
+        if options.timeout.total_seconds() >= 0 or (is_staged and group.stager.list_running_works()):
             return None
         if kind == "barrier":
             token = torch.zeros(1, device="cpu")

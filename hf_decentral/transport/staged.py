@@ -8,8 +8,7 @@ background threads would launch its kernels in different orders on different GPU
 from __future__ import annotations
 
 import math
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -19,8 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import AllToAllOptions, BarrierOptions, ReduceOp, Store, Work
 
-from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.host_buffers import HostBuffers, StagedWork
+from hf_decentral.transport.link.staging import Stager
 from hf_decentral.transport.two_level import Finish, TwoLevelGloo
 
 if TYPE_CHECKING:
@@ -29,8 +27,6 @@ else:
     ProcessGroup = dist.ProcessGroup
 
 Tensors = list[Tensor]
-_Start = Callable[[Tensors, Tensors], Finish]
-"""Starts an operation, given the CPU copies of its inputs and outputs."""
 
 
 def make_completed_work() -> Work:
@@ -44,9 +40,6 @@ def make_completed_work() -> Work:
 class StagedGroup(ProcessGroup):  # type: ignore[misc]
     """A process group for CPU and CUDA tensors. Its methods are those that torch.distributed and DDP call.
 
-    A call queues the copy from the GPU and returns. One thread starts the transfers in the order of the
-    calls, and another waits for them and copies the results back.
-
     Args:
         machines: the machine of each rank.
     """
@@ -58,41 +51,8 @@ class StagedGroup(ProcessGroup):  # type: ignore[misc]
         self._set_default_backend(self.BackendType.GLOO)
         for device in ("cpu", "cuda"):  # torch reads a group's name and devices from its backends
             self._register_backend(torch.device(device), self.BackendType.GLOO, self._gloo)
-        self._starter, self._finisher = BackgroundThread(), BackgroundThread()
-        for thread in (self._finisher, self._starter):
-            weakref.finalize(self, thread.close)  # also at exit, which a thread inside torch would abort
-        self._works: list[weakref.ref[StagedWork]] = []
-
-    def list_running_works(self) -> list[StagedWork]:
-        """Return the handles of the collectives that have not ended."""
-        return [work for ref in self._works if (work := ref()) and not work.is_completed()]
-
-    def _submit(
-        self, start: _Start, inputs: Tensors, outputs: Tensors | None = None, in_order: bool = True
-    ) -> Work:
-        """Queue an operation; without ``outputs`` it is in place."""
-        running = self.list_running_works()
-        for earlier in running:  # NCCL's stream lets a call read the result of the one before
-            if any(map(earlier.writes_to, inputs)):
-                earlier.wait()
-        buffers = HostBuffers(inputs, outputs)
-        work = StagedWork(buffers)
-
-        def start_when_copied() -> Finish:
-            buffers.wait_for_gpu()
-            return start(buffers.inputs, buffers.outputs)
-
-        started = self._starter.submit(start_when_copied)
-        # A message may wait for its peer longer than the calls after it.
-        finisher = self._finisher if in_order else BackgroundThread()
-        finisher.submit(partial(work.complete, buffers, lambda: started()()))
-        if in_order:
-            self._works = [weakref.ref(item) for item in (*running, work)]
-        return work
-
-    def stage(self, start: Callable[[Tensor, Tensor], Finish], output: Tensor, input: Tensor) -> Work:
-        """Queue an operation that ``start`` begins on flat CPU copies of its output and its input."""
-        return self._submit(lambda sent, got: start(got[0], sent[0]), [input], [output])
+        self.stager = Stager()
+        self._submit = self.stager.submit
 
     def _reduce(self, inputs: Tensors, outputs: Tensors | None, opts: Any, scatter: bool = False) -> Work:
         """Reduce each input over all ranks. With ``scatter``, its output gets only this rank's part."""
@@ -197,7 +157,9 @@ class StagedGroup(ProcessGroup):  # type: ignore[misc]
             [count * math.prod(tensor.shape[1:]) for count in rows]
             for tensor, rows in ((output, output_rows), (input, input_rows))
         ]
-        return self.stage(partial(self._start_all_to_all, sizes=sizes), output, input)
+        return self._submit(
+            lambda sent, got: self._start_all_to_all(got[0], sent[0], sizes), [input], [output]
+        )
 
     def alltoall(self, outputs: Tensors, inputs: Tensors, opts: Any = None) -> Work:
         """Send each rank its tensor of a list."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 
 VARIABLE = "HF_DECENTRAL_LAUNCH"
@@ -47,6 +48,12 @@ class LaunchInfo:
     connections: int = 1
     other_files: str = ""
     compresses: bool = False
+
+    def list_machines(self, ranks: Iterable[int]) -> list[int]:
+        """Return the machine of each of these global ranks; nothing under another launcher."""
+        machines = [machine for machine, workers in enumerate(self.workers) for _ in range(workers)]
+        is_alone = os.environ.get("WORLD_SIZE") == os.environ.get("LOCAL_WORLD_SIZE")  # as with --elastic
+        return [0 if is_alone else machines[rank] for rank in ranks] if machines else []
 
     def to_environment(self) -> dict[str, str]:
         """Return the variable from which :func:`read_launch_info` reads this description."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import torch
 import xxhash
 from torch import Tensor
+
+from hf_decentral.transport.link.chunks import split_into_views
 
 _PIECE_BYTES = 1 << 24  # the most that is copied from a GPU at once
 
@@ -37,14 +37,3 @@ def list_plain_tensors(tensor: Tensor) -> list[Tensor]:
     if tensor.is_quantized:
         return [tensor.dequantize()]
     return [] if tensor.is_meta or not tensor.numel() else [tensor]
-
-
-def split_into_views(tensor: Tensor, max_bytes: int) -> Iterator[Tensor]:
-    """Split a tensor into views of at most ``max_bytes``, by its shape alone, since strides may differ."""
-    if tensor.nbytes <= max_bytes:
-        yield tensor
-    elif rows := max_bytes // tensor[0].nbytes:
-        yield from torch.split(tensor, rows)
-    else:
-        for row in tensor:
-            yield from split_into_views(row, max_bytes)

@@ -14,8 +14,10 @@ import xxhash
 from torch import Tensor, nn
 
 from hf_decentral.transport import Transport, messages
-from hf_decentral.transport.processes import Place
-from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors, split_into_views
+from hf_decentral.transport.link import rings
+from hf_decentral.transport.link.chunks import assign_chunks_to_buffers
+from hf_decentral.transport.places import Place
+from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.workers.handshake import check_same_on_all_workers
 from hf_decentral.workers.machines import get_machine, name_ranks
 from hf_decentral.workers.parameters import is_dtensor
@@ -52,7 +54,7 @@ def synchronize_over_group(
     device = next((t.device_mesh.device_type for t in tensors.values() if is_dtensor(t)), None)
 
     def broadcast(message: Tensor) -> None:
-        dist.broadcast(staged := message.to(device), group=group, group_src=0)
+        rings.broadcast_(staged := message.to(device), group)
         message.copy_(staged)
 
     if dist.get_world_size(group) > 1:
@@ -94,38 +96,23 @@ def _synchronize(tensors: Mapping[str, Tensor], worker: int, gather: Gather, bro
         return
     plain = [part for name in names for part in list_plain_tensors(tensors[name])]
     size = sum(part.nbytes for part in plain)
+    device = next((part.device for part in plain if not part.is_cpu), "cpu")
+    buffer = torch.zeros(1, MESSAGE_BYTES, dtype=torch.uint8, device=device)
     with TransferProgress(f"sending weights to {receivers}", size, shown=worker == 0) as progress:
-        for pieces in _group_into_messages(plain):
-            message = torch.cat([piece.reshape(-1).to(pieces[0].device) for piece in pieces])
-            broadcast(message.view(torch.uint8))  # the backends lack some dtypes
-            if worker:
-                for piece, values in zip(
-                    pieces, torch.split(message, [p.numel() for p in pieces]), strict=True
-                ):
-                    piece.copy_(values.view(piece.shape))
+        for message, chunk in assign_chunks_to_buffers(plain, buffer):
+            for part, place in () if worker else chunk:
+                place.copy_(part)
+            broadcast(message)
+            for part, place in chunk if worker else ():
+                part.copy_(place)
             wait_for_device(message)
-            progress.advance(message.nbytes)
+            progress.advance(sum(part.nbytes for part, _ in chunk))
 
 
 def wait_for_device(message: Tensor) -> None:
     """Wait until a GPU has sent or received a message, since NCCL's deadline counts from queueing."""
     if message.is_cuda:
         torch.cuda.current_stream(message.device).synchronize()
-
-
-def _group_into_messages(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
-    """Yield lists of views of one dtype that fill a message, since each message costs a round trip."""
-    pieces: list[Tensor] = []
-    size = 0
-    for tensor in sorted(tensors, key=lambda t: str(t.dtype)):
-        for piece in split_into_views(tensor, MESSAGE_BYTES):
-            if pieces and (size + piece.nbytes > MESSAGE_BYTES or piece.dtype != pieces[0].dtype):
-                yield pieces
-                pieces, size = [], 0
-            pieces.append(piece)
-            size += piece.nbytes
-    if pieces:
-        yield pieces
 
 
 def compare_checksums(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from hf_decentral.transport.processes import Place, get_hostname_and_node_rank
+from hf_decentral.transport.places import Place, get_hostname_and_node_rank
 from hf_decentral.utils.launched import read_launch_info
 
 

@@ -17,7 +17,8 @@ from statistics import mean, median
 import torch
 import torch.distributed as dist
 
-from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
+from hf_decentral.transport.link.channel import Channel
+from hf_decentral.transport.link.core import Link
 from hf_decentral.utils.launched import read_launch_info
 
 MARK = "result: "
@@ -27,7 +28,10 @@ WARMUP = 3  # bursts
 def exchange(options: argparse.Namespace) -> None:
     """Run the bursts as a worker, and print the times of the slower side."""
     dist.init_process_group("gloo")
-    mailbox, peer = Mailbox(open_striped_backend(dist.new_group())), 1 - dist.get_rank()
+    channel, peer = (
+        Channel(Link.open(dist.new_group()), compresses=read_launch_info().compresses),
+        1 - dist.get_rank(),
+    )
     size = int(options.megabytes * 1e6 / options.chunks)
     sent, received = torch.randint(256, (2, options.chunks, size), dtype=torch.uint8)
     times = torch.zeros(WARMUP + options.bursts)
@@ -35,10 +39,10 @@ def exchange(options: argparse.Namespace) -> None:
         start = torch.tensor(time.time() + options.pause, dtype=torch.float64)  # both have one clock
         dist.all_reduce(start, dist.ReduceOp.MAX)
         time.sleep(max(0.0, start.item() - time.time()))
-        waits = [mailbox.start({peer: own}, {peer: other}) for own, other in zip(sent, received, strict=True)]
-        for wait in waits:
-            wait()
-        mailbox.expect_again()
+        pairs = zip(sent, received, strict=True)
+        for transfer in [channel.start([(peer, other)], [(peer, own)]) for own, other in pairs]:
+            transfer.wait()
+        channel.expect_again()
         times[burst] = time.time() - start.item()
     dist.all_reduce(times, dist.ReduceOp.MAX)
     info, seconds = read_launch_info(), times[WARMUP:].tolist()

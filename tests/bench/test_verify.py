@@ -14,7 +14,8 @@ from hf_decentral.allreduce import reduction
 from hf_decentral.bench.models import WorkerContext
 from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
 from hf_decentral.codecs.gradients import quantizer
-from hf_decentral.transport.mailbox import Mailbox
+from hf_decentral.transport.link.channel import Channel
+from hf_decentral.transport.link.core import Link
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 from tests.transport.test_cuda_fsdp import release_hook_buffers
@@ -28,10 +29,11 @@ def verified(rank):
         tensor[..., tensor.shape[-1] // 2 :] = 0
         return tensor
 
-    send, exchange = dist.isend, Mailbox.start_all_to_all
-    dist.isend = lambda tensor, *args: send(damaged(tensor), *args)
-    Mailbox.start_all_to_all = lambda mailbox, out, tensor, recurs=False: exchange(
-        mailbox, out, tensor if recurs else damaged(tensor), recurs
+    send, exchange = Link.send, Channel.start_all_to_all
+    # Only a channel passes the last argument; gossip sends on the link itself.
+    Link.send = lambda link, tensor, *args: send(link, tensor if args[2:] else damaged(tensor), *args)
+    Channel.start_all_to_all = lambda channel, out, tensor, recurs=False: exchange(
+        channel, out, tensor if recurs else damaged(tensor), recurs
     )
     reduce = dist.all_reduce
     dist.all_reduce = lambda tensor, **options: reduce(

@@ -16,11 +16,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from transformers.optimization import Adafactor
 
-from hf_decentral.elastic import chunks, transfer
+from hf_decentral.elastic import transfer
 from hf_decentral.elastic.group import GroupBrokenError, HostGroup, start_tcp_store_server
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import CheckpointError, MismatchError
 from hf_decentral.transport import messages
+from hf_decentral.transport.link import chunks
 
 
 @pytest.fixture(autouse=True)
@@ -57,7 +58,7 @@ def carry(donor, *joiners, num_idle=0, timeout=60, around=lambda rank, work: wor
     with ThreadPoolExecutor(size) as threads:
         for outcome in [threads.submit(run, rank) for rank in range(size)][::-1]:
             outcome.result()
-    return sum(groups[0].sent_bytes)
+    return groups[0].count_sent_bytes()
 
 
 def host_of(width=3, steps=0):
@@ -223,15 +224,15 @@ def test_the_deadline_counts_progress_also_for_bystanders(monkeypatch):
 
 
 def test_tensors_of_a_gpu_pass_through_a_few_pinned_buffers(monkeypatch):
-    donor, joiner, zeros, pinned = host_of(7000, steps=1), host_of(7000), torch.zeros, []
+    donor, joiner, empty, pinned = host_of(7000, steps=1), host_of(7000), torch.empty, []
 
-    def zeros_here(*args, pin_memory=False, **options):
-        pinned.extend([args] * pin_memory)
-        return zeros(*args, **options)
+    def empty_here(*args, pin_memory=False, **options):
+        pinned.extend(args * pin_memory)
+        return empty(*args, **options)
 
     with monkeypatch.context() as patch:
-        patch.setattr(torch, "zeros", zeros_here)
-        patch.setattr(torch.Tensor, "is_cuda", True)
+        patch.setattr(torch, "empty", empty_here)
+        patch.setattr(torch.Tensor, "is_cuda", property(torch.Tensor.is_floating_point))
         carry(donor.state, joiner.state)
     assert sorted(pinned) == [(16, 1024)] * 2
     assert_same(donor, joiner)

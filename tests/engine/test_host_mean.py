@@ -81,7 +81,7 @@ def make_caller(kind, averaging, hosts):
         (model(torch.eye(SIDE)) * gradient.T).sum().backward()
         if kind == "group":
             averager.submit_remaining_gradients(ScalarsSentWithGradients(0, 0, 0))
-            mean.wait()
+            averager.wait()
             mean.finish_step()
             averager.write_mean_gradients()
             dist.barrier()

@@ -20,7 +20,8 @@ EXCHANGES = """
 import json, re, subprocess
 import torch, torch.distributed as dist
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
+from hf_decentral.transport.link.channel import Channel
+from hf_decentral.transport.link.core import Link
 
 def count_received():
     table = subprocess.getoutput("ss -HOtni not dst 127.0.0.1")
@@ -28,24 +29,24 @@ def count_received():
 
 dist.init_process_group("gloo")
 rank, info, before = dist.get_rank(), read_launch_info(), count_received()
-mailbox = Mailbox(open_striped_backend(dist.new_group()))
+channel = Channel(Link.open(dist.new_group()), compresses=info.compresses)
 large = 4099 * info.connections + 1
 for sizes in ([large, 3, large, 0], [5001, large, large, large]):  # then with early receives
     draw = torch.Generator().manual_seed(0)  # bits that cannot be compressed
     sent = [torch.randint(-2**31, 2**31 - 1, (2, n), generator=draw, dtype=torch.int32) + rank for n in sizes]
     received = list(map(torch.empty_like, sent))
-    for wait in list(map(mailbox.start_all_to_all, received, sent)):
-        wait()
+    for transfer in list(map(channel.start_all_to_all, received, sent)):
+        transfer.wait()
     assert all(got[1 - rank].equal(own[rank] + 1 - 2 * rank) for got, own in zip(received, sent))
-    mailbox.expect_again()
+    channel.expect_again()
 used = sum(n - before.get(ends, 0) > 80_000 for ends, n in count_received().items())
 before, sparse = count_received(), (torch.arange(2_000_000) % 1000 == 0).float().view(2, -1)
-mailbox.start_all_to_all(received := torch.empty_like(sparse), sparse)()
+channel.start_all_to_all(received := torch.empty_like(sparse), sparse).wait()
 assert received.equal(sparse)
 sparse_bytes = sum(n - before.get(ends, 0) for ends, n in count_received().items())
 open("seen.json", "w").write(json.dumps(vars(info) | {"used": used, "sparse_bytes": sparse_bytes}))
 dist.barrier()
-open_striped_backend(dist.new_group())  # still connects when the script ends
+Link.open(dist.new_group())  # still connects when the script ends
 """
 
 

@@ -16,7 +16,7 @@ from hf_decentral.allreduce import hooks
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import WorkerPosition, simulate_collectives
-from hf_decentral.transport.mailbox import Mailbox
+from hf_decentral.transport.link.core import Link
 from tests.processes import run
 from tests.trainer.runs import Rows, trainer, weights
 
@@ -117,8 +117,8 @@ def _observe(rank, folder):
         patch("hf_decentral.trainer.losses.temporarily_set_attributes"),
     ):
         stock = _train(rank, folder, Marks(), logging_steps=1)
-    create = Mailbox.__init__
-    Mailbox.__init__ = lambda self, gloo, *args: create(self, TimedGloo(gloo), *args)
+    create = Link.__init__
+    Link.__init__ = lambda self, gloo, *args: create(self, TimedGloo(gloo), *args)
     BackgroundThread.submit = submit_with_clock
     marks = {"logged": Marks(), "balanced": Marks()}
     ours = _train(rank, folder, marks["logged"], logging_steps=1)

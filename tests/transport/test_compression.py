@@ -1,16 +1,14 @@
 """A compressed message arrives bit for bit, in parts that fit its receiver's buffers."""
 
-import os
-
 import pytest
 import torch
 import torch.distributed as dist
 
 from hf_decentral.codecs.gradients.quantizer import Quantizer
-from hf_decentral.transport import compression
+from hf_decentral.transport.link import compression
+from hf_decentral.transport.link.channel import Channel
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.link_test import measure_link_bandwidth
-from hf_decentral.transport.mailbox import Mailbox, open_striped_backend
-from hf_decentral.utils.launched import LaunchInfo
 from tests.processes import run
 
 
@@ -50,16 +48,15 @@ def test_compression_does_not_flatter_the_link_test_which_draws_no_random_number
 
 
 def _exchange_on_one_connection(rank):
-    os.environ.update(LaunchInfo(compresses=True).to_environment())
-    mailbox = Mailbox(open_striped_backend(dist.new_group()))
+    channel = Channel(Link.open(dist.new_group()), compresses=True)
     for sizes in ([50_000, 3, 50_000, 0], [4096, 50_000, 50_000, 50_000]):  # then with early receives
         sent = [torch.arange(2.0 * size).view(2, size) % 7**k + rank / 2 for k, size in enumerate(sizes)]
         received = list(map(torch.empty_like, sent))
-        for wait in list(map(mailbox.start_all_to_all, received, sent)):
-            wait()
+        for transfer in list(map(channel.start_all_to_all, received, sent)):
+            transfer.wait()
         for got, own in zip(received, sent, strict=True):
             assert got[1 - rank].equal(own[rank] + 0.5 - rank)
-        mailbox.expect_again()
+        channel.expect_again()
     dist.barrier()
 
 

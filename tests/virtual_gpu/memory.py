@@ -18,6 +18,8 @@ from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.reduction import OffloadingReducer, QuantizedReducer
 from hf_decentral.codecs.gradients import tiles
 from hf_decentral.codecs.gradients.formats import build_format
+from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
+from hf_decentral.elastic.group import HostGroup
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 from hf_decentral.transport import collectives, pinned
 from tests.virtual_gpu.install import CARD
@@ -67,6 +69,30 @@ def measure_peak(is_stock: bool) -> float:
         reducer.load_state_dict(reducer.state_dict())
         reducer.set_format(code)
     return (torch.cuda.max_memory_allocated() - before) / (11 * 128 * 128)
+
+
+@patch.object(tiles, "SMALLEST_CHUNK", 1)
+@patch.object(collectives, "_MAX_BYTES_IN_FLIGHT", 1)
+def measure_elastic_peak() -> float:
+    """Return the bytes a parameter that an elastic host's exchange takes, and check its mean."""
+    params = {str(k): nn.Parameter(torch.zeros(128, 128, device=GPU)) for k in range(11)}
+    for p in params.values():
+        p.grad = torch.full_like(p, 1.0 + 2 * RANK)
+    group = HostGroup(RANK, 2, 60)
+    group.connect(f"127.0.0.1:{os.environ['MASTER_PORT']}", "elastic", "127.0.0.1")
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
+    before = torch.cuda.memory_allocated()
+    averager = GradientAverager(group, params, "int4", False, lambda jobs: [job() for job in jobs])
+    for _ in range(2):
+        averager.submit_remaining_gradients(ScalarsSentWithGradients(0, 0, 0))
+        averager.wait()
+        averager.host_mean.finish_step()
+    peak = (torch.cuda.max_memory_allocated() - before) / (11 * 128 * 128)
+    assert_close(averager.means["0"].cpu(), torch.full((128 * 128,), 2.0), rtol=0.1, atol=0)
+    group.barrier()
+    print(f"an elastic exchange takes {peak:.1f} bytes a parameter")
+    return peak
 
 
 def choose_in_a_full_container(folder: Path) -> str:
@@ -124,6 +150,7 @@ if __name__ == "__main__":
     )
     stock, ours = measure_peak(True), measure_peak(False)
     assert ours <= stock + 1, (stock, ours)
+    assert measure_elastic_peak() < 4 + 3  # the copy for a retry and the chunks in flight; residuals take 4
     with tempfile.TemporaryDirectory() as folder:
         check_views_only_for_known_code(folder)
         assert choose_in_a_full_container(Path(folder)) == "int4"  # its GPU has room

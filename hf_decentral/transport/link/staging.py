@@ -1,16 +1,22 @@
-"""Hold the tensors of one operation in pinned memory while gloo works on them."""
+"""Hold GPU tensors in pinned memory while gloo works on them."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from datetime import timedelta
+from functools import partial
 
 import torch
 from torch import Tensor
 from torch._C._distributed_c10d import Work
 
-from hf_decentral.transport.background import get_copy_stream
+from hf_decentral.transport.background import BackgroundThread, get_copy_stream
+from hf_decentral.utils.log import warn_once
+
+Start = Callable[[list[Tensor], list[Tensor]], Callable[[], object]]
+"""Starts an operation, given the CPU copies of its inputs and outputs, and returns its wait."""
 
 
 class HostBuffers:
@@ -50,8 +56,22 @@ class HostBuffers:
             target.data.copy_(output.view(target.dtype).view(target.shape))  # NCCL hides from autograd too
 
 
+def allocate_on_host(shape: Sequence[int], dtype: torch.dtype, for_gpu: bool) -> Tensor:
+    """Return an uninitialized CPU tensor; for a GPU it is pinned, as far as the system allows."""
+    if for_gpu:
+        try:
+            return torch.empty(shape, dtype=dtype, device="cpu", pin_memory=True)
+        except RuntimeError as error:
+            if "out of memory" not in str(error):
+                raise
+            warn_once(
+                "This system pins no more memory, as under WSL2. Copies to and from the GPU are slower."
+            )
+    return torch.empty(shape, dtype=dtype, device="cpu")
+
+
 def _allocate(like: Tensor) -> Tensor:
-    return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.is_cuda)
+    return allocate_on_host(like.shape, like.dtype, like.is_cuda)
 
 
 def _flatten(tensor: Tensor) -> Tensor:
@@ -105,3 +125,44 @@ class StagedWork(Work):
         results = ended.then(lambda _: self.result())
         self._done.add_done_callback(lambda _: ended.set_result(None))
         return results
+
+
+class Stager:
+    """Runs operations on CPU copies of their tensors.
+
+    A call queues the copy from the GPU and returns. One thread starts the transfers in the order of the
+    calls, and another waits for them and copies the results back.
+    """
+
+    def __init__(self) -> None:
+        self._starter, self._finisher = BackgroundThread(), BackgroundThread()
+        for thread in (self._finisher, self._starter):
+            weakref.finalize(self, thread.close)  # also at exit, which a thread inside torch would abort
+        self._works: list[weakref.ref[StagedWork]] = []
+
+    def list_running_works(self) -> list[StagedWork]:
+        """Return the handles of the ordered operations that have not ended."""
+        return [work for ref in self._works if (work := ref()) and not work.is_completed()]
+
+    def submit(
+        self, start: Start, inputs: list[Tensor], outputs: list[Tensor] | None = None, in_order: bool = True
+    ) -> Work:
+        """Queue an operation; without ``outputs`` it is in place."""
+        running = self.list_running_works()
+        for earlier in running:  # NCCL's stream lets a call read the result of the one before
+            if any(map(earlier.writes_to, inputs)):
+                earlier.wait()
+        buffers = HostBuffers(inputs, outputs)
+        work = StagedWork(buffers)
+
+        def start_when_copied() -> Callable[[], object]:
+            buffers.wait_for_gpu()
+            return start(buffers.inputs, buffers.outputs)
+
+        started = self._starter.submit(start_when_copied)
+        # A message may wait for its peer longer than the calls after it.
+        finisher = self._finisher if in_order else BackgroundThread()
+        finisher.submit(partial(work.complete, buffers, lambda: started()()))
+        if in_order:
+            self._works = [weakref.ref(item) for item in (*running, work)]
+        return work

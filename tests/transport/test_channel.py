@@ -7,7 +7,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.transport import mailbox as module
+from hf_decentral.transport.link import channel as module
+from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import is_connection_error
 from tests.processes import run
 from tests.virtual_gpu.collectives import check_ddp_messages
@@ -15,29 +16,29 @@ from tests.virtual_gpu.collectives import check_ddp_messages
 pytestmark = pytest.mark.processes
 
 
-def _exchange(mailbox, rank, sizes):
+def _exchange(channel, rank, sizes):
     sent = [torch.full((2, size), 10.0 * k + rank) for k, size in enumerate(sizes)]
     received = list(map(torch.empty_like, sent))
-    for wait in list(map(mailbox.start_all_to_all, received, sent)):
-        wait()
+    for transfer in list(map(channel.start_all_to_all, received, sent)):
+        transfer.wait()
     assert all(got[peer].eq(10 * k + peer).all() for k, got in enumerate(received) for peer in (0, 1))
-    mailbox.expect_again()
+    channel.expect_again()
 
 
 def _use(rank):
     module._MAX_EARLY_BYTES = 40 if rank else 1000
-    mailbox = module.open_mailbox(dist.new_group())
+    channel = module.Channel(Link.open(dist.new_group()))
     for sizes in ([4, 4, 4], [4, 500, 4, 4, 4], [2, 0], [4, 2]):
-        _exchange(mailbox, rank, sizes)
-    held = sum(buffer.nbytes for posted in mailbox._posted.values() for buffer, _ in posted)
+        _exchange(channel, rank, sizes)
+    held = sum(buffer.nbytes for posted in channel._posted.values() for buffer, _ in posted)
 
-    hasty = module.open_mailbox(dist.new_group(timeout=timedelta(seconds=3)))
+    hasty = module.Channel(Link.open(dist.new_group(timeout=timedelta(seconds=3))))
     _exchange(hasty, rank, [4])
     time.sleep(3.2)  # a long evaluation
     _exchange(hasty, rank, [4])
     if rank == 0:  # the other exits with its receives posted
         with pytest.raises(RuntimeError) as error:
-            _exchange(mailbox, rank, [4])
+            _exchange(channel, rank, [4])
         assert is_connection_error(error.value)
     return held
 

@@ -1,4 +1,4 @@
-"""Reads and writes tensors of any size, layout and device through small, reused buffers."""
+"""Send tensors of any size, layout and device through small, reused buffers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from hf_decentral.workers.checksums import split_into_views
+from hf_decentral.transport.link.staging import allocate_on_host
 
 CHUNK_BYTES = 1 << 20  # comm_timeout applies to each, so a slow link is not taken for a dead host
 _ALIGNMENT = 16  # the largest item size
@@ -20,7 +20,7 @@ def allocate_transfer_buffers(count: int, tensors: Iterable[Tensor]) -> Tensor:
     on a GPU.
     """
     pinned = any(tensor.is_cuda for tensor in tensors)
-    return torch.zeros(count, CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned)
+    return allocate_on_host((count, CHUNK_BYTES), torch.uint8, pinned).zero_()
 
 
 def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iterator[tuple[Tensor, Chunk]]:
@@ -31,18 +31,26 @@ def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iter
     pairs.
     """
     chunk: Chunk = []
-    number = end = 0
+    number, end, room = 0, 0, buffers.shape[1]
     for part in (
-        part
-        for tensor in tensors
-        if tensor.numel()
-        for part in split_into_views(tensor.detach(), CHUNK_BYTES)
+        part for tensor in tensors if tensor.numel() for part in split_into_views(tensor.detach(), room)
     ):
         start = end + -end % _ALIGNMENT
-        if start + part.nbytes > CHUNK_BYTES:
+        if start + part.nbytes > room:
             yield buffers[number, :end], chunk
             chunk, number, start = [], (number + 1) % len(buffers), 0
         end = start + part.nbytes
         chunk.append((part, buffers[number, start:end].view(part.dtype).view(part.shape)))
     if chunk:
         yield buffers[number, :end], chunk
+
+
+def split_into_views(tensor: Tensor, max_bytes: int) -> Iterator[Tensor]:
+    """Split a tensor into views of at most ``max_bytes``, by its shape alone, since strides may differ."""
+    if tensor.nbytes <= max_bytes:
+        yield tensor
+    elif rows := max_bytes // tensor[0].nbytes:
+        yield from torch.split(tensor, rows)
+    else:
+        for row in tensor:
+            yield from split_into_views(row, max_bytes)
