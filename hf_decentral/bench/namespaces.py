@@ -41,17 +41,20 @@ class NamespaceHosts:
         rates: the rate of each host's link, such as ``"200mbit"``.
         latency: seconds from one host to another, one way.
         loss: the probability that a packet from one host to another is dropped.
+        uploads: the rate at which each host sends, if ``rates`` are only those at which it receives.
 
     Raises:
         SettingsError: a rate that cannot be read.
         LaunchError: no root, no iproute2, or a kernel that refuses (on entering).
     """
 
-    def __init__(self, rates: Sequence[str], latency: float = 0.0, loss: float = 0.0) -> None:
-        self.rates, self.latency, self.loss = tuple(rates), latency, loss
+    def __init__(
+        self, rates: Sequence[str], latency: float = 0.0, loss: float = 0.0, uploads: Sequence[str] = ()
+    ) -> None:
+        self.rates, self.latency, self.loss, self.uploads = tuple(rates), latency, loss, tuple(uploads)
         self._delay_lines = ExitStack()
         self.hosts = len(self.rates)
-        for rate in self.rates:
+        for rate in (*self.rates, *self.uploads):
             parse_bit_rate(rate)
         pid = os.getpid()
         self._name = f"{_PREFIX}{pid}"
@@ -152,7 +155,7 @@ class NamespaceHosts:
             ("ip", "addr", "add", f"{self.get_ip_address(host)}/24", "dev", DEVICE),
             ("ip", "link", "set", DEVICE, "up"),
             ("ip", "link", "set", "lo", "up"),
-            _make_rate_limit_command(DEVICE, rate),
+            _make_rate_limit_command(DEVICE, self.uploads[host] if self.uploads else rate),
         ):
             _run_command(*self.wrap_command(host, words))
         self._use_cubic(host)

@@ -15,10 +15,10 @@ from hf_decentral.utils.network import PACKET_BYTES
 
 DISTANT_SECONDS = 0.01
 """The round trip above which TCP's window matters."""
-_RATE_SECONDS, _ALL_RATES_SECONDS = 0.3, 3.0
+_RATE_SECONDS, _ALL_RATES_SECONDS = 0.2, 2.0  # for each direction
 _RETEST_ROUND_TRIPS = 200
 _MIN_RETESTS_SECONDS, MAX_RETESTS_SECONDS = 10.0, 30.0
-_SETTLE_SECONDS = 6.0  # a window reaches its lasting size only after several losses
+_SETTLE_SECONDS = 4.0  # a window reaches its lasting size only after several losses
 # After a pause TCP starts with ten packets a round trip. It soon doubles them, unless it has lost one.
 _CLEAN_WINDOW, _LOSSY_WINDOW = 30, 8
 # With fewer cores, further ssh connections cost as much processor time as they save on the link.
@@ -60,11 +60,12 @@ class BandwidthTest:
     cores: int
 
     def run(self, machine: MachineInfo, link: ConnectionTestResult, is_start: bool) -> ConnectionTestResult:
-        """Return a link with its rate and loss; at the start of the run, also with its connections."""
+        """Return a link with its rates and loss; at the start of the run, also with its connections."""
         target = ProbeTarget(machine.id, machine.address, machine.probe_port)
         deadline = time.monotonic() + choose_retest_seconds(link.round_trip_seconds) / self.others
         with suppress(OSError, ValueError):  # a link that is too slow to be measured may still train
             link = self._measure([target], link)
+            link = replace(link, one_connection=link.bits_per_second)
             while is_start and (count := self.choose_connections(machine, link)) > link.connections:
                 # The last doubling shortens bursts, but adds little to a stream's rate.
                 is_known = not link.loss or 2 < count_needed_connections(link) <= 2 * link.connections
@@ -100,10 +101,12 @@ class BandwidthTest:
         self, paths: list[ProbeTarget], link: ConnectionTestResult, settle: bool = False
     ) -> ConnectionTestResult:
         # TCP needs several round trips to reach its rate.
-        seconds = min(_RATE_SECONDS + 16 * link.round_trip_seconds, _ALL_RATES_SECONDS / self.others)
+        seconds = min(_RATE_SECONDS + 11 * link.round_trip_seconds, _ALL_RATES_SECONDS / self.others)
         seconds = _SETTLE_SECONDS / self.others if settle else seconds
-        rate, loss = probe_bandwidth(paths, seconds, link.round_trip_seconds)
+        upload, download, loss = probe_bandwidth(paths, seconds, link.round_trip_seconds)
         if link.round_trip_seconds <= DISTANT_SECONDS:
             loss = 0.0  # TCP recovers at once there, and the test itself overfills a switch's queue
         # A test that overfills a queue loses more than the link does, and a short one may lose nothing.
-        return replace(link, bits_per_second=rate, loss=min(filter(None, (loss, link.loss)), default=0.0))
+        loss = min(filter(None, (loss, link.loss)), default=0.0)
+        slower = min(upload, download)
+        return replace(link, bits_per_second=slower, upload=upload, download=download, loss=loss)

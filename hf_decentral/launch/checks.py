@@ -27,6 +27,7 @@ AllLinks = Mapping[str, Mapping[str, ConnectionTestResult]]
 
 LOWER_MTU = "lower the MTU of the VPN's or tunnel's interface on both, as with `ip link set dev wg0 mtu 1280`"
 _LOOPBACK = ("127.", "::1")
+_UNEQUAL_RATES = 1.3  # so short a test can differ by less on a symmetric link
 
 
 def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -> str:
@@ -37,7 +38,7 @@ def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -
     from_first, notes = links.get(test_request.machines[0].id, {}), []
     for machine in test_request.machines:
         link = from_first.get(machine.id, ConnectionTestResult())
-        rate, round_trip = _format_bit_rate(link.bits_per_second), f"{link.round_trip_seconds * 1000:.2f} ms"
+        rate, round_trip = _format_rates(link), f"{link.round_trip_seconds * 1000:.2f} ms"
         address = ("ssh" if machine.rank else "-") if machine.tunnelled else machine.address
         cells = (str(machine.rank), machine.host, address, describe_devices(machine))
         rows.append((*cells, str(machine.processes), rate, round_trip if link.round_trip_seconds else "-"))
@@ -45,6 +46,12 @@ def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -
             loss = f"lost {link.loss:.2%} of the test's packets, and " if link.loss else ""
             notes.append(f"The link to {machine} {loss}gets {link.connections} connections.")
     return "\n".join([format_table(rows), *notes])
+
+
+def _format_rates(link: ConnectionTestResult) -> str:
+    if max(link.upload, link.download) <= _UNEQUAL_RATES * link.bits_per_second:
+        return _format_bit_rate(link.bits_per_second)
+    return f"{_format_bit_rate(link.upload)} to it, {_format_bit_rate(link.download)} back"
 
 
 def _format_bit_rate(bits: float) -> str:

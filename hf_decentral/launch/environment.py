@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from hf_decentral.launch import checks, nccl
 from hf_decentral.launch.addresses import Endpoint, make_default_socket_ifname_vars
 from hf_decentral.launch.bandwidth import DISTANT_SECONDS, is_worth_compressing
-from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
+from hf_decentral.launch.messages import ConnectionTestResult, MachineInfo, RunAnnouncement
 from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import SharedRunState
 from hf_decentral.utils.launched import LaunchInfo
@@ -91,7 +91,9 @@ def describe_launch(
     ordered = [by_rank[rank] for rank in range(offer.machines)]
     hosts = [escape_control_characters(machine.host) for machine in ordered]
     links = list(state.links[state.checks[0].id].get(offer.sender, {}).values())
-    is_distant_pair = len(links) == 1 and links[0].round_trip_seconds > DISTANT_SECONDS
+    distant = [link for link in links if link.round_trip_seconds > DISTANT_SECONDS]
+    pair = distant[0] if distant and len(links) == 1 else ConnectionTestResult()
+    is_tester = me.id == offer.sender
     senders = 1 if offer.elastic else min(machine.processes for machine in ordered)  # which share a link
     files = escape_control_characters(", ".join(checks.list_other_files(ordered[0], me)))
     return LaunchInfo(
@@ -102,10 +104,13 @@ def describe_launch(
         attached=bool(me.ssh_index),
         tunnel_port=store_port if me.tunnelled else 0,
         ssh_index=me.ssh_index,
-        link=links[0].bits_per_second if is_distant_pair else 0.0,
+        link=pair.bits_per_second,
         round_trip=max((link.round_trip_seconds for link in links), default=0.0),
         loss=max((link.loss for link in links), default=0.0),
         connections=math.ceil(max((link.connections for link in links), default=1) / senders),
         other_files=files and textwrap.shorten(f"{hosts[me.rank]} has {files}", 500),  # a glob can name many
         compresses=any(map(is_worth_compressing, links)),
+        upload=pair.upload if is_tester else pair.download,
+        download=pair.download if is_tester else pair.upload,
+        one_connection=min((link.one_connection for link in distant), default=0.0),
     )

@@ -85,6 +85,8 @@ class ConnectionTestResult:
         is_nccl: whether the problem is that of the address which the user has set for NCCL.
         loss: the fraction of packets that the bandwidth test lost.
         connections: the number of TCP connections that the link gets for large messages.
+        upload, download: the bits per second to the tested machine, and from it.
+        one_connection: those of the slower direction over a single connection.
     """
 
     problem: str = ""
@@ -94,6 +96,9 @@ class ConnectionTestResult:
     is_nccl: bool = False
     loss: float = 0.0
     connections: int = 1
+    upload: float = 0.0
+    download: float = 0.0
+    one_connection: float = 0.0
 
 
 @dataclass(frozen=True)

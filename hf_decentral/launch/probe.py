@@ -1,7 +1,8 @@
 """Probe the links between machines as gloo and NCCL will use them: by TCP, to an arbitrary port.
 
-The prober sends the target's id and one letter. The target answers with the address that it sees, then echoes
-what it receives. At the end it tells how many packets its machine has lost meanwhile.
+The prober sends the target's id and one letter. The target answers with the address that it sees, then
+answers the bytes that it receives in the ratio which the letter names. At the end it tells how many packets
+its machine has lost meanwhile.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from hf_decentral.launch.messages import ConnectionTestResult
 from hf_decentral.utils.network import PACKET_BYTES, list_addresses, parse_ip
 
 STALLS = "small packets pass and large ones do not"
-_ECHO = b"e"
+_ECHO, _UPLOAD, _DOWNLOAD = b"e", b"u", b"d"
+_BLOCK = 8192  # bytes in the tested direction for each byte in the other
+_RATIOS = {_ECHO: (1, 1), _UPLOAD: (_BLOCK, 1), _DOWNLOAD: (1, _BLOCK)}  # bytes of a request and its answer
 _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
@@ -86,12 +89,13 @@ class ProbeServer:
             connection.settimeout(CONNECT_SECONDS)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             request = _receive_exactly(connection, len(self._me) + 1)
-            if request != self._me + _ECHO:
+            if request[:-1] != self._me or request[-1:] not in _RATIOS:
                 return
             _send_padded_text(connection, peer[0].removeprefix("::ffff:"))
-            lost = _count_lost_packets()
-            while data := connection.recv(len(_ZEROS)):
-                connection.sendall(data)
+            lost, (asked, answered), unanswered = _count_lost_packets(), _RATIOS[request[-1:]], 0
+            while data := connection.recv(len(_ZEROS) // answered):
+                requests, unanswered = divmod(unanswered + len(data), asked)
+                connection.sendall(_ZEROS[: requests * answered])
             _send_padded_text(connection, str(_count_lost_packets() - lost))
 
 
@@ -101,14 +105,14 @@ def probe_links(targets: Sequence[ProbeTarget]) -> dict[str, ConnectionTestResul
         return dict(zip((target.id for target in targets), pool.map(_probe_link, targets), strict=True))
 
 
-def _connect_to_probe_server(target: ProbeTarget) -> tuple[socket.socket, str]:
+def _connect_to_probe_server(target: ProbeTarget, test: bytes = _ECHO) -> tuple[socket.socket, str]:
     """Return a connection to the target's probe server, and this machine's address as it sees it."""
     if not re.fullmatch("[0-9a-f]{16}", target.id) or not 0 < target.port < 1 << 16:
         raise ConnectionError("its id or port is malformed")
     connection = socket.create_connection((target.address, target.port), CONNECT_SECONDS)
     try:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.sendall(target.id.encode() + _ECHO)
+        connection.sendall(target.id.encode() + test)
         with suppress(ValueError):  # the answer goes into the log, so it must be nothing but an address
             return connection, str(parse_ip(_receive_padded_text(connection)))
         raise ConnectionError("another program answers")
@@ -142,50 +146,63 @@ def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
     return time.perf_counter() - began
 
 
-def probe_bandwidth(paths: Sequence[ProbeTarget], seconds: float, round_trip: float) -> tuple[float, float]:
-    """Return the bits per second of the slower direction with a connection on each path, and the fraction of
-    packets that were lost.
+def probe_bandwidth(
+    paths: Sequence[ProbeTarget], seconds: float, round_trip: float
+) -> tuple[float, float, float]:
+    """Return the bits per second to a machine and from it, with a connection on each path, and the fraction
+    of packets that were lost.
+
+    The directions take turns of ``seconds``, since the slower one's queue would hold up the other's answers.
     """
+    tests = [_probe_direction(paths, test, seconds, round_trip) for test in (_UPLOAD, _DOWNLOAD)]
+    (upload, download), sizes, lost = zip(*tests, strict=True)
+    return upload, download, sum(lost) / (sum(sizes) / PACKET_BYTES + sum(lost))
+
+
+def _probe_direction(
+    paths: Sequence[ProbeTarget], test: bytes, seconds: float, round_trip: float
+) -> tuple[float, int, int]:
+    """Return the bits per second, the bytes and the lost packets of one direction."""
     with ExitStack() as stack, ThreadPoolExecutor(len(paths)) as pool:
-        connections = [stack.enter_context(opened) for opened, _ in pool.map(_connect_to_probe_server, paths)]
+        opened = pool.map(partial(_connect_to_probe_server, test=test), paths)
+        connections = [stack.enter_context(connection) for connection, _ in opened]
         lost_before = _count_lost_packets()
-        # Many connections would fill the link's queue, which delays their echoes. One must speed up quickly.
+        # Many connections would fill the link's queue, which delays their answers. One must speed up quickly.
         growth = 4 if len(paths) == 1 else 2
-        echo = partial(_stream_echoes, seconds=seconds, round_trip=round_trip, growth=growth)
-        rates, sizes = zip(*pool.map(echo, connections), strict=True)
-        lost = max(0, _count_lost_packets() - lost_before)
-        with suppress(ConnectionError):  # an older version does not tell
-            lost += max(0, int(_receive_padded_text(connections[0])))
-    return sum(rates), lost / (2 * sum(sizes) / PACKET_BYTES + lost)
+        stream = partial(_stream_blocks, test=test, seconds=seconds, round_trip=round_trip, growth=growth)
+        rates, sizes = zip(*pool.map(stream, connections), strict=True)
+        lost = max(0, _count_lost_packets() - lost_before) + max(0, int(_receive_padded_text(connections[0])))
+    return sum(rates), sum(sizes), lost
 
 
-def _stream_echoes(
-    connection: socket.socket, seconds: float, round_trip: float, growth: int
+def _stream_blocks(
+    connection: socket.socket, test: bytes, seconds: float, round_trip: float, growth: int
 ) -> tuple[float, int]:
-    """Return the bits per second in the second half of ``seconds``, and the bytes of the whole time.
+    """Return the bits per second in the last third of ``seconds``, and the bytes of the whole time.
 
     At most ``growth`` times the bytes of the last round trip are in flight, or megabytes would wait in ssh.
     """
-    began = time.perf_counter()
-    sent = received = early_bytes = 0
+    began, (asked, answered) = time.perf_counter(), _RATIOS[test]
+    sent = received = arrived = early_bytes = 0  # the last two count bytes in the tested direction
     elapsed = early_seconds = 0.0
-    recent = deque([(elapsed, received)])  # reaches back one round trip
+    recent = deque([(elapsed, arrived)])  # reaches back one round trip
     while elapsed < seconds:
-        window = growth * (_LARGE // 2 + received - recent[0][1])
-        written, read = _send_and_receive(connection, window - (sent - received))
+        window = growth * (_BLOCK + arrived - recent[0][1])
+        written, read = _send_and_receive(connection, (arrived + window) * asked // _BLOCK - sent)
         sent, received = sent + written, received + read
         if not read:
             continue
-        recent.append((elapsed := time.perf_counter() - began, received))
+        arrived = received * _BLOCK // answered
+        recent.append((elapsed := time.perf_counter() - began, arrived))
         while recent[1][0] < elapsed - round_trip - _JITTER_SECONDS:
             recent.popleft()
-        if elapsed < seconds / 2:
+        if elapsed < seconds * 2 / 3:
             early_seconds, early_bytes = recent[-1]
-    rate = 8 * (received - early_bytes) / (elapsed - early_seconds)
+    rate = 8 * (arrived - early_bytes) / (elapsed - early_seconds)
     connection.shutdown(socket.SHUT_WR)
-    while received < sent:
-        received += len(_receive_some(connection, sent - received))
-    return rate, sent
+    while missing := sent // asked * answered - received:
+        received += len(_receive_some(connection, min(missing, len(_ZEROS))))
+    return rate, sent * _BLOCK // asked
 
 
 def _send_and_receive(connection: socket.socket, most: int) -> tuple[int, int]:

@@ -27,12 +27,14 @@ class LaunchInfo:
         attached: whether this machine's output is shown on the first machine, as under ``--ssh``.
         tunnel_port: the loopback port of the launchers' store if all traffic goes through ssh, else 0.
         ssh_index: this machine's position in ``--ssh``, from 1; otherwise 0.
-        link: the bits per second between two distant machines, as their launchers measured it; otherwise 0.
+        link: the measured bits per second between two distant machines, in the slower direction; otherwise 0.
         round_trip: the seconds of the longest round trip from the first machine; 0 if it was not measured.
         loss: the fraction of packets that the test of a distant link lost; otherwise 0.
         connections: the number of TCP connections over which a worker spreads a large message.
         other_files: a phrase for the files among the arguments that differ from the first machine's, or "".
         compresses: whether gradients are compressed without loss, because a link is slow.
+        upload, download: as ``link``, but from this machine and to it.
+        one_connection: the bits per second of a single connection on the slowest distant link; otherwise 0.
     """
 
     names: list[str] = field(default_factory=list)
@@ -48,6 +50,9 @@ class LaunchInfo:
     connections: int = 1
     other_files: str = ""
     compresses: bool = False
+    upload: float = 0.0
+    download: float = 0.0
+    one_connection: float = 0.0
 
     def list_machines(self, ranks: Iterable[int]) -> list[int]:
         """Return the machine of each of these global ranks; nothing under another launcher."""

@@ -95,7 +95,7 @@ def test_unequal_machines_get_ranks_interfaces_settings_and_untouched_arguments(
         assert [launcher.end() for launcher in (first, middle, last)] == [0, 0, 0], first.output
         machines.wait_until_empty()
     for launcher in (first, middle, last):
-        row = rf"1 +beta +{machines.address(1)} +\d+ CPU cores? +2 +[\d.]+ Mbit/s +[\d.]+ ms"
+        row = rf"1 +beta +{machines.address(1)} +\d+ CPU cores? +2 +[\d.]+ Mbit/s.* +[\d.]+ ms"
         assert re.search(row, launcher.output), launcher.output
     # Ranks do not follow the order of joining, or no machine would find its part of a checkpoint.
     for rank, host in enumerate((0, 1, 1, 2)):
