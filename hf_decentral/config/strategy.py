@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from hf_decentral.codecs.gradients.formats import get_gossip_compatible_averaging, is_quantized
+from hf_decentral.codecs.gradients.formats import PLAIN, get_gossip_compatible_averaging, is_quantized
 
 ALLREDUCE = "allreduce"
 """The value of ``topology`` with which workers average gradients instead of gossiping."""
@@ -51,6 +51,11 @@ class SyncStrategy:
     def quantizes_gradients(self) -> bool:
         """Whether gradients are quantized between hosts."""
         return is_quantized(self.gradient_format)
+
+    @property
+    def uses_one_connection(self) -> bool:
+        """Whether all steps use torch's collectives, which are not striped, unless there is a lighthouse."""
+        return not self.uses_gossip and self.gradient_format in (PLAIN, "bf16")
 
     @property
     def has_auto_topology(self) -> bool:

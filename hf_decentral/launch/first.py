@@ -20,6 +20,7 @@ from hf_decentral.launch.options import JOIN_SECONDS, LaunchOptions
 from hf_decentral.launch.output import format_count, print_message
 from hf_decentral.launch.remotes import RemoteLauncher
 from hf_decentral.launch.session import LauncherSession
+from hf_decentral.launch.settings import stays_on_one_connection
 from hf_decentral.launch.setup.machines import describe_what_is_missing
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import SshTarget
@@ -128,7 +129,7 @@ class FirstLauncher(MachineLauncher):
                 raise error  # nobody would start it again
             print_message(f"Refused a machine, which may join again. {type(error).__name__}: {error}")
 
-        connections = 1 if offer.joins_by_nccl(self._me) else self._options.connections  # NCCL opens its own
+        connections = self._choose_connections(offer)
         session.bandwidth_test = BandwidthTest(offer.machines - 1, connections, self._tunnel, self._me.cores)
         session.log.post(offer)
         exits = [remote.raise_if_exited for remote in self._remotes.values()]
@@ -139,6 +140,16 @@ class FirstLauncher(MachineLauncher):
         for machine in check.machines[1:]:
             if warnings := checks.describe_tolerated_differences(offer, check.machines[0], machine):
                 print_message(warnings)
+
+    def _choose_connections(self, offer: RunAnnouncement) -> int | None:
+        """Return the number of connections to each machine, or None if the link's test is to choose it."""
+        if offer.joins_by_nccl(self._me):  # which opens its own
+            return 1
+        is_chosen = self._options.connections or offer.elastic
+        if self._tunnel and not is_chosen and stays_on_one_connection(self._settings, self._me.program):
+            print_message("All-Reduce in plain or bf16 uses one connection; --connections N opens more.")
+            return 1
+        return self._options.connections
 
     def _serve_workers(self, listener: socket.socket, address: str) -> None:
         """Start the server at which the workers of all machines meet."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hf_decentral.errors import SettingsError
+from hf_decentral.launch.messages import ScriptDescription
 
 FILES = ("cluster", "write_cluster")
 """Settings that are paths. No machine takes these from another."""
@@ -84,6 +85,22 @@ def check_settings(settings: Mapping[str, str]) -> None:
         from hf_decentral.config.sources import check_setting_values
 
         check_setting_values(values)
+
+
+def stays_on_one_connection(settings: Mapping[str, str], program: ScriptDescription) -> bool:
+    """Return whether the settings fix torch's All-Reduce, and the script's arguments cannot override them."""
+    flags = {word[2:].partition("=")[0] for word in program.arguments if word.startswith("--")}
+    if flags & {"topology", "averaging", "algorithm"} or program.files:
+        return False
+    # Without a topology, an optimizer or an algorithm may bring gossip, and the default format is auto.
+    if "topology" not in settings and (
+        "averaging" not in settings or {"optim", "algorithm"} & {*flags, *settings}
+    ):
+        return False
+    from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
+
+    strategy = SyncStrategy.parse(settings.get("topology", ALLREDUCE), settings.get("averaging", "plain"))
+    return strategy.uses_one_connection
 
 
 def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
