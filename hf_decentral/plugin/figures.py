@@ -13,6 +13,7 @@ from hf_decentral.plugin.gain import advise_on_full_link, describe_gain, describ
 from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
+from hf_decentral.utils.network import estimate_tcp_rate
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.gossip_advice import SmallerFormat
@@ -125,6 +126,12 @@ def _find_slowest_host(seconds: Mapping[int, float]) -> dict[str, float]:
     return {"slowest": slowest, "slowest_factor": seconds[slowest] / min(seconds.values())}
 
 
+def get_one_connection_bandwidth(link: LinkBandwidth) -> LinkBandwidth:
+    """Return the part of a link's rate that traffic gets if it is not striped."""
+    one = read_launch_info().one_connection
+    return LinkBandwidth(one, False) if 0 < one < link.bits_per_second else link
+
+
 def _estimate_ddp_step_time(
     summary: RunSummary,
     link: LinkBandwidth,
@@ -135,16 +142,22 @@ def _estimate_ddp_step_time(
 
     The lower bound assumes that the gradient transfer overlaps with backward. The upper bound assumes no
     overlap, and adds this run's other waiting: latency, uneven steps, evaluations and checkpoints.
+    DDP has one connection. The launcher's test of it may end before the first lost packet, so the upper bound
+    also takes the rate that TCP keeps at the measured loss.
     """
+    info, one = read_launch_info(), get_one_connection_bandwidth(link)
+    lasting_rate = min(one.bits_per_second, estimate_tcp_rate(info.round_trip, info.loss))
     busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in process_totals)
     if summary.faults or summary.shares:  # the totals are only this host's, or not those of equal shares
         busy = max([busy, *summary.compute_seconds.values()])
-    transfer = 8 * metrics["ddp_bytes_per_step"] / link.bits_per_second
+    transfer = 8 * metrics["ddp_bytes_per_step"] / one.bits_per_second
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
         own_transfer = min(own_transfer, transfer)
-    exposed = 0.0 if link.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
-    longest = max(busy, metrics["step_seconds"] - own_transfer) + transfer
+    exposed = 0.0 if one.is_lower_bound else max(0.0, transfer - _BACKWARD_SHARE * busy)
+    longest = (
+        max(busy, metrics["step_seconds"] - own_transfer) + 8 * metrics["ddp_bytes_per_step"] / lasting_rate
+    )
     return {"ddp_step_seconds_min": busy + exposed, "ddp_step_seconds_max": longest}
 
 

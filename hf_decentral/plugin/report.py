@@ -373,7 +373,7 @@ class RunReport:
         return self._add_batch_shares_to_summary(run)
 
     def _collect_summary(self, stage: str) -> RunSummary:
-        from hf_decentral.plugin.figures import RunSummary
+        from hf_decentral.plugin.figures import RunSummary, get_one_connection_bandwidth
 
         own, tally = self._tally.get_totals(), self._tally
         everybody = {0: own} | self._read_totals_of_other_ranks(stage)
@@ -387,9 +387,10 @@ class RunReport:
         for rank, totals in everybody.items():
             by_unit.setdefault(self._units[rank], []).append(totals)
         seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
-        run = RunSummary(
-            self._unit, list(by_unit.values()), seconds, self._names, tally.link, is_ddp=self._is_ddp
-        )
+        link = tally.link
+        if link and self._settings.strategy.uses_one_connection:
+            link = get_one_connection_bandwidth(link)
+        run = RunSummary(self._unit, list(by_unit.values()), seconds, self._names, link, is_ddp=self._is_ddp)
         if not missing:
             return run
         note = f"; no figures came from {', '.join(self._names[unit] for unit in missing)}"

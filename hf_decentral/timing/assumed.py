@@ -11,7 +11,7 @@ from hf_decentral.errors import SettingsError, missing_flag_error, out_of_range_
 from hf_decentral.timing.cluster import Cluster, Distribution
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
 from hf_decentral.timing.units import MODELS, format_rate, parse_bit_rate, serialize_rate
-from hf_decentral.utils.network import PACKET_BYTES
+from hf_decentral.utils.network import estimate_tcp_rate
 
 
 def get_parameter_count(name: str) -> int:
@@ -31,7 +31,6 @@ UNCERTAINTY: Mapping[str, float] = {"compute": 0.1, "link": 0.2, "inside": 0.3}
 _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the optimizer step
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
 _LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
-_SEGMENT_BITS = 8 * PACKET_BYTES
 _CONNECTIONS, _CONNECTION_USE = 32, 0.3  # a message waits for the slowest; fitted to bare_exchange.py
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
@@ -134,14 +133,24 @@ def override_measurements(
 def apply_packet_loss(profile: ClusterProfile, loss: float) -> tuple[ClusterProfile, str]:
     """Limit the link to what TCP carries if this fraction of packets is lost; also return a note on that."""
     cluster = profile.cluster
-    one = _SEGMENT_BITS / (2 * (cluster.latency or _LATENCY)) * math.sqrt(1.5 / loss)  # Mathis's formula
+    one = estimate_tcp_rate(2 * (cluster.latency or _LATENCY), loss)
     rate = 1 / (1 / (parse_bit_rate(cluster.link) or math.inf) + 1 / (_CONNECTIONS * _CONNECTION_USE * one))
-    one, rate = (float(f"{estimate:.2g}") for estimate in (one, rate))
+    one, rate = (float(f"{estimate:.2g}") for estimate in (min(one, rate), rate))
     note = (
-        f"at {100 * loss:g} % packet loss one TCP connection carries about {format_rate(min(one, rate))}; "
-        f"all rows assume {format_rate(rate)}, over the several that `hf-decentral launch` opens"
+        f"at {100 * loss:g} % packet loss All-Reduce in plain or bf16 gets about {format_rate(one)}, over "
+        f"one TCP connection; the other rows get {format_rate(rate)}, over the several that "
+        "`hf-decentral launch` opens"
     )
-    return replace(profile, cluster=replace(cluster, link=serialize_rate(rate))), note
+    about = {**profile.about, "one_connection_share": one / rate}
+    return replace(profile, cluster=replace(cluster, link=serialize_rate(rate)), about=about), note
+
+
+def limit_to_one_connection(profile: ClusterProfile) -> ClusterProfile:
+    """Return the cluster with the link's rate for traffic that is not striped."""
+    if not (share := profile.about.get("one_connection_share")):
+        return profile
+    rate = parse_bit_rate(profile.cluster.link)
+    return replace(profile, cluster=replace(profile.cluster, link=serialize_rate(rate and share * rate)))
 
 
 def format_lognormal_spec(mean: float, cv: float) -> str:

@@ -13,9 +13,10 @@ import torch
 
 from hf_decentral.codecs.gradients.formats import PLAIN, count_hops_between_hosts, is_quantized
 from hf_decentral.codecs.gradients.tiles import choose_chunk_size
+from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.bucket import MAX_BUCKETS
-from hf_decentral.timing.assumed import count_workers_per_host
+from hf_decentral.timing.assumed import count_workers_per_host, limit_to_one_connection
 from hf_decentral.timing.candidates import (
     CandidateStrategy,
     estimate_averaging_cost,
@@ -121,7 +122,7 @@ def predict_candidate_performance(
     bounds = [shift_profile_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
     for candidate in candidates:
         method = build_sync_method(profile, candidate)
-        scaled = _replace_model_size_with_sent_bytes(profile, candidate)
+        scaled = _adapt_profile(profile, candidate)
         times = simulate_step_breakdown(scaled, method, _choose_steps_to_simulate(profile))
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
@@ -166,7 +167,7 @@ def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -
 def predict_step_time(profile: ClusterProfile, candidate: CandidateStrategy) -> float:
     """Return a candidate's predicted step time in seconds."""
     return simulate_step_time(
-        _replace_model_size_with_sent_bytes(profile, candidate),
+        _adapt_profile(profile, candidate),
         build_sync_method(profile, candidate),
         _choose_steps_to_simulate(profile),
     )[0]
@@ -205,7 +206,7 @@ def build_sync_method(profile: ClusterProfile, candidate: CandidateStrategy) -> 
     cost = None if plain else estimate_averaging_cost(profile, candidate.averaging)
     if candidate.rounds is None:
         return (
-            _build_ddp_method(profile)
+            _build_ddp_method(limit_to_one_connection(profile))
             if cost is None
             else SyncMethodSpec(coding=cost, bucket_bytes=BUCKET_BYTES)
         )
@@ -238,6 +239,13 @@ def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
         simulate_step_time(replace(profile, cluster=even), simulated, 3)[0] for simulated in methods
     )
     return methods[usual > _MIN_BUCKET_GAIN * small]
+
+
+def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> ClusterProfile:
+    """Return the cluster with the bytes that a configuration sends, and the rate that they get."""
+    if SyncStrategy.parse(candidate.topology, candidate.averaging).uses_one_connection:
+        profile = limit_to_one_connection(profile)
+    return _replace_model_size_with_sent_bytes(profile, candidate)
 
 
 def _replace_model_size_with_sent_bytes(

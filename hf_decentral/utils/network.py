@@ -7,6 +7,7 @@ NCCL takes the first interface that it finds.
 from __future__ import annotations
 
 import ipaddress
+import math
 import os
 import re
 import socket
@@ -183,3 +184,8 @@ def _find_default_interface() -> str | None:
     routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
     widest = min(routes, key=lambda route: (int(route[7], 16).bit_count(), int(route[6])), default=None)
     return None if widest is None else widest[0]
+
+
+def estimate_tcp_rate(round_trip: float, loss: float) -> float:
+    """Return the bits per second to which packet loss limits one TCP connection, by Mathis's formula."""
+    return 8 * PACKET_BYTES / round_trip * math.sqrt(1.5 / loss) if loss and round_trip else math.inf

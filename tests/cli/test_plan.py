@@ -123,6 +123,21 @@ def test_the_gain_over_one_machine_follows_speeds_round_trip_and_loss(typed):
         assert code and flags.split()[0] in error
 
 
+def test_only_unquantized_all_reduce_is_limited_to_one_connection(typed, tmp_path: Path):
+    job = "--params 10M --hosts 2 --round-trip 0.05 --step-seconds 2 --step-cv 0 --topology complete"
+    job += f" --averaging plain,bf16,int8 --force --json {tmp_path / 'plan.json'}"
+
+    def predict(flags):
+        assert typed(*f"{job} {flags}".split())[0] == 0
+        rows = json.loads((tmp_path / "plan.json").read_text())["rows"]
+        return {(row["topology"], row["codec"]): row["step_seconds"] for row in rows}
+
+    lossy, one, many = map(predict, ("--link 100mbit --loss 0.001", "--link 9mbit", "--link 46mbit"))
+    unstriped = {("allreduce", "plain"), ("allreduce", "bf16")}
+    assert len(lossy) == 6
+    assert lossy == pytest.approx({row: (one if row in unstriped else many)[row] for row in lossy})
+
+
 def test_unequal_speeds_are_balanced(typed, tmp_path: Path):
     path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
     # So small a model that a step is all compute.

@@ -38,7 +38,7 @@ from hf_decentral.run import plain_loop
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.transport.collectives import WorkerPosition
 from hf_decentral.transport.link_test import LinkBandwidth
-from hf_decentral.utils.launched import LaunchInfo
+from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 from hf_decentral.utils.log import print_status
 from tests.plugin.loops import accelerator
 from tests.processes import run
@@ -105,6 +105,16 @@ def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
     ):
         assert part in text
     assert "survived 2 host losses, 1 join; paused for 12 s" in text
+
+
+def test_the_estimate_of_ddp_takes_the_rate_of_one_connection(monkeypatch):
+    def estimate(**measured):
+        monkeypatch.setenv(VARIABLE, LaunchInfo(**measured).to_environment()[VARIABLE])
+        return lines(4.0, LinkBandwidth(1e9, False))
+
+    assert "3.2 s to 4 s on this link" in estimate(one_connection=8e6 / 3)
+    # The launcher's test of one connection ended before it lost a packet. TCP keeps 9 Mbit/s there.
+    assert "600 ms to 1.89 s on this link" in estimate(one_connection=1e9, round_trip=0.05, loss=0.001)
 
 
 def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
