@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple
 
 import psutil
 
+from hf_decentral import __version__
 from hf_decentral.bench.launch import reserve_port
 from hf_decentral.errors import DecentralizedError
 
@@ -64,8 +65,8 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 
 def check_dependencies_installed(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check that the required libraries are installed, and report their versions."""
-    versions = []
-    for name in ("hf-decentral", "accelerate", "transformers", "datasets", "tokenizers"):
+    versions = [f"hf-decentral {__version__}"]
+    for name in ("accelerate", "transformers", "datasets", "tokenizers"):
         try:
             versions.append(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:

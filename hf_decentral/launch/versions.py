@@ -6,6 +6,8 @@ import hashlib
 from importlib import metadata
 from pathlib import Path
 
+from hf_decentral import __version__
+
 PACKAGE = "hf-decentral"
 _LIBRARIES = ("peft", "trl", "datasets", "tokenizers", "bitsandbytes", "torchft")
 _PACKAGE = Path(__file__).resolve().parents[1]
@@ -26,11 +28,11 @@ def get_package_versions() -> dict[str, str]:
 
     hf-decentral's includes a checksum of its code, since commits can share a version number.
     """
-    versions = {name: _find_version(name) for name in ("hf-decentral", "torch", "transformers", "accelerate")}
+    versions = {name: _find_version(name) for name in ("torch", "transformers", "accelerate")}
     bundled = (_PACKAGE / "_scripts", _PACKAGE / "_docs")  # only a wheel has these
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]
-    versions["hf-decentral"] += f" (code {compute_files_checksum(*sources)})"
-    return versions
+    # Not the installed metadata's version, which an editable install does not update.
+    return {PACKAGE: f"{__version__} (code {compute_files_checksum(*sources)})", **versions}
 
 
 def get_library_versions() -> dict[str, str]:
