@@ -78,12 +78,12 @@ FORMATS = {
         RelativeStepsToConverge(1.0, "1 to 1.03", "taken to be no worse than int4"),
         8,
         tolerance=0.01,
-        home=".codecs.quantizer.int8",
+        home=".codecs.gradients.quantizer.int8",
     ),
     "int4": GradientFormat(
         RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"),
         4,
-        home=".codecs.quantizer.int4",
+        home=".codecs.gradients.quantizer.int4",
     ),
     "int2": GradientFormat(
         RelativeStepsToConverge(1.0, "1 to 1.06", "level with look-ahead, one seed, 4,096 tokens a step"),
@@ -91,7 +91,7 @@ FORMATS = {
         "int4",
         (39, 9),
         look_ahead=0.5,
-        home=".codecs.low_bit_format.int2",
+        home=".codecs.gradients.low_bit_format.int2",
     ),
     "int1": GradientFormat(
         RelativeStepsToConverge(1.0, "1 to 1.15", "level with look-ahead, 512 to 16,384 tokens a step"),
@@ -99,7 +99,7 @@ FORMATS = {
         "int4",
         (31, 9),
         look_ahead=0.5,
-        home=".codecs.low_bit_format.int1",
+        home=".codecs.gradients.low_bit_format.int1",
     ),
     "subbit": GradientFormat(
         RelativeStepsToConverge(1.5, "1 to 2", "assumed; measured only in short runs of small models"),
@@ -107,12 +107,12 @@ FORMATS = {
         "int4",
         (14, 4),
         look_ahead=0.5,
-        home=".codecs.subbit.build",
+        home=".codecs.gradients.subbit.build",
         arguments=("k",),
         caution="subbit is meant for fine-tuning with AdamW or Adafactor. In hf-decentral's own short runs "
         "it ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, which needs "
         "subbit(8) or subbit(2). Compare it with int4 before a long run.",
-        choices=".codecs.subbit.PERIODS",
+        choices=".codecs.gradients.subbit.PERIODS",
         slack=0.1,  # here fewer bits cost loss
     ),
 }
