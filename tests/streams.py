@@ -35,6 +35,12 @@ def _called_by_us():
     return _ours(sys._getframe(2))
 
 
+def _called_above_the_link():
+    """Beside NCCL, the link gets only tensors that are really on the CPU."""
+    frame = sys._getframe(2)
+    return _ours(frame) and not frame.f_globals["__name__"].startswith("hf_decentral.transport.link.")
+
+
 def _place():
     frame = sys._getframe()
     while frame and not _ours(frame):
@@ -214,7 +220,7 @@ def stand_in_gpu():
         patch.setattr(dist, "batch_isend_irecv", gpu.batch)
         patch.setattr(dist, "get_backend_config", lambda group=None: "cpu:gloo,cuda:nccl")
         patch.setattr(torch, "zeros", zeros_here)
-        patch.setattr(torch.Tensor, "is_cuda", property(lambda _: _called_by_us()))
+        patch.setattr(torch.Tensor, "is_cuda", property(lambda _: _called_above_the_link()))
         patch.setattr(torch.Tensor, "is_cpu", property(lambda _: not _called_by_us()))
         patch.setattr(torch.Tensor, "record_stream", lambda *args: gpu.record_stream(*args))
         patch.setattr(all_reduce, "make_gradient_future", lambda _: torch.futures.Future())

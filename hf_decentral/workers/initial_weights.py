@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from hf_decentral.transport import Transport, messages
 from hf_decentral.transport.link import rings
-from hf_decentral.transport.link.chunks import assign_chunks_to_buffers
+from hf_decentral.transport.link.chunks import ALIGNMENT, assign_chunks_to_buffers
 from hf_decentral.transport.places import Place
 from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.workers.handshake import check_same_on_all_workers
@@ -97,7 +97,8 @@ def _synchronize(tensors: Mapping[str, Tensor], worker: int, gather: Gather, bro
     plain = [part for name in names for part in list_plain_tensors(tensors[name])]
     size = sum(part.nbytes for part in plain)
     device = next((part.device for part in plain if not part.is_cpu), "cpu")
-    buffer = torch.zeros(1, MESSAGE_BYTES, dtype=torch.uint8, device=device)
+    room = min(MESSAGE_BYTES, size + ALIGNMENT * len(plain))
+    buffer = torch.zeros(1, room, dtype=torch.uint8, device=device)
     with TransferProgress(f"sending weights to {receivers}", size, shown=worker == 0) as progress:
         for message, chunk in assign_chunks_to_buffers(plain, buffer):
             for part, place in () if worker else chunk:

@@ -18,6 +18,7 @@ from hf_decentral.errors import DecentralizedError, PeerLost
 from hf_decentral.topology import build
 from hf_decentral.transport import InMemoryTransport, ProcessTransport, Send
 from hf_decentral.transport.background import BackgroundThread
+from hf_decentral.transport.link.core import Link
 from tests import allocations
 from tests.engine.launches import run_among
 from tests.processes import outcomes, run
@@ -95,13 +96,13 @@ def test_both_hosts_hold_one_average_to_the_last_bit(layout: str) -> None:
 def watched(worker: int, hosts: tuple[int, ...], length: int) -> dict[int, int]:
     """Bytes of one exchange by the worker that they go to."""
     to: dict[int, int] = {}
-    send = dist.isend
+    send = Link.send
 
-    def counting(tensor: Tensor, dst: None, group: Any, tag: int, worker: int) -> Any:
+    def counting(link: Link, tensor: Tensor, worker: int, tag: int) -> Any:
         to[worker] = to.get(worker, 0) + tensor.nbytes
-        return send(tensor, dst, group, tag, worker)
+        return send(link, tensor, worker, tag)
 
-    dist.isend = counting  # type: ignore[assignment]
+    Link.send = counting  # type: ignore[assignment]
     transport, topology = ProcessTransport(20), build("hierarchical", len(hosts), hosts)
     transport.prepare(topology)
     transport.start(Send(topology(0), torch.ones(1, length)), 0, 0).result()

@@ -10,7 +10,7 @@ from torch import Tensor
 from hf_decentral.transport.link.staging import allocate_on_host
 
 CHUNK_BYTES = 1 << 20  # comm_timeout applies to each, so a slow link is not taken for a dead host
-_ALIGNMENT = 16  # the largest item size
+ALIGNMENT = 16  # the largest item size
 Chunk = list[tuple[Tensor, Tensor]]
 """Pairs of a part of a tensor and its place in a buffer."""
 
@@ -35,7 +35,7 @@ def assign_chunks_to_buffers(tensors: Iterable[Tensor], buffers: Tensor) -> Iter
     for part in (
         part for tensor in tensors if tensor.numel() for part in split_into_views(tensor.detach(), room)
     ):
-        start = end + -end % _ALIGNMENT
+        start = end + -end % ALIGNMENT
         if start + part.nbytes > room:
             yield buffers[number, :end], chunk
             chunk, number, start = [], (number + 1) % len(buffers), 0
