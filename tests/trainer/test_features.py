@@ -15,7 +15,7 @@ from torch import Tensor
 from transformers import TrainerCallback
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.transport.mailbox import Mailbox
+from hf_decentral.transport.link.channel import Channel
 from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, stock, trainer, weights
 from tests.versions import IS_OLD, needs_exact_losses
@@ -162,8 +162,8 @@ def _quiet(rank: int, folder: str) -> list[str]:
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
             if state.global_step == 2:
-                start = Mailbox.start
-                Mailbox.start = lambda *a, **k: calls.append("mailbox") or start(*a, **k)
+                start = Channel.start
+                Channel.start = lambda *a, **k: calls.append("channel") or start(*a, **k)
                 for name in (
                     "all_gather",
                     "all_gather_into_tensor",
