@@ -1,4 +1,4 @@
-"""Compare AccumAdam's horizons with All-Reduce in a fine-tune, on simulated workers (docs/algorithms/accumadam.md).
+"""Compare AccumAdam's horizons with All-Reduce in a fine-tune, on simulated workers.
 
     python scripts/maintenance/gossip_loss.py TEXT --lora 16 --rates 2e-3 4e-3 8e-3
 
