@@ -23,6 +23,7 @@ MODULES: dict[str, tuple[str, ...]] = {
     "codecs.tiles": ("codecs.gradients.tiles",),
     "combinations": ("utils.combinations",),
     "data": ("text",),
+    "elastic.chunks": ("transport.link.chunks",),
     "engine.all_reduce": ("allreduce.hooks", "allreduce.buckets"),
     "engine.checks": ("workers.checks",),
     "engine.ddp": ("workers.ddp",),
@@ -90,6 +91,8 @@ MODULES: dict[str, tuple[str, ...]] = {
     "trainer.trl_table": ("trainer.trl.table",),
     "translation": ("text",),
     "translation.pairs": ("text.pairs",),
+    "transport.compression": ("transport.link.compression",),
+    "transport.host_buffers": ("transport.link.staging",),
     "wrappers": ("utils.wrappers",),
 }
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -147,7 +148,11 @@ class ElasticGossip(ElasticHandler):
         if not (finite := _are_params_finite(list(self._params.values()))):
             logger.warning("The weights of this host are not finite; the mean omits them.")
 
+        first_group = membership.group
+
         def attempt() -> Tensor:
+            if membership.group is not first_group:  # the failed attempt's error refers to its copy
+                gc.collect()
             group, flat = membership.group, _flatten([*params, params[0].new_ones(1)])
             chunks = torch.split(
                 flat if finite else flat.zero_(), choose_unquantized_chunk_size(flat, group.size)

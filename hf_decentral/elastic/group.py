@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import PrefixStore, ProcessGroupGloo, TCPStore
 
+from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.errors import LaunchError
 from hf_decentral.transport import tunnel
@@ -125,6 +126,7 @@ class _GroupWaiter:
     """Lets a pipeline wait for a group of hosts. ``wait_for_jobs`` gives up as soon as one has left."""
 
     loss_error: type[Exception] = GroupBrokenError
+    stop_errors: tuple[type[BaseException], ...] = (Preempted,)
 
     def __init__(self, group: HostGroup, wait_for_jobs: Callable[[list[Job]], list[Any]]) -> None:
         self._group, self._wait_for_jobs, self.seconds = group, wait_for_jobs, 0.0

@@ -132,6 +132,7 @@ class CollectivePipeline:
         self._in_flight: deque[tuple[int, Callable[[], object]]] = deque()  # bytes, and the host's wait
         self._sent = dict.fromkeys(CollectiveKind, 0)  # by hop, since each is started by another thread
         self._lost: Exception | None = None
+        self._stop: BaseException | None = None
 
     @classmethod
     def open(cls, layout: ShardLayout, hosts: Hosts, timeout: timedelta | None) -> CollectivePipeline:
@@ -210,15 +211,20 @@ class CollectivePipeline:
             self._in_flight.append((nbytes, partial(self._waiter.time_stream_wait, ended.synchronize)))
 
     def _make_room(self, nbytes: int) -> None:
+        """Wait for the oldest chunks. This runs inside backward, so it leaves all errors to :meth:`wait`."""
         flights, room = self._in_flight, _MAX_BYTES_IN_FLIGHT - nbytes
-        while nbytes and len(flights) >= _MIN_CHUNKS_IN_FLIGHT and sum(size for size, _ in flights) > room:
+        if not nbytes or self._stop is not None:
+            return
+        while len(flights) >= _MIN_CHUNKS_IN_FLIGHT and sum(size for size, _ in flights) > room:
             _, wait = flights.popleft()
             for wrap in wait_wrappers:
                 wait = wrap(wait)
-            with suppress(
-                self._waiter.loss_error
-            ):  # wait() raises it, once the host's GPUs have all made the same calls
-                wait()
+            try:
+                with suppress(self._waiter.loss_error):  # the host's GPUs must first all make the same calls
+                    wait()
+            except self._waiter.stop_errors as stop:
+                self._stop = stop
+                return
 
     def wait(self, recurs: bool = True) -> None:
         """Wait for all reductions; under NCCL only the current stream waits.
@@ -231,6 +237,8 @@ class CollectivePipeline:
         """
         pending, self._pending = self._pending, []
         self._in_flight.clear()
+        if self._stop is not None:
+            raise self._stop
         for done in pending:
             done()
         for channel in self._channels.values() if recurs else ():

@@ -69,9 +69,11 @@ class Waiter(Protocol):
 
     Attributes:
         loss_error: what it raises if a peer does not answer.
+        stop_errors: what it raises if a stop signal ends the wait for a silent peer.
     """
 
     loss_error: type[Exception]
+    stop_errors: tuple[type[BaseException], ...]
 
     @property
     def seconds(self) -> float:
@@ -102,6 +104,7 @@ class DeadlineWaiter:
     """
 
     loss_error: type[Exception] = PeerLost
+    stop_errors: tuple[type[BaseException], ...] = ()
 
     def __init__(self, notes: WorkerStatusStore, deadline_seconds: float, timed: bool) -> None:
         self._notes = notes

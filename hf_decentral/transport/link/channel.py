@@ -9,8 +9,9 @@ at exit.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from torch import Tensor
 from torch._C._autograd import _enable_record_function
 
 from hf_decentral.transport.link.core import Link, Transfer
+from hf_decentral.transport.link.staging import Stager
 from hf_decentral.transport.lost import is_connection_error
 
 Messages = Iterable[tuple[int, Tensor]]
@@ -40,6 +42,7 @@ class Channel:
         self.link, self._first_tag, self._compresses = link, first_tag, compresses
         self._posted: defaultdict[_Slot, deque[tuple[Tensor, Any]]] = defaultdict(deque)
         self._used: Counter[_Slot] = Counter()
+        self._stager = Stager()  # its own, so that no result waits behind another channel's
         self.sent_bytes = 0
 
     def start(self, receives: Messages = (), sends: Messages = (), recurs: bool = False) -> Transfer:
@@ -60,12 +63,14 @@ class Channel:
 
     def start_all_to_all(self, output: Tensor, input: Tensor, recurs: bool = False) -> Any:
         """Start sending part ``k`` of ``input`` to rank ``k``, and receiving its part of ``output``."""
-        link = self.link
-        if input.is_cuda:
-            return link.stager.submit(
-                lambda own, got: self._start_parts(got[0], own[0], recurs).wait, [input], [output]
-            )
-        return self._start_parts(output, input, recurs)
+        if not input.is_cuda:
+            return self._start_parts(output, input, recurs)
+
+        def start(own: list[Tensor], got: list[Tensor]) -> Callable[[], None]:
+            # Gloo's own deadline may be the shorter one for connecting.
+            return partial(self._start_parts(got[0], own[0], recurs).wait, self.link.timeout)
+
+        return self._stager.submit(start, [input], [output])
 
     def _start_parts(self, output: Tensor, input: Tensor, recurs: bool) -> Transfer:
         link = self.link

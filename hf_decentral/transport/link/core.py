@@ -6,8 +6,9 @@ two steps. The windows of several connections add up, so a large message is stri
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -23,6 +24,8 @@ from hf_decentral.utils.launched import read_launch_info
 
 MIN_STRIPE_BYTES = 1 << 13
 _UNANSWERED_TAG = 2**31 - 1
+_POLL_SECONDS = 0.1
+_MIN_CONNECT_SECONDS = 120.0  # opening many ssh forwards can take longer than a short deadline
 
 
 class Transfer(NamedTuple):
@@ -61,11 +64,11 @@ class Link:
         striping: Future[list[Any]] | None = None,
         near: Collection[int] = (),
     ) -> None:
-        self._gloo, self._timeout, self._striping, self._near = gloo, timeout, striping, near
+        self._gloo, self.timeout, self._striping, self._near = gloo, timeout, striping, near
         self.rank: int = gloo.rank()
         self.size: int = gloo.size()
         self.peers = [peer for peer in range(self.size) if peer != self.rank]
-        self.is_striped, self.stager = striping is not None, Stager()
+        self.is_striped, self._stager = striping is not None, Stager()
 
     @classmethod
     def open(cls, group: dist.ProcessGroup, is_striped: bool = True) -> Link | None:
@@ -93,7 +96,7 @@ class Link:
             compresses: whether a large message is compressed without loss; the receiver must say the same.
         """
         if tensor.is_cuda:
-            return self.stager.submit(
+            return self._stager.submit(
                 lambda own, _: self.send(own[0], peer, tag, compresses).wait, [tensor], [], False
             )
         if not (backends := self._choose_stripes(tensor.nbytes, peer, tag, compresses)):
@@ -101,12 +104,12 @@ class Link:
         split = compression.compress_into_parts if compresses else torch.tensor_split
         parts = split(_view_as_bytes(tensor), len(backends))
         works = [gloo.send([part], peer, tag) for gloo, part in zip(backends, parts, strict=True)]
-        return Transfer(works, timeout=self._timeout)
+        return Transfer(works, timeout=self.timeout)
 
     def receive(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Any:
         """Start to receive into a tensor, and return a handle with a method ``wait``."""
         if tensor.is_cuda:
-            return self.stager.submit(
+            return self._stager.submit(
                 lambda _, own: self.receive(own[0], peer, tag, compresses).wait, [], [tensor], False
             )
         if not (backends := self._choose_stripes(tensor.nbytes, peer, tag, compresses)):
@@ -117,10 +120,10 @@ class Link:
 
         message = _view_as_bytes(tensor)
         if not compresses:
-            return Transfer(post(torch.tensor_split(message, len(backends))), timeout=self._timeout)
+            return Transfer(post(torch.tensor_split(message, len(backends))), timeout=self.timeout)
         buffer = compression.allocate_parts(len(message), len(backends))
         return Transfer(
-            post(buffer), partial(compression.decompress_from_parts, buffer, message), self._timeout
+            post(buffer), partial(compression.decompress_from_parts, buffer, message), self.timeout
         )
 
     def _choose_stripes(self, nbytes: int, peer: int, tag: int, compresses: bool) -> list[Any]:
@@ -128,8 +131,17 @@ class Link:
         gloo, striping = self._get_gloo(), self._striping
         if (most := nbytes // MIN_STRIPE_BYTES) < 2 or peer in self._near:
             return []
-        backends = striping.result() if striping else [gloo] * compresses
+        backends = self._wait_for_stripes(striping) if striping else [gloo] * compresses
         return [backends[(tag + k) % len(backends)] for k in range(min(most, len(backends)))]
+
+    def _wait_for_stripes(self, striping: Future[list[Any]]) -> list[Any]:
+        """Return the stripes once they have connected; raise at the deadline, or after :meth:`abort`."""
+        deadline = time.monotonic() + max(self.timeout.total_seconds(), _MIN_CONNECT_SECONDS)
+        while not wait([striping], _POLL_SECONDS).done:
+            self._get_gloo()
+            if time.monotonic() > deadline:
+                raise RuntimeError("Operation timed out!")  # torch's words
+        return striping.result()
 
     def _get_gloo(self) -> Any:
         if (gloo := self._gloo) is None:
