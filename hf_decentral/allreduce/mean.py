@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -28,7 +27,7 @@ from hf_decentral.allreduce.residuals import fits_host_memory
 from hf_decentral.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.codecs.gradients import formats
 from hf_decentral.codecs.gradients.tiles import GradientChunk, Shapes
-from hf_decentral.transport.collectives import Steps, WorkerPosition
+from hf_decentral.transport.collectives import CollectivePipeline, Steps
 from hf_decentral.utils.log import warn_once
 
 MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
@@ -36,22 +35,6 @@ _WITHOUT_RESIDUALS = "bf16"
 _PIECE = 1 << 20  # elements of a kept residual that are brought to the device at a time
 # Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
 _FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
-
-
-class Runner(Protocol):
-    """Runs generators of collectives in the background, in the order of submission."""
-
-    position: WorkerPosition
-
-    @property
-    def waited_seconds(self) -> float:
-        """Seconds spent in :meth:`wait` so far."""
-
-    def submit(self, collectives: Steps, like: Tensor, nbytes: int = 0) -> None:
-        """Start a generator that computes on the device of ``like``, and has ``nbytes`` in flight."""
-
-    def wait(self) -> None:
-        """Wait for all that were submitted."""
 
 
 class HostMean:
@@ -72,7 +55,9 @@ class HostMean:
         reducers: each unit's chunks and residuals.
     """
 
-    def __init__(self, averaging: str, runner: Runner, in_order: bool = False, compiles: bool = True) -> None:
+    def __init__(
+        self, averaging: str, runner: CollectivePipeline, in_order: bool = False, compiles: bool = True
+    ) -> None:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
         self._configured = self._initial = averaging
         self._offloads = False
