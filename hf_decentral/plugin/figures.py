@@ -47,6 +47,7 @@ class RunSummary:
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
         smaller_format: the format to suggest if the run gossips and waits for its link.
+        has_smaller_format: False if no gradient format would send fewer bytes of this model.
     """
 
     unit: str
@@ -69,6 +70,7 @@ class RunSummary:
     chosen_format: str = ""
     times: JobTimes | None = None
     smaller_format: SmallerFormat | None = None
+    has_smaller_format: bool = True
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -323,7 +325,7 @@ def _list_waits(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
         seconds = 8 * sent / (own[0].steps - 1) / summary.link.bits_per_second
         is_compressed = sent < sum(t.ddp_bytes for t in own) / 3
         keeps_topology = is_compressed or bool(_describe_smaller_format(summary))
-        waits.append((steps * seconds, advise_on_full_link(keeps_topology)))
+        waits.append((steps * seconds, advise_on_full_link(keeps_topology, summary.has_smaller_format)))
     computing = _get_compute_seconds(summary)
     slowest = max(computing, key=computing.__getitem__)
     if summary.equal_reason:

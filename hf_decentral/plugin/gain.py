@@ -52,10 +52,10 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
     return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
 
 
-def advise_on_full_link(keeps_topology: bool) -> str:
+def advise_on_full_link(keeps_topology: bool, has_smaller_format: bool = True) -> str:
     """Return the advice for a run that waits for its own bytes."""
     smaller = "a smaller --averaging" if keeps_topology else "--topology allreduce --averaging int4"
-    cure = f"{_ACCUMULATE} or {smaller}"
+    cure = f"{_ACCUMULATE} or {smaller if has_smaller_format else 'fewer trained parameters'}"
     if loss := read_launch_info().loss:
         return f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"
     return f"this run's bytes fill the link, so {cure}"

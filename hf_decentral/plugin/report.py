@@ -28,7 +28,7 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from hf_decentral.codecs.gradients.formats import AUTO_FORMAT
+from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, is_gradient_only
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
@@ -53,6 +53,7 @@ from hf_decentral.workers.progress import transfer_totals
 if TYPE_CHECKING:
     from hf_decentral.plugin.code_check import CodeCheck
     from hf_decentral.plugin.figures import RunSummary
+    from hf_decentral.plugin.format_bits import FormatBits
     from hf_decentral.plugin.gossip_advice import SmallerFormat
 
 logger = logging.getLogger(__name__)
@@ -101,6 +102,7 @@ class RunReport:
         self._waited = 0.0
         self._code: CodeCheck | None = None
         self._smaller: SmallerFormat | None = None
+        self._bits: FormatBits | None = None
 
     def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
         """Start counting steps; the first call also announces the run and measures bandwidth. Collective.
@@ -194,6 +196,9 @@ class RunReport:
             print_status(line + f" Optimizer: {self.optimizer}." * bool(self.optimizer))
         if self._rank == 0 and self.remark:
             print_status(self.remark)
+        if self._rank == 0 and len(set(hosts)) > 1 and not sharding:
+            with _suppress_errors():
+                self._check_format_bits(model, workers)
         if len(set(places)) > 1 and self._code is None:
             from hf_decentral.plugin.code_check import CodeCheck
 
@@ -205,6 +210,26 @@ class RunReport:
         self._start_traffic_accounting(
             handler, device, hosts, everybody, count_traffic=workers > 1 and not sharding
         )
+
+    def _check_format_bits(self, model: nn.Module, workers: int) -> None:
+        """Keep the gradients' shapes for the advice, and warn if a format below 4 bits saves nothing."""
+        strategy = self._settings.strategy
+        if strategy.uses_gossip or not strategy.quantizes_gradients:
+            return
+        from hf_decentral.plugin.format_bits import FormatBits
+
+        trained = ((name, p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p))
+        shapes = {name: to_local(p).shape for name, p in trained if to_local(p).numel()}
+        if not shapes:
+            return
+        self._bits, name = FormatBits(shapes, workers), strategy.gradient_format
+        is_below_4_bits = is_gradient_only(name) and name != AUTO_FORMAT
+        if is_below_4_bits and (warning := self._bits.describe_missing_saving(name)):
+            logger.warning(warning)
+
+    def _has_smaller_format(self) -> bool:
+        current = next(filter(None, self._tally.chosen_formats), self._settings.strategy.gradient_format)
+        return self._bits is None or self._bits.has_smaller_format(current)
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         return describe_run(self._settings, workers, processes, hosts, sharding)
@@ -370,6 +395,7 @@ class RunReport:
         run = replace(run, file_differences=self._code.differences if self._code else ())
         run = replace(run, setting_differences=self.hyperparameters.differences)
         run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
+        run = replace(run, has_smaller_format=self._has_smaller_format())
         return self._add_batch_shares_to_summary(run)
 
     def _collect_summary(self, stage: str) -> RunSummary:

@@ -137,6 +137,8 @@ def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
     assert "gather metrics" in advice("collectives", rate=2e6)
     assert "b computes" in advice("collectives", seconds=(0.5, 1.0))
     assert "int4" in advice(sent=2e7, rate=4e7) and "smaller --averaging" in advice(rate=2e6)
+    assert "--averaging" not in (smallest := advice(rate=2e6, has_smaller_format=False))
+    assert "fewer trained parameters" in smallest
     assert "pause" in advice(faults=HostFaultCounts(1, 1, 0, 4.0))
     monkeypatch.setenv(*LaunchInfo(loss=0.001).to_environment().popitem())
     assert "packet loss of 0.1%" in advice(rate=2e6) and "packet loss" not in advice(seconds=(0.5, 1.0))
