@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from hf_decentral.codecs.gradients import formats
 from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
 
-_REFERENCE, _SMALLEST = "int4", "subbit"
+_REFERENCE, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
 _WORTHWHILE = 0.9  # a format that keeps a larger share of the bytes is not called smaller
+_MOSTLY_UNQUANTIZED = 16  # bits; such a model is tiny, and narrow matrices are not the cause
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ class FormatBits:
     def describe_missing_saving(self, averaging: str) -> str:
         """Return a warning if a format below 4 bits sends about as much as ``int4``; otherwise nothing."""
         bits, reference = self.count_bits(averaging), self.count_bits(_REFERENCE)
-        if bits < _WORTHWHILE * reference:
+        if bits < _WORTHWHILE * reference or reference > _MOSTLY_UNQUANTIZED:
             return ""
         return (
             f"{averaging} sends about {bits:.1f} bits a parameter of this model, and {_REFERENCE} "

@@ -28,7 +28,7 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, is_gradient_only
+from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN, is_gradient_only
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
@@ -222,14 +222,14 @@ class RunReport:
         shapes = {name: to_local(p).shape for name, p in trained if to_local(p).numel()}
         if not shapes:
             return
-        self._bits, name = FormatBits(shapes, workers), strategy.gradient_format
+        self._bits, name = FormatBits(shapes, workers), strategy.gradient_format or PLAIN
         is_below_4_bits = is_gradient_only(name) and name != AUTO_FORMAT
         if is_below_4_bits and (warning := self._bits.describe_missing_saving(name)):
             logger.warning(warning)
 
     def _has_smaller_format(self) -> bool:
         current = next(filter(None, self._tally.chosen_formats), self._settings.strategy.gradient_format)
-        return self._bits is None or self._bits.has_smaller_format(current)
+        return self._bits is None or self._bits.has_smaller_format(current or PLAIN)
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         return describe_run(self._settings, workers, processes, hosts, sharding)
