@@ -70,7 +70,8 @@ def compute_contents(folder: Path, edited: dict[str, int]) -> dict[str, int]:
     names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
     sums = {n: known.get(n) or compute_checksum(folder / n) for n in names if is_loaded_by_trainer(n)}
     # The rest of the state holds each disk's own times and paths.
-    schedule = [read_state_entry(folder, key) for key in _SCHEDULE]
+    state = read_state_entry(folder)
+    schedule = [state.get(key) if isinstance(state, dict) else None for key in _SCHEDULE]
     return sums | {TRAINER_STATE: zlib.crc32(repr(schedule).encode())}
 
 

@@ -3,7 +3,7 @@
 HORIZONS = ("windows", "steps")
 """What the betas of AccumAdam may count."""
 LONG_RUN_STEPS = 10_000
-"""The length from which windows are the better horizon. docs/results.md has the runs on either side."""
+"""The length from which windows are the better horizon. docs/algorithms/accumadam.md has the runs."""
 DECOUPLED = "decoupled_weight_decay"
 """The key of a param group that gives Adam or AccumAdam the weight decay of AdamW."""
 

@@ -137,7 +137,7 @@ class Link:
     def _wait_for_stripes(self, striping: Future[list[Any]]) -> list[Any]:
         """Return the stripes once they have connected; raise at the deadline, or after :meth:`abort`."""
         deadline = time.monotonic() + max(self.timeout.total_seconds(), _MIN_CONNECT_SECONDS)
-        while not wait([striping], _POLL_SECONDS).done:
+        while not (striping.done() or wait([striping], _POLL_SECONDS).done):
             self._get_gloo()
             if time.monotonic() > deadline:
                 raise RuntimeError("Operation timed out!")  # torch's words
