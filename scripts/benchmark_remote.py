@@ -18,6 +18,7 @@ import argparse
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -40,7 +41,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, Llama
 import hf_decentral
 from hf_decentral.bench import sshd
 from hf_decentral.bench.launch import exit_on_signals
-from hf_decentral.bench.namespaces import NamespaceHosts
+from hf_decentral.bench.namespaces import QUEUE_SECONDS, NamespaceHosts
 from hf_decentral.errors import LaunchError, exit_without_traceback
 from hf_decentral.utils.files import write_json
 from hf_decentral.workers.checksums import compute_tensor_checksum
@@ -57,11 +58,13 @@ VARIABLES = {
 WARMUP, CUT_AT = 3, 10  # steps
 LONG_ROUND_TRIP = 0.2  # seconds
 STEP_LINE = "{'loss'"
+UNLIMITED = "100gbit"
 
 
 @dataclass
 class Output:
     lines: list[tuple[float, str]]  # with the seconds since the command
+    seconds: float = 0.0  # until its exit
 
     @property
     def text(self) -> str:
@@ -106,16 +109,24 @@ class Pair:
         ssh = ["--ssh", target, "--ssh-command", sshd.make_client_command(self.folder)]
         return ["-m", "hf_decentral.cli", "launch", *ssh, *self.options.launch_flags.split(), *flags]
 
-    def run(self, words: Sequence[str], on_step: Callable[[int], None] | None = None) -> Output:
+    def run(
+        self, words: Sequence[str], on_step: Callable[[int], None] | None = None, last_step: int = 0
+    ) -> Output:
         """Run Python on the first machine, with empty working folders on both."""
         for name in ("home", "rented"):
             shutil.rmtree(self.folder / name, ignore_errors=True)
             (self.folder / name).mkdir()
-        return self.run_again(words, on_step)
+        return self.run_again(words, on_step, last_step)
 
-    def run_again(self, words: Sequence[str], on_step: Callable[[int], None] | None = None) -> Output:
-        """Run Python on the first machine, with the working folders as they are."""
-        began, output = time.monotonic(), Output([])
+    def run_again(
+        self, words: Sequence[str], on_step: Callable[[int], None] | None = None, last_step: int = 0
+    ) -> Output:
+        """Run Python on the first machine, with the working folders as they are.
+
+        Args:
+            last_step: if not 0, interrupt the run after this step, without a save.
+        """
+        began, output, step = time.monotonic(), Output([]), 0
         with subprocess.Popen(
             self.hosts.wrap_command(0, [sys.executable, *words]),
             cwd=self.folder / "home",
@@ -126,11 +137,16 @@ class Pair:
         ) as process:
             for line in process.stdout or ():
                 output.lines.append((time.monotonic() - began, line))
-                if on_step and line.startswith(STEP_LINE):
-                    on_step(len(output.find_times(STEP_LINE)))
+                if line.startswith(STEP_LINE):
+                    step += 1
+                    if on_step:
+                        on_step(step)
+                    if step == last_step:
+                        interrupt_twice(process)
                 if self.options.verbose:
                     print(f"{time.monotonic() - began:6.1f} {line}", end="", file=sys.stderr)
-        if process.returncode:
+        output.seconds = time.monotonic() - began
+        if process.returncode and not 0 < last_step <= step:
             print(output.text[-3000:], file=sys.stderr)
             raise LaunchError(
                 f"a run exited with status {process.returncode}", "expected 0", "see its output above"
@@ -148,9 +164,28 @@ class Pair:
         return Run(output.find_times(STEP_LINE), time.monotonic() - began, output.text, adapter)
 
 
+def interrupt_twice(process: subprocess.Popen[str]) -> None:
+    """Press Ctrl-C twice, after which a launcher does not wait for its workers to save."""
+    for _ in range(2):
+        process.send_signal(signal.SIGINT)
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(1.5)
+
+
 @contextmanager
-def open_pair(options: argparse.Namespace, link: str, round_trip: float, loss: float = 0.0) -> Iterator[Pair]:
-    with tempfile.TemporaryDirectory() as name, NamespaceHosts([link] * 2, round_trip / 2, loss) as hosts:
+def open_pair(
+    options: argparse.Namespace,
+    link: str,
+    round_trip: float,
+    loss: float = 0.0,
+    uplink: str = "",
+    queue_seconds: float = QUEUE_SECONDS,
+) -> Iterator[Pair]:
+    """Emulate two machines. With ``uplink``, the first one sends at that rate, and receives at ``link``."""
+    # Its queue is outside the sender, as a modem's is. TCP keeps a queue in its own machine short.
+    rates, uploads = ([link, uplink], [UNLIMITED] * 2) if uplink else ([link] * 2, [])
+    hosts = NamespaceHosts(rates, round_trip / 2, loss, uploads, queue_seconds)
+    with tempfile.TemporaryDirectory() as name, hosts:
         pair = Pair(hosts, Path(name), options)
         pair.allow()
         sshd.make_client_command(pair.folder)

@@ -30,7 +30,7 @@ _NAME_PATTERN = re.compile(rf"{_PREFIX}(\d+)(b|[np]\d+)")
 _NAMESPACES = Path("/run/netns")
 _DEVICES = Path("/sys/class/net")
 _STATISTICS_COMMAND = ("tc", "-statistics", "-json", "qdisc", "show", "dev", DEVICE)
-_MAX_QUEUE_TIME = "200ms"  # a token bucket drops frames that would wait longer
+QUEUE_SECONDS = 0.2
 _NETEM_QUEUE_FRAMES = "1000000"  # a queue of delayed frames must not drop any
 
 
@@ -42,6 +42,7 @@ class NamespaceHosts:
         latency: seconds from one host to another, one way.
         loss: the probability that a packet from one host to another is dropped.
         uploads: the rate at which each host sends, if ``rates`` are only those at which it receives.
+        queue_seconds: the longest wait in a link's queue; frames that would wait longer are dropped.
 
     Raises:
         SettingsError: a rate that cannot be read.
@@ -49,9 +50,15 @@ class NamespaceHosts:
     """
 
     def __init__(
-        self, rates: Sequence[str], latency: float = 0.0, loss: float = 0.0, uploads: Sequence[str] = ()
+        self,
+        rates: Sequence[str],
+        latency: float = 0.0,
+        loss: float = 0.0,
+        uploads: Sequence[str] = (),
+        queue_seconds: float = QUEUE_SECONDS,
     ) -> None:
         self.rates, self.latency, self.loss, self.uploads = tuple(rates), latency, loss, tuple(uploads)
+        self.queue_seconds = queue_seconds
         self._delay_lines = ExitStack()
         self.hosts = len(self.rates)
         for rate in (*self.rates, *self.uploads):
@@ -155,7 +162,9 @@ class NamespaceHosts:
             ("ip", "addr", "add", f"{self.get_ip_address(host)}/24", "dev", DEVICE),
             ("ip", "link", "set", DEVICE, "up"),
             ("ip", "link", "set", "lo", "up"),
-            _make_rate_limit_command(DEVICE, self.uploads[host] if self.uploads else rate),
+            _make_rate_limit_command(
+                DEVICE, self.uploads[host] if self.uploads else rate, self.queue_seconds
+            ),
         ):
             _run_command(*self.wrap_command(host, words))
         self._use_cubic(host)
@@ -163,7 +172,9 @@ class NamespaceHosts:
             delay = ("netem", "delay", f"{self.latency * 1e6:.0f}us", "limit", _NETEM_QUEUE_FRAMES)
             _run_command("tc", "qdisc", "replace", "dev", port, "root", "handle", "1:", *delay)
         self._run_in_bridge_namespace(
-            *_make_rate_limit_command(port, rate, ("parent", "1:1") if netem else ("root",))
+            *_make_rate_limit_command(
+                port, rate, self.queue_seconds, ("parent", "1:1") if netem else ("root",)
+            )
         )
 
     def _use_cubic(self, host: int) -> None:
@@ -317,7 +328,9 @@ def _has_netem(device: str) -> bool:
     return True
 
 
-def _make_rate_limit_command(device: str, rate: str, parent: Sequence[str] = ("root",)) -> tuple[str, ...]:
+def _make_rate_limit_command(
+    device: str, rate: str, queue_seconds: float, parent: Sequence[str] = ("root",)
+) -> tuple[str, ...]:
     """Return the ``tc`` command that limits a network device to ``rate`` with a token bucket.
 
     The bucket holds 0.5 ms of traffic, which fast links need to reach their rate.
@@ -325,7 +338,7 @@ def _make_rate_limit_command(device: str, rate: str, parent: Sequence[str] = ("r
     bits = parse_bit_rate(rate) or 0.0
     burst = max(64 * 1024, int(bits / 8 / 2000))
     words = ("tc", "qdisc", "replace", "dev", device, *parent, "tbf", "rate", f"{bits:.0f}bit")
-    return (*words, "burst", f"{burst}b", "latency", _MAX_QUEUE_TIME)
+    return (*words, "burst", f"{burst}b", "latency", f"{queue_seconds * 1e6:.0f}us")
 
 
 def _run_command(*words: str) -> str:

@@ -3,7 +3,7 @@
     python timed_trl.py sft|dpo SLEEP ARGS
 
 The model's layers together sleep for SLEEP seconds a sequence in a forward pass. They sleep twice as long in
-a backward pass, which computes the activations again.
+a backward pass. ARGS may name a model that thin_llama.py has written.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import time
 from functools import wraps
 from typing import Any
 
+import thin_llama  # noqa: F401 (registers the model)
 import trl
 from torch import Tensor, nn
 from transformers.modeling_layers import GradientCheckpointingLayer
