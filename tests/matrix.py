@@ -2,7 +2,16 @@
 
 import re
 
-from hf_decentral.utils.combinations import BALANCE, ELASTIC, FALLS_BACK, FSDP2, GOSSIP, REFUSED, SAVE_ON_LOSS
+from hf_decentral.utils.combinations import (
+    BALANCE,
+    ELASTIC,
+    FALLS_BACK,
+    FSDP2,
+    GOSSIP,
+    REFUSED,
+    SAME_BATCH,
+    SAVE_ON_LOSS,
+)
 from tests.manual import DOCS
 
 PAGE = DOCS / "troubleshooting.md"
@@ -18,7 +27,7 @@ ROWS = [
     (UNMODIFIED,),
     (DDP,),
 ]
-COLUMNS = GOSSIP, FSDP2, ELASTIC, BALANCE, SAVE_ON_LOSS
+COLUMNS = GOSSIP, FSDP2, ELASTIC, BALANCE, SAME_BATCH, SAVE_ON_LOSS
 INSTEAD = {BALANCE: "equal shares", SAVE_ON_LOSS: "last checkpoint"}
 CELLS = [(*row, column) for row in ROWS for column in COLUMNS if column not in row]
 CELLS.remove((DDP, FSDP2))  # such a script wraps its model itself
@@ -31,6 +40,7 @@ def find_conflict(cell):
         "sharding": FSDP2 in cell,
         "gossip without --elastic": GOSSIP in cell and ELASTIC not in cell,
         "elastic gossip": GOSSIP in cell and ELASTIC in cell,
+        "what keeps equal shares, except FSDP2": GOSSIP in cell and ELASTIC in cell,
         "a loop": TRAINER not in cell,
         "an unmodified loop": is_unmodified,
         "a loop that counts its own steps": is_unmodified,
@@ -49,7 +59,7 @@ def describe_cell(*cell):
 
 def format_table(head, rows):
     lines = (f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
-    return re.sub(r"(--\w+|[\w.-]+\([\w.]*\)|\w+=[\w']+|\w+_\w+)", r"`\1`", "".join(lines))
+    return re.sub(r"(--\w[\w-]*|[\w.-]+\([\w.]*\)|\w+=[\w']+|\w+_\w+)", r"`\1`", "".join(lines))
 
 
 def update_tables(page):

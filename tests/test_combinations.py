@@ -32,6 +32,7 @@ from hf_decentral.utils.combinations import (
     GOSSIP,
     NOT_STOCK,
     REFUSED,
+    SAME_BATCH,
     SAVE_ON_LOSS,
 )
 from hf_decentral.utils.launched import FOLDER_VARIABLE
@@ -162,6 +163,7 @@ OTHER_ROWS = {
     (NOT_STOCK, "distributed_config"): ((TRAINER,), {"is_distributed": True}),
     (NOT_STOCK, "other devices"): ((LOOP,), {"before": claim_another_device}),
     (NOT_STOCK, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
+    (SAME_BATCH, "a step of one indivisible micro-batch"): ((TRAINER,), {"BALANCE_LOSS": "other"}),
     (BALANCE, "topology=auto"): ((LOOP, GOSSIP), {"TOPOLOGY": "auto"}),
     (BALANCE, "--auto_find_batch_size"): ((TRAINER,), {"auto_find_batch_size": True}),
     (BALANCE, "static_graph"): ((LOOP,), with_ddp(static_graph=True)),
@@ -185,6 +187,8 @@ def choose_settings(cell, stack):
     chosen = {"TOPOLOGY": "ring"} if GOSSIP in cell else {"TOPOLOGY": "allreduce", "AVERAGING": "int8"}
     if BALANCE in cell:
         chosen |= {"BALANCE": "3,1", "BALANCE_LOSS": "mean_over_labels"}
+    if SAME_BATCH in cell:
+        chosen |= {"SAME_BATCH": "true", "BALANCE_LOSS": "mean_over_labels"}
     if ELASTIC in cell:
         address = [dist.get_rank() or stack.enter_context(serve_lighthouse("127.0.0.1:0", 60))]
         dist.broadcast_object_list(address)
@@ -256,6 +260,8 @@ def test_a_run_does_what_the_table_says(outcomes, name):
     if BALANCE in cell:
         assert first["rows"] == (8 if reason else 12)
         assert [reason in warning for warning in first["warnings"]] == [True] * bool(reason)
+    if SAME_BATCH in cell:
+        assert first["rows"] == BATCH  # half of each of two steps
     if SAVE_ON_LOSS in cell and DDP in cell:
         assert first["status"] is None  # its checkpoints are its own
     elif SAVE_ON_LOSS in cell and ELASTIC in cell:  # tests/elastic takes the majority away

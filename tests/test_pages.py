@@ -130,7 +130,7 @@ def test_the_table_of_settings_has_the_defaults_of_the_code(monkeypatch) -> None
     applied_later = {"join_timeout": JOIN_TIMEOUT}
     for name, (default, with_launch, _) in rows.items():
         for settings, [shown] in ((usual, default or [None]), (launched, with_launch or default or [None])):
-            assert parse_setting(name, shown) == (getattr(settings, name) or applied_later.get(name)), name
+            assert parse_setting(name, shown) == applied_later.get(name, getattr(settings, name)), name
     assert float(rows["comm_timeout"][-1][0]) == LIGHTHOUSE_COMM_TIMEOUT
 
 

@@ -34,8 +34,8 @@ class WeightedMicroBatch(NamedTuple):
 
     Attributes:
         weight: the factor by which ``accelerator.backward`` multiplies its loss.
-        worker_labels: the labels of the DDP worker that these rows belong to; under gossip, of this one.
-        total_labels: the labels of the whole step; under gossip, of this worker.
+        worker_labels: the labels of the DDP worker that these rows belong to.
+        total_labels: the labels of the whole step. Under gossip, both are estimated from this worker's.
         round: the place of its micro-batch among those of that DDP worker.
         is_first: whether a step, or its repetition, begins here.
     """
@@ -88,7 +88,7 @@ class BatchBalancer:
         self._is_incomplete = False
         self._agreement = RowAgreement(accelerator, handler, gather, self._count_labels, worker, fixed_speeds)
         self._agreement.restrict(script.rule.limits)
-        self._live_workers, self._has_ddp_passes = 0, True
+        self._live_workers, self._busy_workers, self._has_ddp_passes = 0, 0, True
         self._communicates = self._is_interrupted = self._ran_backward = False
         self._step_began = self._step_seconds = 0.0
         self.labels_by_worker: list[float] = []
@@ -131,6 +131,7 @@ class BatchBalancer:
     def _begin_passes(self, sizes: Sequence[int]) -> None:
         assignment = self._agreement.get_assignment(sizes).values()
         self._live_workers, self._step_began = len(assignment), time.monotonic()
+        self._busy_workers = sum(not ranges[0].is_padding for ranges in assignment)
         self._has_ddp_passes = len(set(map(len, assignment))) == 1 and all(
             rows.size == sizes[rows.batch] for ranges in assignment for rows in ranges
         )
@@ -161,24 +162,27 @@ class BatchBalancer:
             raise PassInterrupted
 
     def _count_labels(self, step: GlobalBatch, rows: RowRange) -> float:
-        count = 0 if rows.is_padding else self._script.count_labels(step.loaded[rows])
-        return rows.size if count is None else float(count)
+        count = self._script.count_labels(step.loaded[rows])  # of padding too, for what the script notes
+        return 0.0 if rows.is_padding else float(rows.size if count is None else count)
 
     def _iterate_weighted_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerSpeedAndLabelCounts]
     ) -> Iterator[WeightedMicroBatch]:
         ranges, accumulation = (
             self.get_own_row_ranges(step.micro_batch_sizes),
-            len(step.batches) // self.workers,
+            len(step.batches) // reader.workers,
         )
         is_local = self._handler.replicas_differ
         counted = [report.labels for report in reports if not is_local or report.worker == self._worker]
         labels = [sum(counts) for counts in zip(*counted, strict=True)]
         weights = [self._compute_loss_weight(step, rows, labels) for rows in ranges]
-        # The mean is taken over the live workers only.
-        scale = self._live_workers / self.workers
+        # Gradients are averaged over the live workers, in place of those that the loader deals to.
+        scale = self._live_workers / reader.workers
         if is_local and self._agreement.limits.reduction is not LossReduction.SUM:
             scale = accumulation / (sum(weights) or 1)  # as large a gradient as with an equal share
+        if is_local:  # a loss that is divided by these is a mean already, which the scale must not change
+            labels = [scale * count for count in labels]
+            scale *= self._live_workers / self._busy_workers
         for index, (rows, weight) in enumerate(zip(ranges, weights, strict=True)):
             if not weight:  # a mean over no labels is NaN, also when multiplied by 0
                 rows = RowRange(rows.batch, 0, len(step.batches[rows.batch]))

@@ -49,9 +49,16 @@ def unwrap_to_head(model: nn.Module) -> list[nn.Module]:
     return [model] if inner is None or inner is model else [model, *unwrap_to_head(inner)]
 
 
+def _get_class(head: nn.Module) -> type:
+    """Return a model's class, and not the subclass that FSDP2 has given it."""
+    return next(
+        kind for kind in type(head).__mro__ if not kind.__module__.startswith("torch.distributed.fsdp")
+    )
+
+
 def find_divisor(model: nn.Module) -> Divisor | None:
     """Return the table's entry for a model; a subclass or remote code of the same name has none."""
-    kind = type(unwrap_to_head(model)[-1])
+    kind = _get_class(unwrap_to_head(model)[-1])
     return HEADS.get(kind.__name__) if kind.__module__.startswith("transformers.models.") else None
 
 
@@ -62,8 +69,8 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
         any_head: accept every head of a listed family, for a trainer that takes only its outputs.
     """
     layers, divisor = unwrap_to_head(model), find_divisor(model)
-    head, name = layers[-1], type(layers[-1]).__name__
-    module = type(head).__module__
+    head, name = layers[-1], _get_class(layers[-1]).__name__
+    module = _get_class(head).__module__
     is_family_listed = module.startswith("transformers.models.") and HEADS.keys() & vars(sys.modules[module])
     if divisor is None and not (any_head and is_family_listed):
         return f"the loss of {name} is not known"
@@ -82,7 +89,7 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
 
 def _find_changed_loss_parts(head: nn.Module) -> Iterator[str]:
     """Yield the names of the loss's classes, functions and layers that are not stock."""
-    for module in (sys.modules[type(head).__module__], nn, nn.functional, loss_utils):
+    for module in (sys.modules[_get_class(head).__module__], nn, nn.functional, loss_utils):
         for name in sorted(vars(module).keys() & {*_LOSS_CLASSES, *_LOSS_FUNCTIONS}):
             part = vars(module)[name]
             functions = (part.__init__, part.forward) if hasattr(part, "forward") else (part,)

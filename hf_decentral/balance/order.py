@@ -53,6 +53,9 @@ def iterate_sampler_batches_by_worker(loader: Any, epoch: int, gather: Gather) -
             break
     else:
         raise CannotBalanceError("the workers' samplers draw different rows")
+    if shard.num_processes == 1:  # nothing is dealt or padded
+        yield from ([batch] for batch in chain(first, batches))
+        return
     shards = (
         BatchSamplerShard(
             _PrefetchedBatchSampler(copy, shard), shard.num_processes, worker, shard.split_batches
@@ -94,7 +97,8 @@ def iterate_stream_batches_by_worker(
     try:
         batches = iterate_with_own_seed(source, seed)
         batches = map(_restore_tensors, batches) if loader.num_workers else batches
-        rounds = iterate_in_chunks(chain.from_iterable(batches), size * workers)
+        # Each of a loader's processes may end with a short batch, which one worker takes as it is.
+        rounds = batches if workers == 1 else iterate_in_chunks(chain.from_iterable(batches), size * workers)
         first = next(rounds, [])
     except OSError:
         pass  # under DDP only worker 0 needs the files; its loader reports the error if it lacks them

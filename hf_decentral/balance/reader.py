@@ -106,12 +106,14 @@ def _return_unchanged(item: Any) -> Any:
 class GlobalBatchReader:
     """Reads the micro-batches that a prepared loader would yield on each of ``workers`` workers.
 
+    Under ``same_batch`` these are only the processes of one worker, and all others read along.
+
     Raises:
         CannotBalanceError: the loader does not show the other workers' rows.
     """
 
     def __init__(self, loader: Any, workers: int, gather: Gather) -> None:
-        self.loader, self._workers, self._gather = loader, workers, gather
+        self.loader, self.workers, self._gather = loader, workers, gather
         if not isinstance(loader, DataLoaderShard | DataLoaderDispatcher):
             raise CannotBalanceError("the training loader is not one that Accelerate has prepared")
         if loader.use_stateful_dataloader:
@@ -127,10 +129,12 @@ class GlobalBatchReader:
     def _check_loader_sharding_is_supported(self) -> None:
         splitter = self._splitter
         if isinstance(splitter, BatchSamplerShard):
-            known = splitter.num_processes == self._workers and (splitter.even_batches or splitter.drop_last)
+            has_whole_rounds = splitter.even_batches or splitter.drop_last or self.workers == 1
+            known = splitter.num_processes == self.workers and has_whole_rounds
         else:
             known = isinstance(splitter, DataLoaderDispatcher | IterableDatasetShard)
-            known = known and self.loader.batch_size is not None and not splitter.split_batches
+            known = known and self.loader.batch_size is not None
+            known = known and (self.workers == 1 or not splitter.split_batches)
         if not known:
             raise CannotBalanceError("the training loader shards or batches the data in its own way")
 
@@ -150,7 +154,7 @@ class GlobalBatchReader:
         if self.is_stream:
             processes = loader.num_workers, loader.prefetch_factor
             make = partial(self._make_loader, self._dataset, None, *processes, loader.batch_size)
-            rounds = iterate_stream_batches_by_worker(loader, make, self._workers, epoch, self._gather)
+            rounds = iterate_stream_batches_by_worker(loader, make, self.workers, epoch, self._gather)
         else:
             rounds = iterate_sampler_batches_by_worker(loader, epoch, self._gather)
         steps = map(join_rounds, iterate_in_chunks(islice(rounds, skip, None), accumulation))

@@ -40,7 +40,7 @@ class RowRange(NamedTuple):
     """The rows ``start:stop`` of a step's micro-batch number ``batch``, which one forward pass computes.
 
     Attributes:
-        is_padding: whether it only keeps a worker in lockstep, and has the weight 0.
+        is_padding: whether it only lets a worker join the others' collectives, and has the weight 0.
     """
 
     batch: int
@@ -66,11 +66,9 @@ def assign_rows_to_workers(
     """Return each worker's ranges of rows, so that the slowest finishes as early as possible.
 
     Every row is in one range, every worker gets at least one range, and no range crosses micro-batches.
-    Workers of equal speed get whole micro-batches, as under DDP, and so do workers in lockstep. Parts of
-    micro-batches come last, when the gradients take up memory. The result is cached: do not change it.
-
-    Args:
-        micro_batch_sizes: the rows of each micro-batch; there are at least as many of these as workers.
+    Workers of equal speed, or in lockstep, get whole micro-batches if those divide evenly, as under DDP.
+    Parts of micro-batches come last, when the gradients take up memory. If a step has too few parts, the
+    slowest workers get only padding. The result is cached: do not change it.
     """
     return _assign_rows_cached(tuple(micro_batch_sizes), tuple(sorted(speeds.items())), split_limits)
 
@@ -86,22 +84,28 @@ def _assign_rows_cached(
         rates = (1.0,) * len(rates)
     is_even = len(set(rates)) == 1 and len(micro_batch_sizes) % len(rates) == 0
     units = [1] * len(micro_batch_sizes) if is_even else count_units(micro_batch_sizes, split_limits)
-    counts = apportion_units(sum(units), len(rates), lambda worker, count: count / rates[worker])
+    if sum(units) < len(rates):
+        fastest = sorted(range(len(rates)), key=lambda worker: -rates[worker])[: sum(units)]
+        counts = [int(worker in fastest) for worker in range(len(rates))]
+    else:
+        counts = apportion_units(sum(units), len(rates), lambda worker, count: count / rates[worker])
 
     def to_rows(part: RowRange) -> RowRange:
         batch, rows = part.batch, split_limits.min_rows
         stop = micro_batch_sizes[batch] if part.stop == units[batch] else part.stop * rows
         return RowRange(batch, part.start * rows, stop)
 
-    ranges = [list(map(to_rows, own)) for own in _pack_units(units, counts)]
+    padding = RowRange(0, 0, micro_batch_sizes[0], is_padding=True)
+    ranges = [list(map(to_rows, own)) or [padding] for own in _pack_units(units, counts)]
     if split_limits.lockstep:
-        ranges = [own + [own[0]._replace(is_padding=True)] * (max(counts) - len(own)) for own in ranges]
+        passes = max(map(len, ranges))
+        ranges = [own + [own[0]._replace(is_padding=True)] * (passes - len(own)) for own in ranges]
     return dict(zip(workers, ranges, strict=True))
 
 
 def count_units(micro_batch_sizes: Sequence[int], split_limits: MicroBatchSplitLimits) -> list[int]:
     """Return into how many parts each micro-batch may be cut."""
-    is_whole = split_limits.lockstep or split_limits.reduction is LossReduction.INDIVISIBLE
+    is_whole = split_limits.reduction is LossReduction.INDIVISIBLE
     return [1 if is_whole else max(1, size // split_limits.min_rows) for size in micro_batch_sizes]
 
 

@@ -136,6 +136,11 @@ class LaunchCommand:
         metavar="NAME",
         **_SETUP_PANEL,
     )
+    same_batch: bool = option(
+        "Share the batch of one worker alone, and keep its rows, steps and schedule. For Trainer scripts.",
+        False,
+        **_SETTINGS_PANEL,
+    )
 
     def run(self) -> None:
         """Start the training script on this machine, and exit with its status."""
@@ -143,6 +148,7 @@ class LaunchCommand:
 
         flags = dict(vars(self))
         named = {name: flags.pop(name) for name in ("topology", "averaging", "balance", "optim")}
+        named["same_batch"] = "true" if flags.pop("same_batch") else ""
         flags["settings"] = parse_name_value_settings(flags.pop("set") or ()) | {
             n: v for n, v in named.items() if v
         }

@@ -24,6 +24,7 @@ from hf_decentral.config.values import (
     parse_batch_balance_setting,
     parse_share,
     parse_string_setting,
+    parse_switch,
     parse_topology,
 )
 from hf_decentral.engine import Order
@@ -148,6 +149,12 @@ class Settings:
         "num_items_in_batch), mean_over_labels or mean_over_rows; other keeps them whole.",
         parse=make_choice_parser(lambda: ("sum", "mean_over_labels", "mean_over_rows", "other")),
     )
+    same_batch: bool = option(
+        "Whether a Trainer's workers share the batch of one worker alone, and so keep its rows, steps and "
+        "schedule. Otherwise each worker adds a batch, as in DDP.",
+        False,
+        parse=parse_switch,
+    )
 
     @cached_property
     def strategy(self) -> SyncStrategy:
@@ -211,6 +218,7 @@ class SettingsKwargs(TypedDict, total=False):
     join_timeout: float | None
     balance: str | Sequence[float] | None
     balance_loss: str | None
+    same_batch: bool | None
 
 
 FIELDS = {field.name: field for field in fields(Settings) if field.metadata}

@@ -61,6 +61,14 @@ def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
     return parse
 
 
+def parse_switch(name: str, value: Any) -> bool:
+    """Convert a truth value, or its spelling in the environment or a file, to a bool."""
+    text = str(value).strip().lower()
+    if text not in ("true", "yes", "1", "false", "no", "0"):
+        raise out_of_range_error(name, value, "true or false", "correct it, or leave it out")
+    return text in ("true", "yes", "1")
+
+
 def parse_string_setting(name: str, value: Any) -> str:
     """Convert the value of a free-text setting to a string."""
     return str(value)

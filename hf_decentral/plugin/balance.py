@@ -43,8 +43,9 @@ from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck
 from hf_decentral.plugin.figures import RunSummary
+from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.membership import Membership
-from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
+from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -88,6 +89,10 @@ class Plugin(Protocol):
     def processes(self) -> int:
         """The number of processes in this launch."""
 
+    @property
+    def workers(self) -> int:
+        """The number of replicas of the model in this launch."""
+
     def shard(self, dataset: DataLoader[object]) -> DataLoader[object]:
         """Return this host's share of a loader."""
 
@@ -102,7 +107,8 @@ def create_batch_balancer(
         SettingsError: fixed shares that fit neither the hosts nor the workers.
     """
     settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
-    if launch.get_sharding_backend_name(accelerator):
+    is_sharded = bool(launch.get_sharding_backend_name(accelerator))
+    if is_sharded and not (settings.same_batch and _shards_only_by_fsdp2(accelerator)):
         raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
     membership = Membership.from_settings(settings)
     if membership.can_change and plugin.gossips:
@@ -118,15 +124,40 @@ def create_batch_balancer(
     if plugin.report.data.differences:
         raise CannotBalanceError("the machines have different data")
     processes = accelerator.num_processes
-    hosts = membership.find_worker_hosts(handler, processes)
+    hosts = membership.find_worker_hosts(handler, plugin.workers)
     worker = membership.number * processes + accelerator.process_index
     speeds = _parse_fixed_worker_speeds(settings.balance, hosts)
-    reader = GlobalBatchReader(loader, len(hosts), gather)
+    shards = count_processes_of_worker(plugin)
+    hosts = [host for host in hosts for _ in range(shards)]  # each process of FSDP2 computes its own rows
+    reader = GlobalBatchReader(loader, shards if settings.same_batch else len(hosts), gather)
     if len(set(gather(int(script.rule.limits.reduction)))) > 1:
         raise CannotBalanceError("the workers have different losses, or different values of balance_loss")
-    _announce_split_rule(plugin, script.rule, accumulation, membership)
+    if not settings.same_batch:
+        _announce_split_rule(plugin, script.rule, accumulation, membership)
+    elif is_sharded or settings.balance == EQUAL:
+        speeds = [1.0] * len(hosts)
+    if is_sharded:
+        script = script._replace(rule=SplitRule(script.rule.limits._replace(lockstep=True)))
+        if settings.balance != EQUAL:
+            plugin.report.warn_of_balancing_fallback(FALLS_BACK[BALANCE]["sharding"])
     handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
+
+
+def count_processes_of_worker(plugin: Plugin) -> int:
+    """Return the number of processes that hold one replica of the model, each of which reads a batch."""
+    return plugin.processes // plugin.workers
+
+
+def _shards_only_by_fsdp2(accelerator: Accelerator) -> bool:
+    config = getattr(accelerator, "parallelism_config", None)
+    return bool(accelerator.is_fsdp2) and (config is None or config.non_data_parallel_size == 1)
+
+
+def warn_of_whole_micro_batches(rule: SplitRule) -> None:
+    """Say why micro-batches are not split, and what would allow it."""
+    advice = rule.advice and f" To split them, {rule.advice}."
+    warn_once(f"balance: only whole micro-batches are shared out, because {rule.reason}.{advice}")
 
 
 def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int, membership: Membership) -> None:
@@ -134,8 +165,7 @@ def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int, mem
     if not rule.reason:
         return
     if accumulation > 1 and not rule.limits.lockstep:
-        advice = rule.advice and f" To split them, {rule.advice}."
-        warn_once(f"balance: only whole micro-batches are shared out, because {rule.reason}.{advice}")
+        warn_of_whole_micro_batches(rule)
         return
     advice = ", or ".join(filter(None, ("give gradient_accumulation_steps of 2 or more", rule.advice)))
     reason = rule.reason if rule.limits.lockstep else f"{rule.reason}. To balance, {advice}"
@@ -155,7 +185,10 @@ def is_training_alone(plugin: Plugin) -> bool:
 
 
 def fall_back_to_equal_batch_sizes(plugin: Plugin, reason: CannotBalanceError) -> None:
-    """Record that the run reads its loader as DDP does, and tell the user why."""
+    """Record that the run reads its loader as DDP does, and tell the user why; ``same_batch`` cannot."""
+    if plugin.settings.same_batch:
+        given = f"{SAME_BATCH} was given, but {reason}"
+        raise make_refusal(SAME_BATCH, "what keeps equal shares, except FSDP2", given) from None
     plugin.handler.tally.is_balanced = False
     plugin.report.warn_of_balancing_fallback(str(reason))
 
@@ -337,6 +370,7 @@ def make_speed_balanced_loader(
 ) -> DataLoader[object] | BalancedLoader:
     """Prepare a loader if necessary, and wrap it unless the run has one worker or asks for equal shares."""
     settings = plugin.settings
+    refuse_same_batch_in_loop(settings, plugin.processes)
     if isinstance(loader, DataLoader) and not getattr(loader, "_is_accelerate_prepared", False):
         loader = plugin.accelerator.prepare(plugin.shard(loader))
     if is_training_alone(plugin) or (settings.balance == EQUAL and settings.is_explicitly_set("balance")):

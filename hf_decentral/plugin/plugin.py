@@ -193,7 +193,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             return
         config = replace(build_sync_config(self.settings, dist.get_world_size()), averaging=self.averaging)
         gather = gather_from_all_ranks if self._accelerator is None else self.handler.gather
-        check_workers_agree(config, self.topology, gather, self.settings.balance)
+        check_workers_agree(config, self.topology, gather, self.settings.balance, self.settings.same_batch)
 
     def _configure_calibration_run(self, path: str) -> None:
         """Make this run only measure the cluster and write the result to ``path``. Call before ``attach``."""

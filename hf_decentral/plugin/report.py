@@ -14,7 +14,7 @@ import sys
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -34,6 +34,7 @@ from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.plugin.data_check import DataCheck
+from hf_decentral.plugin.global_batch import describe_loop_batch, refuse_same_batch_in_loop
 from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
@@ -42,7 +43,7 @@ from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
-from hf_decentral.utils.log import format_with_unit, print_status
+from hf_decentral.utils.log import PREFIX, format_with_unit, print_status
 from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.configs import Description, describe_models
 from hf_decentral.workers.hyperparameters import describe_loop
@@ -81,7 +82,7 @@ class RunReport:
         hyperparameters: the comparison of their arguments, configs, optimizers and schedulers.
     """
 
-    remark = optimizer = ""
+    remark = optimizer = _batch = ""
 
     def __init__(
         self, handler: SyncHandler, settings: Settings, log: Callable[[Figures], object] | None = None
@@ -122,6 +123,17 @@ class RunReport:
             _unfinished[self] = None
         if self._tally.clock is not None and not self._steps:
             self._tally.clock.end_lap("start")
+
+    def state_batch(self, sentence: str) -> None:
+        """Add a sentence on the global batch to the start line, or print it if that line had another."""
+        if self._units and not self._rank and sentence != self._batch:
+            print_status(f"{PREFIX} {sentence}")
+        self._batch = sentence
+
+    def state_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
+        """State a loop's global batch, once the script prepares its first loader."""
+        if self.data.follows_loaders and not self._batch:
+            self.state_batch(describe_loop_batch(accelerator, self._settings, prepared))
 
     def _spans_machines(self) -> bool:
         return self.num_hosts > 1
@@ -193,7 +205,8 @@ class RunReport:
         self._rank = dist.get_rank() if len(places) > 1 else 0
         if self._rank == 0:
             line = self._describe_run(workers, len(places), len(set(hosts)), sharding)
-            print_status(line + f" Optimizer: {self.optimizer}." * bool(self.optimizer))
+            line += f" Optimizer: {self.optimizer}." * bool(self.optimizer)
+            print_status(f"{line} {self._batch}".rstrip())
         if self._rank == 0 and self.remark:
             print_status(self.remark)
         if self._rank == 0 and len(set(hosts)) > 1 and not sharding:
@@ -287,6 +300,8 @@ class RunReport:
 
     def check_loop(self, accelerator: Accelerator) -> None:
         """Warn of unused settings and of differences before a backward pass. It waits for no worker."""
+        if self.data.follows_loaders or not self._tally.is_balanced:  # no Trainer shares out this step
+            refuse_same_batch_in_loop(self._settings, accelerator.num_processes)
         self.warn_if_balance_setting_unused()
         key = f"hf_decentral/{self._token}/{self._starts}"
         with suppress(dist.DistError):  # the store ended with its machine, which backward will name

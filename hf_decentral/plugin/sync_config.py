@@ -43,13 +43,18 @@ def _resolve_comm_timeout(run: Settings) -> float:
 
 
 def check_workers_agree(
-    config: SyncConfig, topology: str, gather: Callable[[Any], list[Any]], balance: str | None = None
+    config: SyncConfig,
+    topology: str,
+    gather: Callable[[Any], list[Any]],
+    balance: str | None = None,
+    same_batch: bool = False,
 ) -> None:
     """Raise a MismatchError on all workers unless they synchronize in the same way. Collective.
 
     Workers on several hosts then shorten their small collectives, which all must begin at the same call.
     """
     own = {**config.list_shared_settings(topology), "the hosts": config.hosts, "the balance": balance}
+    own["same_batch"] = same_batch
     message = "the start of training", own | {"host": get_hostname_and_node_rank()}
     calls, every = zip(*gather(message), strict=True)  # tagged like the Trainer's
     check_same_on_all_workers("what to do next", calls)

@@ -84,6 +84,7 @@ class AcceleratorPatches:
 
     def _prepare(self, *args: Any, **kwargs: Any) -> Any:
         has_model = any(isinstance(item, nn.Module) for item in args)
+        self._report.state_loop_batch(self._accelerator, args)
         if has_model:
             self._check_settings_and_start_report(
                 nn.ModuleList(item for item in args if isinstance(item, nn.Module))

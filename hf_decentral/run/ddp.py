@@ -23,6 +23,7 @@ from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
+from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
@@ -123,6 +124,7 @@ class DDPPatches:
         run, workers = default_to_all_reduce(resolve_settings({})), dist.get_world_size()
         if run.lighthouse:
             raise make_loop_not_fault_tolerant_error()
+        refuse_same_batch_in_loop(run, workers)
         if run.strategy.uses_gossip:
             given = f"topology={run.topology!r} ({dict(run.sources)['topology']}) was given to a DDP script"
             raise make_refusal(GOSSIP, "a DDP script", given)

@@ -125,7 +125,7 @@ def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
 
     A generic name such as ``--order`` does not count, because the script might read it from ``sys.argv``.
     """
-    ours = {"topology", "averaging", "lighthouse"} & flags.keys()
+    ours = {"topology", "averaging", "lighthouse", "same_batch"} & flags.keys()
     ours |= {"slot"} & flags.keys() if "lighthouse" in read_raw_settings_with_sources() else set()
     ours |= {"balance"} if re.fullmatch(r"speed|equal|[\d.]+(,[\d.]+)+", flags.get("balance", "")) else set()
     return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS

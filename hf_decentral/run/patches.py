@@ -232,12 +232,14 @@ class ScriptPatches:
         shown = [
             f"{name}={value} ({source})"
             for name, (value, source) in named.items()
-            if name in ("topology", "algorithm", "averaging", "lighthouse", "look_ahead")
+            if name in ("topology", "algorithm", "averaging", "lighthouse", "look_ahead", "same_batch")
         ]
         if shown:
             warn_once(
                 f"{', '.join(shown)} was not used: it applies to models that a Trainer trains, that go "
                 "through accelerator.prepare(), or that are wrapped in DistributedDataParallel."
+                + " same_batch needs a Trainer."
+                * ("same_batch" in named)
             )
 
 

@@ -66,6 +66,7 @@ class PlainDDPLoopPatches:
         """
         accelerator, handler = self._accelerator, self._handler
         known = len(handler.models)
+        self._report.state_loop_batch(accelerator, args)
         with send_only_differing_weights(accelerator):
             prepared = original(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)

@@ -33,7 +33,10 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.own_code import name_own_callback
+from hf_decentral.trainer.same_batch import check_step_can_be_shared, warn_of_communication
+from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
 _WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training")
@@ -55,6 +58,7 @@ class BalancedTrainerPatches:
         self._trainer = cast(PluginTrainer, trainer)
         self._membership = Membership.from_settings(self._trainer.plugin.settings)
         self._launches = self._membership.launches
+        self._is_same_batch = self._trainer.plugin.settings.same_batch
         self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
@@ -94,19 +98,30 @@ class BalancedTrainerPatches:
             self._check_no_weights_outside_model()
             if trainer._train_batch_size == accumulation == 1 and not rule.reason:
                 rule = SplitRule(rule.limits, "a worker has only one row in a step")
-            warn = trainer.plugin.report.warn_of_balancing_fallback
-            script = TrainingScript(rule, loss.count_labels, warn, is_interruptible=True)
+            script = TrainingScript(
+                rule, loss.count_labels, self._warn_of_equal_passes, is_interruptible=True
+            )
             gather = trainer._make_desync_detecting_gather("the next batches of the data")
-            return create_batch_balancer(trainer.plugin, loader, gather, script, accumulation)
+            started = create_batch_balancer(trainer.plugin, loader, gather, script, accumulation)
         except CannotBalanceError as reason:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
+        if self._is_same_batch:
+            check_step_can_be_shared(trainer, loader, rule)
+        return started
+
+    def _warn_of_equal_passes(self, reason: str) -> None:
+        self._trainer.plugin.report.warn_of_balancing_fallback(reason)
+        if self._is_same_batch:
+            warn_of_communication(reason)
 
     def _check_no_weights_outside_model(self) -> None:
         """Keep DDP's rows if weights are trained whose gradients nobody averages. Collective."""
         trainer = self._trainer
         # Gossip averages all of the optimizer's weights, and survivors must take a lost host's rows.
-        if trainer.plugin.handler.replicas_differ or self._membership.can_change:
+        if trainer.plugin.handler.replicas_differ or (
+            self._membership.can_change and not self._is_same_batch
+        ):
             return
         groups = trainer.optimizer.param_groups if trainer.optimizer else []
         outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
@@ -126,8 +141,10 @@ class BalancedTrainerPatches:
             return
         advice = "move that code to on_pre_optimizer_step() or on_step_end()"
         reason = f"{callback} may read each micro-batch's gradients. To balance, {advice}"
-        fall_back_unless_elastic(self._membership, reason)
-        warn_once(f"balance: {callback} sees no gradients with --elastic. If it reads them, {advice}.")
+        if not self._is_same_batch:
+            fall_back_unless_elastic(self._membership, reason)
+        flag = SAME_BATCH if self._is_same_batch else ELASTIC
+        warn_once(f"balance: {callback} sees no gradients with {flag}. If it reads them, {advice}.")
 
     def _get_batch_samples(
         self, original: Callable[..., _Samples], iterator: Iterator[object], number: int, device: torch.device
@@ -142,6 +159,9 @@ class BalancedTrainerPatches:
             return original(iterator, number, device)
         if step is None:
             return [], None
+        if self._is_same_batch and self._started is not None:
+            # At a stream's end they are fewer. One worker then takes no step, and keeps the gradient.
+            number = len(step.batches) // self._started[1].workers
         batches = [
             MicroBatchPlaceholder({self._get_main_input_name(): torch.empty(0)}) for _ in range(number)
         ]
@@ -166,13 +186,14 @@ class BalancedTrainerPatches:
         total = zero = torch.zeros((), device=trainer.args.device)
         if inputs.step is None:
             return zero
-        trainer.current_gradient_accumulation_steps = len(inputs.step.batches) // balancer.workers
+        trainer.current_gradient_accumulation_steps = len(inputs.step.batches) // reader.workers
         computed: list[Mapping[str, Tensor]] = []
         for batch in balancer.iterate_batches(reader, inputs.step, [model]):
             if batch.is_first:
                 total, computed = zero, []
-            with suppress(PassInterrupted), self._attribute_metrics(batch):
-                loss = original(model, batch.inputs, self._compute_num_items_in_batch(batch))
+            items = self._compute_num_items_in_batch(batch, reader)
+            with suppress(PassInterrupted), self._attribute_metrics(batch), self._compute_loss_as_alone():
+                loss = original(model, batch.inputs, items)
                 if batch.weight:
                     total = total + batch.weight * loss
                     computed.append(batch.inputs)
@@ -180,6 +201,12 @@ class BalancedTrainerPatches:
         if not trainer.plugin.handler.replicas_differ and self._launches == 1:
             trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
         return total
+
+    def _compute_loss_as_alone(self) -> AbstractContextManager[None]:
+        """Return a context in which, under ``same_batch``, no loss is multiplied by the processes."""
+        if not self._is_same_batch:
+            return nullcontext()
+        return temporarily_set_attributes(self._trainer.args, average_tokens_across_devices=False)
 
     def _attribute_metrics(self, batch: WeightedMicroBatch) -> AbstractContextManager[None]:
         """Return a context in which TRL's metrics count for the round that these rows have under DDP."""
@@ -200,11 +227,13 @@ class BalancedTrainerPatches:
             trainer._tr_loss.fill_(fmean(gathered))
         return original(*args, **kwargs)
 
-    def _compute_num_items_in_batch(self, batch: WeightedMicroBatch) -> Tensor | None:
-        """Return the ``num_items_in_batch`` that these rows would get under DDP."""
-        args, launches = self._trainer.args, self._launches
-        # The Trainer multiplies the loss only by the processes of its own launch.
-        count = batch.total_labels / launches if args.average_tokens_across_devices else batch.worker_labels
+    def _compute_num_items_in_batch(
+        self, batch: WeightedMicroBatch, reader: GlobalBatchReader
+    ) -> Tensor | None:
+        """Return the ``num_items_in_batch`` that these rows would get under DDP, or on one worker alone."""
+        # The Trainer multiplies the loss only by the processes of its own launch, or not at all.
+        args, parts = self._trainer.args, reader.workers if self._is_same_batch else self._launches
+        count = batch.total_labels / parts if args.average_tokens_across_devices else batch.worker_labels
         return torch.full((), count or 1.0, device=args.device) if self._loss.uses_num_items else None
 
 

@@ -20,8 +20,12 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import DataError
+from hf_decentral.plugin.global_batch import describe_global_batch, get_batch_size
+from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import is_overridden
+from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.workers.handshake import check_same_on_all_workers
 from hf_decentral.workers.hyperparameters import describe_training
 
@@ -70,6 +74,31 @@ def compare_data_between_machines(trainer: Trainer) -> None:
     model = cast(PluginTrainer, trainer).model
     describe = partial(describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler])
     plugin.report.data.compare(datasets, tokenizers, check.add_to(plugin.handler.gather, describe))
+
+
+def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
+    """Have the report state the rows of a step over all workers, unless a script's own loader hides them."""
+    plugin, args = trainer.plugin, trainer.args
+    # GRPO's loader reads the rows of several steps at once.
+    is_own = is_overridden(trainer, "get_train_dataloader", ("trl.",))
+    if not (size := get_batch_size(loader) if is_own else trainer._train_batch_size):
+        return
+    launches, accumulation = (
+        Membership.from_settings(plugin.settings).launches,
+        args.gradient_accumulation_steps,
+    )
+    readers = trainer.get_total_train_batch_size(args) // (trainer._train_batch_size * accumulation)
+    if trainer.accelerator.split_batches:
+        readers = growth = 1
+    elif plugin.settings.same_batch:
+        growth = 1
+    else:
+        readers *= launches
+        growth = min(readers, plugin.workers * launches)  # tensor parallelism has fewer readers
+    rows = size * accumulation * readers
+    advice = f"; {SAME_BATCH} keeps {rows // growth:,}" if growth > 1 else ""
+    batch = describe_global_batch(rows, growth, plugin.workers * launches)
+    plugin.report.state_batch(f"Global batch: {batch}{advice}.")
 
 
 def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
@@ -211,4 +240,16 @@ def warn_if_epoch_length_changed(state: Any, steps_per_epoch: int) -> None:
             "The checkpoint reached epoch %.2f in %d steps, but an epoch now has %d steps. The run continues "
             "as if at epoch %.2f, with %d steps left. To keep its length, set --max_steps.",
             epoch, step, steps_per_epoch, step / steps_per_epoch, max(0, state.max_steps - step),
+        )  # fmt: skip
+
+
+def warn_if_position_changed(state: TrainerState, steps_per_epoch: int) -> None:
+    """Warn if a resumed run of a fixed number of steps continues elsewhere in the data than it stopped."""
+    step, epoch = state.global_step, state.epoch or 0
+    if state.is_local_process_zero and abs(epoch * steps_per_epoch - step) > 1:
+        logger.warning(
+            "The checkpoint reached epoch %.2f in %d steps, but the run continues as if at epoch %.2f, since "
+            "the global batch or the data has changed. Give %s at a resume only if the saved run had it too, "
+            "or had one worker.",
+            epoch, step, step / steps_per_epoch, SAME_BATCH,
         )  # fmt: skip

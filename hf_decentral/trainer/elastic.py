@@ -32,7 +32,7 @@ from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.checkpoints.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.utils.combinations import ELASTIC, REFUSED
+from hf_decentral.utils.combinations import ELASTIC, REFUSED, SAME_BATCH
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.patching import temporarily_set_attributes
 
@@ -210,6 +210,7 @@ class ElasticTrainerPatches:
         run = {f"--{name}": getattr(trainer.args, name) for name in _SAME_ARGUMENTS}
         run |= {"the batches of an epoch": len(loader), "the number of steps": state.max_steps}
         run["--balance"] = trainer.plugin.settings.balance
+        run[SAME_BATCH] = trainer.plugin.settings.same_batch
         tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
         if tokenizer is not None and hasattr(tokenizer, "get_vocab"):
             run["the tokenizer"] = f"vocabulary {compute_json_hash(tokenizer.get_vocab())}"
@@ -305,7 +306,8 @@ class ElasticTrainerPatches:
         if self._handler.joined:
             state = self._trainer.state
             self._handler.finish_training(state.global_step if state.global_step >= state.max_steps else None)
-        if self._trainer.args.max_steps > 0:  # the Trainer then counts only this host's batches
+        # The Trainer then counts only this host's batches.
+        if self._trainer.args.max_steps > 0 and not self._trainer.plugin.settings.same_batch:
             samples *= self._handler.elastic.slots
         return finalize(trial, samples, *args, **kwargs)
 

@@ -64,7 +64,7 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     """
     plugin, args = trainer.plugin, trainer.args
     own_loss = trainer.compute_loss_func or trainer.label_smoother or not trainer.model_accepts_loss_kwargs
-    if own_loss or type(trainer).compute_loss is not Trainer.compute_loss:
+    if plugin.settings.same_batch or own_loss or type(trainer).compute_loss is not Trainer.compute_loss:
         return
     gossips = plugin.handler.replicas_differ and plugin.workers > 1
     if plugin.processes == 1 or args.process_index or not (gossips or args.average_tokens_across_devices):

@@ -134,7 +134,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self._wrap("_save_checkpoint", self._save_on_all_workers)
 
     def _patch_for_balance_and_lost_hosts(self) -> None:
-        if self.plugin.settings.balance != EQUAL:
+        settings = self.plugin.settings
+        shares_batch = settings.same_batch and not settings.has_one_worker(self.plugin.processes)
+        if settings.balance != EQUAL or shares_batch:
             from hf_decentral.trainer.balance import BalancedTrainerPatches
 
             BalancedTrainerPatches(self)
@@ -143,6 +145,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
             parts = self._decentral_loader, self._decentral_stops, self._resumed_step
             ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic, *parts)
+        if shares_batch:  # last, since it takes back how the loader was dealt
+            from hf_decentral.trainer.same_batch import SameBatchPatches
+
+            SameBatchPatches(cast(PluginTrainer, self))
 
     @contextmanager
     def _time_part(self, part: str) -> Iterator[None]:
@@ -212,6 +218,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         place = super()._init_training_state(max_steps, per_epoch, epochs, checkpoint, trial)
         if self.args.max_steps <= 0:
             data.warn_if_epoch_length_changed(self.state, per_epoch)
+        elif epochs != sys.maxsize:
+            data.warn_if_position_changed(self.state, per_epoch)
         if not self._is_plain_ddp and epochs == sys.maxsize and place != (0, 0):
             place = data.find_stream_resume_position(
                 str(checkpoint), self.args.gradient_accumulation_steps, max_steps
@@ -225,6 +233,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         """Prepare the model and optimizer, restore quantization residuals, and reset traffic counters."""
         from hf_decentral.trainer.optimizer import announce_optimizer  # it loads AccumAdam
 
+        data.state_global_batch(cast(PluginTrainer, self), train_dataloader)
         if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
             silence_unused_parameters_warning()
         if self.accelerator.device.type == "cuda" and not self._is_plain_ddp:

@@ -17,7 +17,8 @@ class Conflict(NamedTuple):
 
 
 ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
-BALANCE, SAVE_ON_LOSS = "balance", "save on loss"
+BALANCE, SAVE_ON_LOSS, SAME_BATCH = "balance", "save on loss", "--same-batch"
+_DIVIDE = "and divide gradient_accumulation_steps or the batch size by the number of workers"
 _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
 
 REFUSED = {
@@ -89,6 +90,19 @@ REFUSED = {
         ),
         "other devices": Conflict("only CPUs and CUDA or ROCm GPUs are supported", _USE_STOCK, LaunchError),
         "comm_hook": Conflict("a model averages its gradients in one way"),
+    },
+    SAME_BATCH: {
+        "a loop": Conflict(
+            "only a Trainer declares its batch, steps and schedule", f"leave it out, {_DIVIDE}", LaunchError
+        ),
+        "what keeps equal shares, except FSDP2": Conflict(
+            "each worker computes only a part of one worker's step",
+            f"change that; or leave it out, {_DIVIDE}",
+        ),
+        "a step of one indivisible micro-batch": Conflict(
+            "a second worker would have nothing to compute",
+            "give gradient_accumulation_steps of 2 or more, or leave it out, which enlarges the batch",
+        ),
     },
 }
 # These runs train, and tell the user the reason. They keep equal shares, or only their last checkpoint.

@@ -91,6 +91,7 @@ PATCHES = {
         Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
         Patch("trainer", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
         Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
+        Patch("trainer.same_batch", "_get_train_sampler get_total_train_batch_size", _UNEVEN),
         Patch("trainer.elastic", "get_train_dataloader training_step is_world_process_zero", _PLUGINS),
     ],
     "transformers.trainer": [

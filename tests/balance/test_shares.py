@@ -17,7 +17,7 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
     draw = random.Random(0)
     for _ in range(400):
         workers = draw.sample(range(9), draw.randint(1, 5))
-        sizes = [draw.randint(1, 9) for _ in range(draw.randint(len(workers), 12))]
+        sizes = [draw.randint(1, 9) for _ in range(draw.randint(1, 12))]
         speeds = {worker: draw.choice([1.0, 1.0, 0.3, 4.0, 50.0]) for worker in workers}
         rule = MicroBatchSplitLimits(
             draw.choice(list(LossReduction)), draw.randint(1, 2), draw.random() < 0.5
@@ -32,7 +32,7 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
         if rule.lockstep:
             assert len(set(map(len, assignment.values()))) == 1
         else:
-            assert len(ranges) == sum(map(len, assignment.values()))
+            assert max(len(ranges), len(workers)) == sum(map(len, assignment.values()))
 
 
 @pytest.mark.parametrize(
@@ -47,6 +47,8 @@ def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():
         ([4] * 4, [3, 1], MicroBatchSplitLimits(LossReduction.INDIVISIBLE), [[4, 4, 4], [4]]),
         ([4] * 4, [3, 1], MicroBatchSplitLimits(LossReduction.INDIVISIBLE, lockstep=True), [[4, 4], [4, 4]]),
         ([8] * 4, [4, 2, 1, 1], MicroBatchSplitLimits(), [[8, 8], [8], [4], [4]]),
+        ([8], [3, 1], MicroBatchSplitLimits(lockstep=True), [[4], [4]]),
+        ([2], [1, 3, 2], MicroBatchSplitLimits(), [[2], [1], [1]]),  # the first is padding
         ([5, 2, 3, 9], [1, 1], MicroBatchSplitLimits(), [[5, 2], [3, 9]]),
     ],
 )

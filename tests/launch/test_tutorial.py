@@ -1,4 +1,4 @@
-"""The tutorial's last command: LoRA from home, through ssh and a cut link, to the adapter of stock DDP."""
+"""The tutorial's last command: LoRA from home, through ssh and a cut link, to the adapter of one process."""
 
 from __future__ import annotations
 
@@ -27,9 +27,10 @@ def save_base_model(folder):
     GPT2LMHeadModel(config).save_pretrained(folder)
 
 
-def test_lora_trains_through_a_cut_link_to_the_adapter_of_stock_ddp(tmp_path):
+def test_lora_trains_through_a_cut_link_to_the_adapter_of_one_process(tmp_path):
     page = (ROOT / "docs/two_machines.md").read_text()
-    (arguments,) = re.findall(r"^hf-decentral launch --setup --ssh \S+ --elastic lora.py (.*)$", page, re.M)
+    command = r"^hf-decentral launch --setup --ssh \S+ (.*--elastic) lora.py (.*)$"
+    ((flags, arguments),) = re.findall(command, page, re.M)
     save_base_model(tmp_path / "base")
     arguments += f" --model {tmp_path}/base --block_size 8 --disable_dropout --optim sgd --learning_rate 0.1"
     arguments += " --logging_steps 1 --disable_tqdm true"
@@ -40,7 +41,7 @@ def test_lora_trains_through_a_cut_link_to_the_adapter_of_stock_ddp(tmp_path):
         machines.write("text.txt", " ".join(str(k * k % 13) for k in range(1024)))
         machines.rent()
         first = machines.launch_by_ssh(
-            f"--elastic --averaging plain --set comm_timeout=10 paced.py {arguments}"
+            f"{flags} --averaging plain --set comm_timeout=10 paced.py {arguments}"
         )
         first.expect("'loss'", times=2)
         machines.cut(1)
@@ -51,14 +52,12 @@ def test_lora_trains_through_a_cut_link_to_the_adapter_of_stock_ddp(tmp_path):
         machines.write("hurry", "")
         assert first.end() == 0 and first.output.count("{'loss'") == 60, first.output
 
-        line = (
-            f"-m torch.distributed.run --nproc-per-node 2 -- train.py {arguments} --use_cpu --output_dir ddp"
-        )
+        line = f"train.py {arguments} --use_cpu --output_dir alone"
         stock = machines.start(0, [machines.python, *shlex.split(line)])
         assert stock.end() == 0 and "hf-decentral" not in stock.output, stock.output
     ours, theirs = (
         load_file(machines.folders[0] / name / "adapter_model.safetensors")
-        for name in ("runs/elastic", "ddp")
+        for name in ("runs/elastic", "alone")
     )
     assert max(tensor.abs().max() for name, tensor in ours.items() if "lora_B" in name) > 1e-3
     torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=0)

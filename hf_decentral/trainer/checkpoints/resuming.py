@@ -32,6 +32,7 @@ from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.handlers.base import describe_workers
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
+from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import print_status, warn_once
 from hf_decentral.workers.machines import get_machine, name_ranks
 
@@ -165,11 +166,16 @@ def _warn_if_world_size_changed(plugin: DecentralizedPlugin, folder: Path, is_pl
         not is_plain_ddp and has_per_worker_states(plugin, folder)
     )
     if saved not in (0, now) and plugin.accelerator.is_main_process and not warns_later:
+        batch = (
+            "The global batch and the position in the data change with that, unless the batch size or "
+            "gradient_accumulation_steps makes up for it."
+        )
+        if plugin.settings.same_batch:
+            batch = f"The global batch stays the same{f', if that run had {SAME_BATCH} too' * (saved > 1)}."
         logger.warning(
-            "%s was written by %s and is loaded by %d. The global batch and the position in the data change "
-            "with that, unless the batch size or gradient_accumulation_steps makes up for it. The "
-            "optimizer's state is kept, but no quantization residuals.",
-            *(folder, describe_workers(saved, saved), now),
+            "%s was written by %s and is loaded by %d. %s The optimizer's state is kept, but no quantization "
+            "residuals.",
+            *(folder, describe_workers(saved, saved), now, batch),
         )
 
 

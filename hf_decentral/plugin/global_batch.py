@@ -1,0 +1,56 @@
+"""State a run's global batch, and refuse ``same_batch`` in a script whose steps no Trainer shares out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from accelerate import Accelerator
+from torch.utils.data import DataLoader
+
+from hf_decentral.config.settings import Settings
+from hf_decentral.plugin.launch import get_replica_mesh
+from hf_decentral.plugin.membership import Membership
+from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
+
+
+def describe_global_batch(rows: int, growth: int, workers: int) -> str:
+    """Return a phrase for a step of ``rows`` rows, which are ``growth`` times those of one worker alone."""
+    size = f"{rows:,} row{'s' * (rows != 1)}"
+    if growth > 1:
+        return f"{size}, {growth} times that of one worker alone"
+    return f"{size}, as on one worker alone" if workers > 1 else size
+
+
+def get_batch_size(loader: object) -> int | None:
+    """Return the batch size with which a DataLoader was made, prepared or not; None if it has none."""
+    if not isinstance(loader, DataLoader):
+        return None
+    batches = loader.batch_sampler
+    return getattr(loader if batches is None else batches, "batch_size", None)
+
+
+def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: Iterable[object]) -> str:
+    """Return the sentence on a loop's global batch, or an empty string if no loader tells it yet.
+
+    Args:
+        prepared: the objects that the script is about to prepare.
+    """
+    loaders = (item for item in (*accelerator._dataloaders, *prepared) if isinstance(item, DataLoader))
+    if not (size := get_batch_size(next(loaders, None))):
+        return ""
+    config, axis = getattr(accelerator, "parallelism_config", None), get_replica_mesh(accelerator)
+    readers = config.dp_replicate_size * config.dp_shard_size if config else accelerator.num_processes
+    launches = Membership.from_settings(settings).launches
+    workers = launches * (readers if axis is None else int(axis.size()))
+    rows = size * accelerator.gradient_accumulation_steps
+    if accelerator.split_batches:
+        batch = describe_global_batch(rows, 1, workers)
+    else:
+        batch = describe_global_batch(rows * readers * launches, workers, workers)
+    return f"Global batch of the first loader: {batch}."
+
+
+def refuse_same_batch_in_loop(settings: Settings, processes: int) -> None:
+    """Raise if several workers were told to keep one worker's batch, which only a Trainer's loop can."""
+    if settings.same_batch and not settings.has_one_worker(processes):
+        raise make_refusal(SAME_BATCH, "a loop", f"{SAME_BATCH} was given to a script with its own loop")

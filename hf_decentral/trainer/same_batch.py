@@ -1,0 +1,120 @@
+"""Give a Trainer the loader of one worker alone, whose steps ``trainer/balance.py`` shares out.
+
+The arguments stay as the script gave them. So the Trainer itself arrives at one worker's steps, epochs,
+schedule and position after a resume, however many workers there are. Loaded on demand.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from accelerate.data_loader import (
+    BatchSamplerShard,
+    DataLoaderDispatcher,
+    IterableDatasetShard,
+    SeedableRandomSampler,
+)
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
+from transformers import TrainingArguments
+from transformers.trainer_utils import has_length
+
+from hf_decentral.balance.losses import SplitRule
+from hf_decentral.balance.shares import count_units
+from hf_decentral.plugin.balance import count_processes_of_worker, warn_of_whole_micro_batches
+from hf_decentral.plugin.global_batch import get_batch_size
+from hf_decentral.plugin.membership import Membership
+from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import wrap_instance_method
+from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+
+_WRAPPED = ("get_train_dataloader", "_get_train_sampler", "get_total_train_batch_size")
+
+
+class SameBatchPatches:
+    """Patches a Trainer so that its training loader and its count of a step's rows are one worker's.
+
+    Each wrapper is named after the method that it wraps, and takes that method as its first argument.
+    """
+
+    def __init__(self, trainer: PluginTrainer) -> None:
+        self._trainer = trainer
+        for name in _WRAPPED:
+            wrap_instance_method(trainer, name, partial(partial, getattr(self, f"_{name.lstrip('_')}")))
+
+    def _get_train_dataloader(self, original: Callable[[], DataLoader[object]]) -> DataLoader[object]:
+        """Return the script's loader, dealt only to the processes of one worker."""
+        accelerator, processes = self._trainer.accelerator, count_processes_of_worker(self._trainer.plugin)
+        config = accelerator.dataloader_config
+        # Without dispatching, a stream may be split by file. For one process both ways give the same rows.
+        dispatches = None if processes == 1 else config.dispatch_batches
+        with temporarily_set_attributes(config, dispatch_batches=dispatches):
+            loader = original()
+        for shard in (getattr(loader, "batch_sampler", None), getattr(loader, "dataset", None)):
+            if isinstance(shard, BatchSamplerShard | IterableDatasetShard):
+                shard.num_processes, shard.process_index = processes, shard.process_index % processes
+            if isinstance(shard, BatchSamplerShard) and processes == 1:
+                shard.even_batches = False  # one process does not fill up its last batch
+        if isinstance(loader, DataLoaderDispatcher) and has_length(loader):
+            loader.state = Overlay(loader.state, num_processes=processes)  # which divides its length
+        return loader
+
+    def _get_train_sampler(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        """Return the sampler of one worker; some arrange their rows by the arguments' ``world_size``."""
+        arguments, processes = self._trainer.args, count_processes_of_worker(self._trainer.plugin)
+        index = arguments.process_index % processes
+        alone = Overlay(arguments.distributed_state, num_processes=processes, process_index=index)
+        with temporarily_set_attributes(arguments, distributed_state=alone):
+            return original(*args, **kwargs)
+
+    def _get_total_train_batch_size(
+        self, original: Callable[[TrainingArguments], int], args: TrainingArguments
+    ) -> int:
+        return original(args) // self._trainer.plugin.workers
+
+
+def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:
+    """Refuse a step of which a second worker could take nothing, and warn of what limits the shares."""
+    plugin, size = trainer.plugin, get_batch_size(loader) or trainer._train_batch_size
+    accumulation = trainer.args.gradient_accumulation_steps
+    parts = sum(count_units([size] * accumulation, rule.limits))
+    workers = plugin.workers * Membership.from_settings(plugin.settings).launches
+    if parts == 1:
+        cause = f"that cannot be split, because {rule.reason}" if size > 1 else "of one row"
+        cure = f". To split it, {rule.advice}" if size > 1 and rule.advice else ""
+        given = f"{SAME_BATCH} was given, and a step is one micro-batch {cause}{cure}"
+        raise make_refusal(SAME_BATCH, "a step of one indivisible micro-batch", given)
+    if rule.limits.lockstep:
+        warn_of_communication(rule.reason)
+    elif rule.reason:
+        warn_of_whole_micro_batches(rule)
+    if parts < workers:
+        warn_once(
+            f"{SAME_BATCH}: a step has {parts} parts to share out, so {workers - parts} of the {workers} "
+            "workers add nothing to it. Use fewer workers, or a larger batch."
+        )
+    _warn_of_global_random_state(loader)
+
+
+def warn_of_communication(reason: str) -> None:
+    """Warn that the passes see the other workers, which one worker alone does not have."""
+    warn_once(
+        f"{SAME_BATCH}: {reason}. If that brings other workers' rows into the loss, it is not the loss of "
+        "one worker alone. If it needs equally many rows on all workers, give dataloader_drop_last=True."
+    )
+
+
+def _warn_of_global_random_state(loader: DataLoader[object]) -> None:
+    """Warn unless the order of the rows is known to follow from the seed and the epoch."""
+    if not isinstance(sampler := loader.batch_sampler, BatchSamplerShard):
+        return
+    batches = sampler.batch_sampler
+    rows = getattr(batches, "sampler", batches)
+    if not isinstance(rows, SeedableRandomSampler | SequentialSampler):
+        cure = " use_seedable_sampler avoids that." if isinstance(rows, RandomSampler) else ""
+        warn_once(
+            f"{SAME_BATCH}: if {type(rows).__name__} shuffles with the global random state, the rows may "
+            f"come in another order than on one worker alone.{cure}"
+        )

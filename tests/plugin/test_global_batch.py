@@ -1,0 +1,71 @@
+"""A run's first line states its global batch, and says whether the workers have enlarged it."""
+
+import logging
+
+import torch
+from accelerate import Accelerator, DataLoaderConfiguration
+from accelerate.state import AcceleratorState, GradientState
+from torch.utils.data import DataLoader
+
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from tests import processes
+from tests.balance.fallbacks import record_fallback_warnings
+from tests.trainer import runs
+
+
+def record_lines():
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)
+    return record_fallback_warnings("Global batch")
+
+
+def start_trainers(rank, folder):
+    take_lines, lines = record_lines(), []
+    for same_batch in (False, True):
+        more = {"gradient_accumulation_steps": 4, "max_steps": 1, "same_batch": same_batch}
+        trainer = runs.trainer(folder, topology="allreduce", **more)
+        trainer.train()
+        trainer.train()
+        lines.append(take_lines())
+    trainer.args.gradient_accumulation_steps = 2
+    trainer.train()
+    return [*lines, take_lines()]
+
+
+def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
+    ((grown,), (kept,), (changed,)), others = processes.run(2, start_trainers, str(tmp_path))
+    assert grown.startswith("hf-decentral: 2 workers on 1 host") and not any(others)
+    assert grown.endswith(". Global batch: 16 rows, 2 times that of one worker alone; --same-batch keeps 8.")
+    assert kept.endswith("Settings: same_batch=True. Global batch: 8 rows, as on one worker alone.")
+    assert changed == "hf-decentral: Global batch: 4 rows, as on one worker alone."
+
+
+def start_loops(rank, folder):
+    take_lines, lines = record_lines(), {}
+    runs.settings(folder)  # for the variables that it sets
+    for name in ("plugin", "unmodified", "loader last", "split_batches"):
+        AcceleratorState._reset_state(reset_partial_state=True)
+        GradientState._reset_state()
+        config = DataLoaderConfiguration(split_batches=name == "split_batches")
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=3, dataloader_config=config)
+        plugin = DecentralizedPlugin("allreduce")
+        PlainDDPLoopPatches(accelerator, plugin.settings) if name == "unmodified" else plugin.attach(
+            accelerator
+        )
+        model, loaders = torch.nn.Linear(1, 1), [DataLoader(range(32), size) for size in (4, 16)]
+        accelerator.prepare(model, *([] if name == "loader last" else loaders))
+        accelerator.prepare(*(loaders if name == "loader last" else [DataLoader(range(32), 2)]))
+        lines[name] = take_lines()
+    return lines
+
+
+def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):
+    lines = processes.run(2, start_loops, str(tmp_path))[0]
+    start = "hf-decentral: 2 workers on 1 host average gradients by plain All-Reduce."
+    grown = "Global batch of the first loader: 24 rows, 2 times that of one worker alone."
+    assert lines == {
+        "plugin": [f"{start} {grown}"],
+        "unmodified": [f"{start} {grown}"],
+        "loader last": [f"hf-decentral: {grown}"],
+        "split_batches": [f"{start} Global batch of the first loader: 12 rows, as on one worker alone."],
+    }
