@@ -26,6 +26,7 @@ from hf_decentral.run.patches import ScriptPatches
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.combinations import (
     BALANCE,
+    COMPRESSION,
     ELASTIC,
     FALLS_BACK,
     FSDP2,
@@ -162,7 +163,7 @@ OTHER_ROWS = {
     (NOT_STOCK, "sharding across all processes"): ((LOOP, FSDP2), {"replicas": 1}),
     (NOT_STOCK, "distributed_config"): ((TRAINER,), {"is_distributed": True}),
     (NOT_STOCK, "other devices"): ((LOOP,), {"before": claim_another_device}),
-    (NOT_STOCK, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
+    (COMPRESSION, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
     (SAME_BATCH, "a step of one indivisible micro-batch"): ((TRAINER,), {"BALANCE_LOSS": "other"}),
     (BALANCE, "topology=auto"): ((LOOP, GOSSIP), {"TOPOLOGY": "auto"}),
     (BALANCE, "--auto_find_batch_size"): ((TRAINER,), {"auto_find_batch_size": True}),

@@ -35,7 +35,7 @@ from hf_decentral.handlers.all_reduce import AllReduceHandler, may_span_multiple
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.utils.combinations import GOSSIP, NOT_STOCK, make_refusal
+from hf_decentral.utils.combinations import COMPRESSION, GOSSIP, make_refusal
 from hf_decentral.workers.initial_weights import replace_ddp_broadcast
 from hf_decentral.workers.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.workers.steps import find_optimizer_step_frame, is_nested_step
@@ -329,7 +329,7 @@ def build_ddp_kwargs(
         ddp_kwargs = replace(ddp_kwargs, bucket_cap_mb=size)
     if ddp_kwargs.comm_hook != DDPCommunicationHookType.NO:
         given = f"averaging={averaging!r} was given with comm_hook={ddp_kwargs.comm_hook.value}"
-        raise make_refusal(NOT_STOCK, "comm_hook", given)
+        raise make_refusal(COMPRESSION, "comm_hook", given)
 
     class Hooked(DistributedDataParallelKwargs):  # type: ignore[misc]
         def register_comm_hook(self, model: DistributedDataParallel) -> None:

@@ -17,7 +17,7 @@ class Conflict(NamedTuple):
 
 
 ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
-BALANCE, SAVE_ON_LOSS, SAME_BATCH = "balance", "save on loss", "--same-batch"
+BALANCE, SAVE_ON_LOSS, SAME_BATCH, COMPRESSION = "balance", "save on loss", "--same-batch", "compression"
 _DIVIDE = "and divide gradient_accumulation_steps or the batch size by the number of workers"
 _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
 
@@ -89,8 +89,8 @@ REFUSED = {
             LaunchError,
         ),
         "other devices": Conflict("only CPUs and CUDA or ROCm GPUs are supported", _USE_STOCK, LaunchError),
-        "comm_hook": Conflict("a model averages its gradients in one way"),
     },
+    COMPRESSION: {"comm_hook": Conflict("a model averages its gradients in one way")},
     SAME_BATCH: {
         "a loop": Conflict(
             "only a Trainer declares its batch, steps and schedule", f"leave it out, {_DIVIDE}", LaunchError
