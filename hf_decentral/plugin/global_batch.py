@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from accelerate import Accelerator
+from accelerate import Accelerator, PartialState
+from accelerate.data_loader import IterableDatasetShard
 from torch.utils.data import DataLoader
 
 from hf_decentral.config.settings import Settings
@@ -25,7 +26,8 @@ def get_batch_size(loader: object) -> int | None:
     """Return the batch size with which a DataLoader was made, prepared or not; None if it has none."""
     if not isinstance(loader, DataLoader):
         return None
-    batches = loader.batch_sampler
+    # Under split_batches, only the shard of a stream still has the given size.
+    batches = loader.dataset if isinstance(loader.dataset, IterableDatasetShard) else loader.batch_sampler
     return getattr(loader if batches is None else batches, "batch_size", None)
 
 
@@ -39,7 +41,8 @@ def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: 
     if not (size := get_batch_size(next(loaders, None))):
         return ""
     config, axis = getattr(accelerator, "parallelism_config", None), get_replica_mesh(accelerator)
-    readers = config.dp_replicate_size * config.dp_shard_size if config else accelerator.num_processes
+    # While plugin.shard() prepares a loader, the Accelerator counts the processes of all launches.
+    readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
     launches = Membership.from_settings(settings).launches
     workers = launches * (readers if axis is None else int(axis.size()))
     rows = size * accelerator.gradient_accumulation_steps

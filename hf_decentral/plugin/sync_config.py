@@ -53,7 +53,11 @@ def check_workers_agree(
 
     Workers on several hosts then shorten their small collectives, which all must begin at the same call.
     """
-    own = {**config.list_shared_settings(topology), "the hosts": config.hosts, "the balance": balance}
+    own: dict[str, object] = {
+        **config.list_shared_settings(topology),
+        "the hosts": config.hosts,
+        "the balance": balance,
+    }
     own["same_batch"] = same_batch
     message = "the start of training", own | {"host": get_hostname_and_node_rank()}
     calls, every = zip(*gather(message), strict=True)  # tagged like the Trainer's

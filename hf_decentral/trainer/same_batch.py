@@ -27,7 +27,7 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import wrap_instance_method
 from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import PREFIX, print_status, warn_once
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _WRAPPED = ("get_train_dataloader", "_get_train_sampler", "get_total_train_batch_size")
@@ -58,7 +58,7 @@ class SameBatchPatches:
             if isinstance(shard, BatchSamplerShard) and processes == 1:
                 shard.even_batches = False  # one process does not fill up its last batch
         if isinstance(loader, DataLoaderDispatcher) and has_length(loader):
-            loader.state = Overlay(loader.state, num_processes=processes)  # which divides its length
+            _count_batches_for(loader, processes)
         return loader
 
     def _get_train_sampler(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
@@ -73,6 +73,11 @@ class SameBatchPatches:
         self, original: Callable[[TrainingArguments], int], args: TrainingArguments
     ) -> int:
         return original(args) // self._trainer.plugin.workers
+
+
+def _count_batches_for(loader: DataLoaderDispatcher, processes: int) -> None:
+    """Make a dispatcher divide its length by these processes, and not by all."""
+    loader.state = Overlay(loader.state, num_processes=processes)
 
 
 def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:
@@ -90,6 +95,12 @@ def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object],
         warn_of_communication(rule.reason)
     elif rule.reason:
         warn_of_whole_micro_batches(rule)
+    elif accumulation % workers and size > 1 and plugin.publishes:
+        print_status(
+            f"{PREFIX} {workers} workers do not divide gradient_accumulation_steps={accumulation}, so they "
+            "split micro-batches. Half of one may take more than half the time, so the reported speed-up "
+            "over one machine is an upper bound."
+        )
     if parts < workers:
         warn_once(
             f"{SAME_BATCH}: a step has {parts} parts to share out, so {workers - parts} of the {workers} "

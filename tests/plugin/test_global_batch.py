@@ -11,6 +11,7 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from tests import processes
 from tests.balance.fallbacks import record_fallback_warnings
+from tests.elastic import hosts
 from tests.trainer import runs
 
 
@@ -57,6 +58,20 @@ def start_loops(rank, folder):
         accelerator.prepare(*(loaders if name == "loader last" else [DataLoader(range(32), 2)]))
         lines[name] = take_lines()
     return lines
+
+
+def start_elastic_runs(rank, store, folder):
+    take_lines = record_lines()
+    plugin = DecentralizedPlugin("allreduce").attach(accelerator := Accelerator(cpu=True))
+    accelerator.prepare(torch.nn.Linear(1, 1), plugin.shard(DataLoader(range(32), 4)))
+    runs.trainer(folder, topology="allreduce", max_steps=1).train()
+    return take_lines()
+
+
+def test_an_elastic_run_counts_all_machines(tmp_path):
+    loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]
+    assert loop.endswith("first loader: 12 rows, 3 times that of one worker alone.")
+    assert trainer.endswith("Global batch: 6 rows, 3 times that of one worker alone; --same-batch keeps 2.")
 
 
 def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):

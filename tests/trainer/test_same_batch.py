@@ -12,6 +12,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from hf_decentral import DecentralizedError, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError, SettingsError
+from hf_decentral.handlers.job_clock import JobClock
 from tests import processes
 from tests.balance import cases
 from tests.balance.fallbacks import record_fallback_warnings
@@ -161,6 +162,24 @@ def test_each_worker_computes_only_its_share(shared):
     assert rows["in-batch negatives"] == ([4, 4] if is_pair else [4, 2, 2])
 
 
+def estimate_time_alone(rank, folder, hosts):
+    scales, end_step = [], JobClock.end_step
+    JobClock.end_step = lambda clock, scale, *rest: (scales.append(scale), end_step(clock, scale, *rest))
+    make_trainer(
+        folder, cases.SumOverLabels, ROWS, {"max_steps": 2}, {"hosts": hosts, "averaging": "int8"}
+    ).train()
+    return scales
+
+
+@pytest.mark.parametrize(("hosts", "expected"), [("1,1", 8 / 4), ("1,2", 8 / 3), ("2,1", 4 / 3)])
+def test_the_report_compares_with_the_same_rows_on_the_first_machine(tmp_path, hosts, expected):
+    """Alone, each of that machine's workers would compute this many times its present rows."""
+    workers = sum(map(int, hosts.split(",")))
+    assert processes.run(workers, estimate_time_alone, str(tmp_path), hosts)[0] == pytest.approx(
+        [expected] * 2
+    )
+
+
 SAVES = {"save_strategy": "steps", "save_steps": 1, "optim": "adamw_torch", "learning_rate": 0.01}
 
 
@@ -176,6 +195,26 @@ def test_a_run_resumes_with_any_number_of_workers(tmp_path):
     for workers, step, ours in ((2, 2, {"averaging": "int8"}), (3, 4, {}), (1, 7, {}), (1, 8, None)):
         for run in processes.run(workers, resume, str(tmp_path), step, ours):
             assert_same_run(run, expected)
+
+
+def stream_rows():
+    return Dataset.from_list([runs.Rows()[k] for k in range(13)]).to_iterable_dataset().with_format("torch")
+
+
+def train_on_a_short_stream(rank, folder, ours):
+    """Train where each epoch leaves three micro-batches, whose gradient the next step takes along."""
+    return train(make_trainer(folder, runs.shallow_model, stream_rows, {"max_steps": 3}, ours))
+
+
+def test_quantized_gradients_are_kept_over_the_end_of_a_stream(tmp_path):
+    (expected,) = processes.run(1, train_on_a_short_stream, str(tmp_path), None)
+    first, second = processes.run(
+        2, train_on_a_short_stream, str(tmp_path), {"averaging": "int8", "hosts": "1,1"}
+    )
+    assert torch.equal(first["weights"], second["weights"]) and not torch.equal(
+        first["logs"], expected["logs"]
+    )
+    torch.testing.assert_close(first["logs"], expected["logs"], rtol=0.01, atol=0)
 
 
 def gossip(rank, folder, name):
@@ -234,6 +273,14 @@ def test_sharded_workers_take_the_steps_of_one_sharded_worker(tmp_path):
     expected = processes.run(2, train_sharded, str(tmp_path), 1, 2, None)[0]
     for run in processes.run(4, train_sharded, str(tmp_path), 2, 2, {"averaging": "int8"}):
         assert_same_run(run, expected)
+
+
+@needs_fsdp_on_cpus
+def test_sharded_workers_that_gossip_keep_the_schedule_of_one(tmp_path):
+    expected = processes.run(2, train_sharded, str(tmp_path), 1, 2, None)[0]["logs"]
+    found = processes.run(4, train_sharded, str(tmp_path), 2, 2, {"topology": "complete"})[0]["logs"]
+    torch.testing.assert_close(found[:, [0, 1, 2, 5]], expected[:, [0, 1, 2, 5]])
+    torch.testing.assert_close(found[:, 3], expected[:, 3], rtol=0.05, atol=0)
 
 
 @needs_fsdp_on_cpus
