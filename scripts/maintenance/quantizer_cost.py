@@ -1,11 +1,11 @@
 """Processor time of the quantized All-Reduce's own work, on one thread: the figures of docs/results.md.
 
-python scripts/maintenance/quantizer_cost.py [HOSTS [FORMAT ...]]
+python scripts/maintenance/quantizer_cost.py [HOSTS [FORMAT ...]] [--lora RANK]
 """
 
 from __future__ import annotations
 
-import sys
+import argparse
 import time
 import timeit
 from collections import Counter
@@ -15,9 +15,10 @@ from functools import partial
 
 import torch
 import torch.distributed as dist
+from peft import LoraConfig, get_peft_model
 from torch.nn.parallel import DistributedDataParallel
 from torch.testing._internal.distributed.fake_pg import FakeStore
-from transformers import GPT2Config, GPT2LMHeadModel
+from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
 
 from hf_decentral import QuantizedAllReduce
 from hf_decentral.allreduce.reduction import QuantizedReducer
@@ -48,11 +49,20 @@ def print_largest_operators(work: Callable[[], object]) -> None:
     print("   ", ", ".join(f"{name[:24]} {own / times.total():.0%}" for name, own in times.most_common(5)))
 
 
-@torch.no_grad()
-def print_step_costs(hosts: int, cases: list[tuple[str, str]]) -> None:
-    """Print a worker's time for all gradients of GPT-2 124M, relative to one ``add_`` of as many elements."""
+def list_shapes(rank: int) -> dict[str, torch.Size]:
+    """Return the gradients' shapes of GPT-2 124M, or of an adapter of this rank on an 8B Llama."""
     with torch.device("meta"):
-        shapes = {name: p.shape for name, p in list(GPT2LMHeadModel(GPT2Config()).named_parameters())[::-1]}
+        if rank:
+            llama = LlamaForCausalLM(LlamaConfig(intermediate_size=14336, num_key_value_heads=8))
+            model = get_peft_model(llama, LoraConfig(r=rank, target_modules="all-linear"))
+        else:
+            model = GPT2LMHeadModel(GPT2Config())
+    return {name: p.shape for name, p in list(model.named_parameters())[::-1] if p.requires_grad}
+
+
+@torch.no_grad()
+def print_step_costs(shapes: dict[str, torch.Size], hosts: int, cases: list[tuple[str, str]]) -> None:
+    """Print a worker's time for all gradients, relative to one ``add_`` of as many elements."""
     sizes = [shape.numel() for shape in shapes.values()]
     noise = torch.randn(sum(sizes))
     flat = noise.clone()
@@ -87,11 +97,14 @@ def small_bucket(hosts: int) -> float:
 
 
 if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("hosts", nargs="?", type=int, default=2)
+    parser.add_argument("formats", nargs="*")
+    parser.add_argument("--lora", type=int, default=0, help="an adapter's rank; 0 takes all of GPT-2")
+    args = parser.parse_args()
     torch.set_num_threads(1)
     # Freed at once, as activations are in training: glibc then reuses temporaries instead of unmapping them.
     torch.empty(7 << 20)
     few, many = small_bucket(4), small_bucket(64)
     print(f"a small bucket: {1e3 * few:.2f} ms on 4 hosts, {many / few:.2f} x that on 64")
-    print_step_costs(
-        int(sys.argv[1]) if sys.argv[1:] else 2, [(name, "eager") for name in sys.argv[2:]] or CASES
-    )
+    print_step_costs(list_shapes(args.lora), args.hosts, [(name, "eager") for name in args.formats] or CASES)
