@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -14,7 +15,9 @@ from torch.utils._pytree import tree_leaves
 from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.allreduce.mean import HostMean
 from hf_decentral.checkpoint.shards import place_shards, read_state
+from tests.fixtures import write_states
 from tests.fixtures.write_states import CASES, in_memory, train
 from tests.processes import run
 from tests.trainer import runs
@@ -32,12 +35,39 @@ def test_weights_optimizer_state_and_residuals_are_loaded(archive, tmp_path):
         # More than the biases have entries: the residuals of a matrix are at stake.
         assert max(torch.as_tensor(x).count_nonzero() for x in tree_leaves(saved["residuals"])) > 100
         assert len(saved["optimizer"]) == len(saved["weights"]) == 4
+        if name.endswith("_adapter"):  # it has noted that it keeps the checkpoint's bits
+            del loaded["residuals"][0][f":format after {CASES[name][1]['averaging']}"]
         torch.testing.assert_close(loaded, saved, rtol=0, atol=0)
         if "adafactor" in name:  # a new run would not look ahead
             assert all(own["look_ahead_offset"].any() for own in later["optimizer"].values())
         # The next step depends on the quantizer, so only its size is checked; the learning rate is 0.01.
         for before, after in zip(loaded["weights"], later["weights"], strict=True):
             assert 0 < (after - before).abs().max() < 0.05
+
+
+def resume_adapter(rank, name, folder):
+    """Return each resumed step's formats: from the released checkpoint, and from the one after it."""
+    formats, finish_step = [], HostMean.finish_step
+
+    def record(mean, *args):
+        formats.append({type(chunk.format).__name__ for chunk in mean.reducers[""].chunks})
+        finish_step(mean, *args)
+
+    with patch.object(HostMean, "finish_step", record):
+        train(rank, name, folder, True)
+        if name.startswith("trainer"):  # it has saved again
+            with patch.object(write_states, "STEPS", write_states.STEPS + 1):
+                train(rank, name, folder, True)
+    return formats
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("name", "steps"), [("accelerate_int1_adapter", 1), ("trainer_subbit_adapter", 2)])
+def test_an_adapter_resumes_in_the_bits_that_it_had(name, steps, tmp_path):
+    shutil.unpack_archive(Path(__file__).parent / f"fixtures/released_e906e03/{name}.zip", tmp_path)
+    for formats in run(2, resume_adapter, name, str(tmp_path)):
+        assert len(formats) == steps and all("IntegerFormat" in own for own in formats)
+        assert not any("NarrowFormat" in own for own in formats)
 
 
 def resume_on_own_disk(rank, root, step):

@@ -1,10 +1,11 @@
-"""Size DistributedDataParallel's buckets to suit the chunks in which gradients are sent."""
+"""Read the sizes of a model's gradients, and size DistributedDataParallel's buckets to suit their chunks."""
 
 from __future__ import annotations
 
 from torch import nn
+from torch.nn.parameter import is_lazy
 
-from hf_decentral.codecs.gradients.tiles import choose_chunk_size
+from hf_decentral.codecs.gradients.tiles import Shapes, choose_chunk_size
 from hf_decentral.workers.parameters import to_local
 
 
@@ -19,3 +20,8 @@ def suggest_bucket_mb(model: nn.Module) -> float:
 def count_trainable_elements(model: nn.Module) -> int:
     """Return the number of gradient elements that this process holds."""
     return sum(to_local(p).numel() for p in model.parameters() if p.requires_grad)
+
+
+def get_trainable_shapes(model: nn.Module) -> Shapes:
+    """Return the whole shape of each trained parameter, also of one that is sharded."""
+    return {name: p.shape for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p)}

@@ -1,8 +1,10 @@
 """Choose a gradient format once, from the link and the first steps, for ``auto`` and ``subbit``.
 
-Those steps are sent in the smallest candidate. Each worker then predicts its step in every candidate, and all
+Those steps are sent in a small candidate. Each worker then predicts its step in every candidate, and all
 decide by the slowest worker's times. To try them instead could take minutes a step on a slow link, and steps
 with rows of other lengths differ by more than the formats do.
+
+For an adapter, ``auto`` also has the formats below 4 bits, and counts the further steps that they need.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from hf_decentral.allreduce import step_model
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.allreduce.residuals import fits_host_memory
 from hf_decentral.codecs.gradients import formats
+from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
 from hf_decentral.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
 from hf_decentral.transport.layout import get_staged_backend
 from hf_decentral.transport.link_test import measure_link_bandwidth
@@ -29,6 +32,8 @@ from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, pri
 
 TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
 _WORTH_SUGGESTING = 0.1  # of a step
+_SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
+_ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
 _COMPILED_WORK = 0.6  # of the eager quantizer's time, by scripts/maintenance/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
@@ -39,10 +44,12 @@ class RunConditions(NamedTuple):
     Attributes:
         link_rate: the bits per second between hosts; 0 to have them measured.
         is_balanced: whether rows move from slower to faster workers.
+        has_known_optimizer: whether the step ratios of adapters were measured with the run's optimizer.
     """
 
     link_rate: float = 0.0
     is_balanced: bool = False
+    has_known_optimizer: bool = False
 
 
 @dataclass
@@ -56,6 +63,7 @@ class FormatChooser:
         gather_shards: joins a tensor of all processes that share this worker's model.
         conditions: those of the run.
         compiles: whether a chosen quantizer will be compiled.
+        rank: that of the adapter, if nothing else is trained; otherwise 0.
     """
 
     timer: step_model.StepTimer
@@ -65,6 +73,7 @@ class FormatChooser:
     gather_shards: Callable[[Tensor], Tensor]
     conditions: RunConditions
     compiles: bool
+    rank: int = 0
 
     def __post_init__(self) -> None:
         self._like = self.reducers[0].checksum
@@ -72,22 +81,50 @@ class FormatChooser:
 
     def choose(self, averaging: str, timed: str) -> str:
         """Return the same format on all workers after steps in ``timed``, and say why. Collective."""
-        rate = self._find_largest([self.conditions.link_rate])[0] or self._measure_link_rate()
-        seconds = self._predict(timed, formats.list_choices(averaging), rate)
-        chosen = formats.choose_most_exact(averaging, seconds)
-        times = ", ".join(f"{format_seconds(own)} in {name}" for name, own in seconds.items())
-        line = (
-            f"{averaging} chose {chosen}, the most exact format within {formats.get_slack(averaging):.0%} of "
-            f"the fastest: at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
+        rate, is_unknown = self._find_largest(
+            [self.conditions.link_rate, not self.conditions.has_known_optimizer]
         )
-        if chosen == formats.AUTO_CHOICES[-1]:
-            smaller = self._predict(timed, formats.AUTO_SUGGESTIONS, rate)
-            line += _describe_savings(seconds[chosen], smaller)
+        rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
+        may_go_lower = self.rank and not is_unknown
+        seconds = self._predict(timed, (*names, *formats.ADAPTER_CHOICES) if may_go_lower else names, rate)
+        usual = formats.choose_most_exact(averaging, seconds)
+        chosen = (
+            formats.choose_for_adapter(seconds, self.rank, self.position.hosts) if may_go_lower else usual
+        )
+        shown = names if chosen == usual else (usual, *formats.ADAPTER_CHOICES)
+        times = ", ".join(f"{format_seconds(seconds[name])} in {name}" for name in shown if name in seconds)
+        evidence = f"at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
+        if chosen != usual:
+            announce(self._describe_adapter_choice(chosen, usual, evidence))
+            return chosen
+        slack = formats.get_slack(averaging)
+        line = (
+            f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
+        )
+        if chosen == formats.AUTO_CHOICES[-1] and not may_go_lower:
+            line += _describe_savings(seconds[chosen], self._predict(timed, self._list_smaller(chosen), rate))
         announce(line)
         return chosen
 
+    def _describe_adapter_choice(self, chosen: str, usual: str, evidence: str) -> str:
+        numel = sum(sum(own.sizes.values()) for own in self.reducers)
+        bits = 8 * step_model.count_message_bytes(self.reducers, chosen) / numel
+        ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts).steps
+        return (
+            f"{formats.AUTO_FORMAT} chose {chosen} for this adapter, {bits:.2f} bits a parameter: {evidence} "
+            f"The same loss takes about {ratio:g} times the steps; --averaging {usual} forbids that."
+        )
+
+    def _list_smaller(self, chosen: str) -> list[str]:
+        """Return the suggestions that send fewer bytes than ``chosen``, and than each other."""
+        names = chosen, *formats.AUTO_SUGGESTIONS
+        sizes = self._find_largest([step_model.count_message_bytes(self.reducers, name) for name in names])
+        return [name for k, name in enumerate(names) if k and sizes[k] < formats.SAME_BYTES * min(sizes[:k])]
+
     def _predict(self, timed: str, names: Sequence[str], rate: float) -> dict[str, float]:
         """Return the slowest worker's step time in each format that all workers can use."""
+        if not names:
+            return {}
         step = min(self.timer.steps, key=lambda own: own.seconds)
         # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
         balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
@@ -110,7 +147,7 @@ class FormatChooser:
         return {name: x for name, x in zip(names, self._find_largest(own), strict=True) if x < math.inf}
 
     def _estimate_work(self, name: str) -> float:
-        seconds = step_model.measure_work_seconds(self.reducers, name, self.position)
+        seconds = step_model.measure_work_seconds(self.reducers, name, self.position, bool(self.rank))
         if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
             seconds *= _COMPILED_WORK
         if self._like.is_cpu:
@@ -151,6 +188,38 @@ class FormatChooser:
 
     def _gather(self, numbers: Sequence[float]) -> Tensor:
         return self.gather_shards(gather_rows(self._like.new_tensor([numbers]), self.position, self.run))
+
+
+def choose_first_format(
+    shapes: Shapes,
+    conditions: RunConditions,
+    position: WorkerPosition,
+    gather: Callable[[list[float]], Tensor],
+) -> str:
+    """Return the format of an adapter's timed steps under ``auto``, and say why if it is below 4 bits.
+
+    Args:
+        gather: returns every worker's numbers as rows. Collective.
+    """
+    rates, known = gather([conditions.link_rate, conditions.has_known_optimizer]).T.tolist()
+    usual, smallest = formats.AUTO_CHOICES[-1], formats.ADAPTER_CHOICES[-1]
+    if not max(rates) or not all(known):
+        return formats.AUTO_FORMAT
+    workers, numel = position.hosts * position.workers_per_host, sum(map(math.prod, shapes.values()))
+    bits = numel * compute_bits_per_element(shapes, workers, formats.build_format(usual))
+    if (seconds := bits * compute_ring_traffic_factor(position.hosts) / max(rates)) < _SLOW_TRANSFER:
+        return formats.AUTO_FORMAT
+    announce(
+        f"{formats.AUTO_FORMAT} sends this adapter in {smallest} until it has chosen, since {usual} would "
+        f"fill the link for {format_seconds(seconds)} a step."
+    )
+    return smallest
+
+
+def are_known_optimizers(kinds: Sequence[type]) -> bool:
+    """Return whether the step ratios of adapters hold for these classes. A subclass may take another step."""
+    adams = torch.optim.Adam, torch.optim.AdamW
+    return bool(kinds) and all(kind in adams or kind.__module__ in _ADAM_OF_BITSANDBYTES for kind in kinds)
 
 
 def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[Steps]], None]) -> Tensor:

@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce.buckets import count_trainable_elements
+from hf_decentral.allreduce.buckets import count_trainable_elements, get_trainable_shapes
 from hf_decentral.allreduce.ddp_messages import UsedParametersGroup, broadcast_buffers_early
 from hf_decentral.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.codecs.gradients.formats import build_format
@@ -152,6 +152,7 @@ class QuantizedAllReduce:
         device = next((p.device_mesh.device_type for p in names if is_dtensor(p)), None)
         self._pipeline.init_nccl_communicators(like := torch.zeros(1, device=device))
         self._numel = count_trainable_elements(model)
+        self._mean.set_model_shapes(get_trainable_shapes(model))
         self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
         self._names = {id(module): f"{name}." if name else "" for name, module in model.named_modules()}
         for name, module in groups:
@@ -192,8 +193,9 @@ class QuantizedAllReduce:
         reduced = {name: p for name, p in named if p.requires_grad and name not in model.parameters_to_ignore}
         like = next(iter(reduced.values()), named[0][1])
         self._pipeline.init_nccl_communicators(like)
+        self._mean.set_model_shapes(shapes := {name: self._shapes[name] for name in reduced})
         self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
-        self._mean.plan({name: self._shapes[name] for name in reduced}, like.device, self._numel)
+        self._mean.plan(shapes, like.device, self._numel)
         broadcast_buffers_early(model)
         if model.find_unused_parameters:
             self._used_parameters = UsedParametersGroup(model, self._pipeline)
@@ -248,6 +250,7 @@ class QuantizedAllReduce:
         self._check_not_closed()
         buffer = bucket.buffer()
         if bucket.index() == 0:
+            self._mean.choose_first_format(buffer)
             self._mean.begin()
             self._buckets = []
         names = [self._names[id(p)] for p in bucket.parameters()]
@@ -308,6 +311,7 @@ class QuantizedAllReduce:
                 "the last micro-batch of a step uses all parameters of a module that the others used",
                 "accumulate with set_requires_gradient_sync(False) instead",
             )
+        self._mean.choose_first_format(buffer)
         if module not in self._mean.reducers or self._mean.reducers[module].sizes != sizes:
             self._mean.plan(shapes, buffer.device, self._numel, module)
         self._average_unit(module, gradients)

@@ -17,7 +17,14 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from hf_decentral.allreduce.choice import TIMED_STEPS, FormatChooser, RunConditions, announce, gather_rows
+from hf_decentral.allreduce.choice import (
+    TIMED_STEPS,
+    FormatChooser,
+    RunConditions,
+    announce,
+    choose_first_format,
+    gather_rows,
+)
 from hf_decentral.allreduce.reduction import (
     OffloadingReducer,
     QuantizedReducer,
@@ -26,7 +33,8 @@ from hf_decentral.allreduce.reduction import (
 from hf_decentral.allreduce.residuals import fits_host_memory
 from hf_decentral.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.codecs.gradients import formats
-from hf_decentral.codecs.gradients.tiles import GradientChunk, Shapes
+from hf_decentral.codecs.gradients.adapters import find_adapter_rank
+from hf_decentral.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.transport.collectives import CollectivePipeline, Steps
 from hf_decentral.utils.log import warn_once
 
@@ -60,11 +68,10 @@ class HostMean:
     ) -> None:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
         self._configured = self._initial = averaging
-        self._offloads = False
+        self._offloads, self._rank = False, 0
+        self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
-        if caution := formats.get_caution(averaging):
-            warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
         self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
         self._turns: Counter[str] = Counter()  # by unit
@@ -76,6 +83,14 @@ class HostMean:
         self._gradients: dict[str, Tensor] = {}
         self._unsent: list[GradientChunk] = []
         self._preparations: list[Callable[[], object]] = []
+
+    def set_model_shapes(self, shapes: Shapes) -> None:
+        """Take the whole model's shapes, which are the same on all processes, before the first plan."""
+        self._rank = find_adapter_rank(shapes)
+        self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
+        self._select_format(self.chosen or None)
+        if not self._rank and (caution := formats.get_caution(self._configured)):
+            warn_once(caution)
 
     def choose_place_of_residuals(self, numel: int) -> None:
         """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
@@ -127,6 +142,8 @@ class HostMean:
 
     def _should_compile(self, unit: str) -> bool:
         _, device, numel = self._plans[unit]
+        if self._rank:  # beside the frozen model's passes, it would take hours to earn back
+            return False
         return self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda")
 
     # ---- a step ----
@@ -209,10 +226,37 @@ class HostMean:
 
     # ---- the format ----
 
+    @property
+    def needs_first_format(self) -> bool:
+        """Whether :meth:`choose_first_format` has yet to communicate."""
+        return bool(self._unstarted) and self.averaging == self._initial == formats.AUTO_FORMAT
+
+    def choose_first_format(self, like: Tensor) -> None:
+        """Let ``auto`` begin an adapter below 4 bits on a slow link. Collective in the first step, by which
+        the link and the optimizer are known.
+        """
+        if not self.needs_first_format:
+            return
+        position, before = self._runner.position, self._format
+
+        def gather(numbers: list[float]) -> Tensor:
+            return gather_rows(
+                like.new_tensor([numbers], dtype=torch.float32), position, partial(self._run, like)
+            )
+
+        self._initial = choose_first_format(self._unstarted, self.get_conditions(), position, gather)
+        self._unstarted = {}
+        self._select_format(None)
+        self._replan(before, self._initial)
+
     def set_format(self, averaging: str) -> None:
         """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
         before = self._format
         self._select_format(averaging)
+        self._replan(before, averaging)
+
+    def _replan(self, before: TileFormat | None, averaging: str) -> None:
+        """Move the residuals from the format ``before`` to the current one, whose name is ``averaging``."""
         if before is not None and self._format == before:
             for unit in filter(self._should_compile, self._plans):
                 self.reducers[unit].compile_quantizers()
@@ -234,15 +278,20 @@ class HostMean:
         formats.check_all_reduce_averaging(name)
         self._format, self._dtype = build_wire_format(self._initial if name == self._configured else name)
         self.averaging, self.chosen, runner = name, chosen or "", self._runner
-        measures = formats.list_choices(name) and runner.position.hosts > 1
+        is_settled = self._rank and formats.has_adapter_format(name)  # its choices send an adapter alike
+        measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
         self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
 
     def _choose_format(self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]) -> str:
         reducers, compiles = list(self.reducers.values()), self._should_compile(self._unit)
         run = partial(self._run, reducers[0].checksum)
         position, conditions = self._runner.position, self.get_conditions()
-        chooser = FormatChooser(timer, reducers, position, run, gather_shards, conditions, compiles)
-        return chooser.choose(self.averaging, self.averaging if self._format else self._initial)
+        chooser = FormatChooser(
+            timer, reducers, position, run, gather_shards, conditions, compiles, self._rank
+        )
+        return chooser.choose(
+            self.averaging, self._initial if self.averaging == self._configured else self.averaging
+        )
 
     # ---- checkpoints ----
 

@@ -121,14 +121,13 @@ def count_message_bytes(reducers: Sequence[QuantizedReducer], averaging: str) ->
 
 @torch.no_grad()
 def measure_work_seconds(
-    reducers: Sequence[QuantizedReducer], averaging: str, position: WorkerPosition
+    reducers: Sequence[QuantizedReducer], averaging: str, position: WorkerPosition, is_adapter: bool = False
 ) -> float:
     """Return the device's time to average these reducers' gradients in a format, with eager kernels and no
     wire. Only random gradients of the largest chunk's shapes are timed.
     """
     device, numel = reducers[0].checksum.device, sum(sum(own.sizes.values()) for own in reducers)
-    largest = max((chunk for own in reducers for chunk in own.chunks), key=lambda c: math.prod(c.shape))
-    shapes: Shapes = {str(k): (part.height, part.width) for k, part in enumerate(largest.parts)}
+    shapes = _sample_shapes([chunk for own in reducers for chunk in own.chunks], is_adapter)
     (fmt, dtype), draw = build_wire_format(averaging), torch.Generator(device).manual_seed(0)
     sample = type(reducers[0])(shapes, fmt, position, device, numel, dtype)
     gradients = {
@@ -143,6 +142,16 @@ def measure_work_seconds(
                 _echo_collectives(sample.iter_all_reduce_collectives(chunk, gradients), position)
             times.append(read_clock_after_device_sync(device) - began)
     return min(times) * numel / sum(sample.sizes.values())
+
+
+def _sample_shapes(chunks: Sequence[GradientChunk], is_adapter: bool) -> Shapes:
+    """Return the shapes in the largest chunk. An adapter is known by its wide and its tall matrices, so it
+    takes the largest chunk of each.
+    """
+    by_size = sorted(chunks, key=lambda chunk: -math.prod(chunk.shape))
+    largest = {is_adapter and own.parts[0].height < own.parts[0].width: own for own in reversed(by_size)}
+    parts = [part for chunk in largest.values() for part in chunk.parts]
+    return {f"{part.name}.{k}": (part.height, part.width) for k, part in enumerate(parts)}
 
 
 def _echo_collectives(steps: Steps, position: WorkerPosition) -> None:

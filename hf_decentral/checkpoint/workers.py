@@ -22,7 +22,14 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.codecs.gradients.formats import is_quantized, list_choices
+from hf_decentral.codecs.gradients.formats import (
+    ADAPTER_CHOICES,
+    AUTO_FORMAT,
+    DENSE,
+    has_adapter_format,
+    is_quantized,
+    list_choices,
+)
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler, describe_workers
@@ -31,6 +38,7 @@ from hf_decentral.workers.parameters import all_finite, to_local
 
 CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
 RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
+_ADAPTER_FORMAT = "has_adapter_format"  # a manifest without this key is older than that format
 CHOSEN_FORMAT = "decentral_format.txt"  # only read: the fifth format's elastic hosts had no manifest
 logger = logging.getLogger(__name__)
 _partial_saves: set[str | None] = set()  # tokens of the saves that have lost a worker's file with its machine
@@ -198,6 +206,7 @@ def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
         "processes": plugin.accelerator.num_processes,
         "topology": plugin.topology,
         "averaging": plugin.averaging,
+        _ADAPTER_FORMAT: True,
         **({"chosen_formats": chosen} if any(chosen) else {}),
     }
 
@@ -207,7 +216,7 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
 
     The manifest has them, since the workers' files are not read on another number of hosts or after a rescue.
     """
-    if not (choices := list_choices(plugin.averaging)):
+    if not (choices := list_choices(plugin.averaging)) and not has_adapter_format(plugin.averaging):
         return []
     manifest = read_manifest(folder)
     saved = manifest.get("chosen_formats")
@@ -216,14 +225,34 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     if not isinstance(saved, list):
         fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
         saved = [fixed.gradient_format] * len(plugin.handler.models)
-    saved = plugin.handler.gather(saved)[0]
+    saved, is_older, given = plugin.handler.gather(
+        (saved, _ADAPTER_FORMAT not in manifest, manifest.get("averaging"))
+    )[0]
+    if given == plugin.averaging == AUTO_FORMAT:
+        choices += ADAPTER_CHOICES
+    elif has_adapter_format(plugin.averaging):
+        own = plugin.averaging, *choices
+        choices += tuple(name + DENSE for name in own)
+        if is_older and _trains_an_adapter(plugin):
+            saved = [name + DENSE if name in own else name for name in saved]
     for name in saved:
-        if name not in (*choices, plugin.averaging) and is_quantized(str(name)):
+        if (
+            list_choices(plugin.averaging)
+            and name not in (*choices, plugin.averaging)
+            and is_quantized(str(name))
+        ):
             warn_once(
                 f"{folder} was trained in {name}, but {plugin.averaging} will choose another format. "
                 f"To keep it, pass --averaging '{name}'."
             )
     return [name if name in choices else "" for name in saved]
+
+
+def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
+    from hf_decentral.allreduce.buckets import get_trainable_shapes  # only quantized runs load them
+    from hf_decentral.codecs.gradients.adapters import find_adapter_matrices
+
+    return any(find_adapter_matrices(get_trainable_shapes(model)) for model in plugin.handler.models)
 
 
 def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:
@@ -240,6 +269,7 @@ def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State],
     if kept := ", ".join(filter(None, plugin.handler.tally.chosen_formats)):
         choice.announce(
             f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
+            + " That sends an adapter in up to 6 bits a parameter, as release 0.1 did." * (DENSE in kept)
         )
 
 

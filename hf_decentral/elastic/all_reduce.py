@@ -17,7 +17,6 @@ from torch.amp.grad_scaler import GradScaler
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.mean import decode_choice
 from hf_decentral.elastic.buffers import PersistentBuffers
 from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients, get_or_create_grad
@@ -134,7 +133,10 @@ class ElasticAllReduce(ElasticHandler):
         )
         with super().backward_context(sync_gradients):
             overlaps = sync_gradients and self._overlaps and self._local_group.leads
-            self._gradient_hooks.mean = self._get_gradient_averager() if overlaps else None
+            mean = self._get_gradient_averager() if overlaps else None
+            # Choosing the first format communicates, which only an attempt can do again after a fault.
+            self._gradient_hooks.mean = None if mean is None or mean.host_mean.needs_first_format else mean
+            del mean  # a recovery frees its buffers
             self._in_backward = True
             try:
                 yield
@@ -193,8 +195,7 @@ class ElasticAllReduce(ElasticHandler):
                 self._mean = GradientAverager(
                     group, self._params, averaging, whole, self._membership.wait_for_jobs
                 )
-            conditions = self.tally.get_link_rate(), self.tally.is_balanced
-            self._mean.host_mean.get_conditions = partial(RunConditions, *conditions)
+            self._mean.host_mean.get_conditions = self.tally.get_run_conditions
         return self._mean
 
     def _try_average_gradients(self, loss: float) -> tuple[GradientAverager, list[Tensor] | None]:
@@ -202,6 +203,7 @@ class ElasticAllReduce(ElasticHandler):
         if mean.stale:  # nested backward passes, as in a cached contrastive loss
             self._overlaps = False
             raise GroupBrokenError("a gradient changed after it was sent; all are now sent after backward")
+        mean.host_mean.choose_first_format(next(iter(mean.means.values())))
         rate = max(float(group.get("lr") or 0) for held in self.optimizers for group in held.param_groups)
         mean.submit_remaining_gradients(ScalarsSentWithGradients(rate, loss, self._wants_check))
         buffers = self._buffers.list_tensors()

@@ -57,7 +57,8 @@ class GradientAverager:
         # In a fixed order, since hosts may use different parameters.
         self.host_mean = HostMean(averaging, pipeline, in_order=True, compiles=fuse)
         self.host_mean.choose_place_of_residuals(len(flat))
-        self.host_mean.plan({name: p.shape for name, p in self._params.items()}, flat.device, len(flat))
+        self.host_mean.set_model_shapes(shapes := {name: p.shape for name, p in self._params.items()})
+        self.host_mean.plan(shapes, flat.device, len(flat))
 
     def submit_gradient(
         self, name: str, gradient: Tensor | None, wait_until_ready: Job | None = None

@@ -183,7 +183,6 @@ class AllReduceHandler(SyncHandler):
         return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
 
     def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
-        from hf_decentral.allreduce.choice import RunConditions
         from hf_decentral.allreduce.hooks import QuantizedAllReduce  # only quantized runs load them
 
         destroy_unused_groups(self.gather)
@@ -192,8 +191,7 @@ class AllReduceHandler(SyncHandler):
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
-        users = _count_link_users(hosts)
-        reducer._mean.get_conditions = lambda: RunConditions(tally.get_link_rate() / users, tally.is_balanced)
+        reducer._mean.get_conditions = partial(tally.get_run_conditions, _count_link_users(hosts))
         self._reducers[unwrap_compiled(model)] = reducer
         return reducer
 

@@ -153,6 +153,7 @@ class SyncHandler:
         _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
+        self.tally.optimizer_types = list(map(type, self.optimizers))
         share = self.config.look_ahead_share
         self._step_hooks.append(configure_look_ahead(optimizer, share, self))
         self._clear_offsets = zero_look_ahead_offsets

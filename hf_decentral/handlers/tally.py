@@ -21,6 +21,7 @@ from hf_decentral.workers.parameters import get_trainable_params, to_local
 from hf_decentral.workers.progress import transfer_totals
 
 if TYPE_CHECKING:
+    from hf_decentral.allreduce.choice import RunConditions
     from hf_decentral.handlers.job_clock import JobClock
 
 _RECENT_STEPS = 256
@@ -83,6 +84,7 @@ class StepStatistics:
         link: the bandwidth between hosts, measured before training.
         has_low_latency: whether that measurement found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
+        optimizer_types: the class of each optimizer.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's rows in the recent steps, if batches are balanced.
@@ -108,6 +110,7 @@ class StepStatistics:
         self.link: LinkBandwidth | None = None
         self.has_low_latency = False
         self.chosen_formats: list[str] = []
+        self.optimizer_types: list[type] = []
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.reset()
@@ -115,6 +118,13 @@ class StepStatistics:
     def get_link_rate(self) -> float:
         """Return the bits per second between hosts, or 0 if they were not measured."""
         return self.link.bits_per_second if self.link else 0.0
+
+    def get_run_conditions(self, link_users: float = 1.0) -> RunConditions:
+        """Return what the choice of a format needs, if so many senders share the link."""
+        from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
+
+        is_known = are_known_optimizers(self.optimizer_types)
+        return RunConditions(self.get_link_rate() / link_users, self.is_balanced, is_known)
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""

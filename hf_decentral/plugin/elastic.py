@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
@@ -187,6 +188,10 @@ class ElasticRunReport(RunReport):
         if not read_launch_info().names:
             sentence += f". This is slot {run.slot} of the lighthouse at {run.lighthouse}"
         return format_start_line(sentence, run, slots > 1)
+
+    def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+        slots = self._settings.slots or 1
+        return super()._describe_bits(model, slots, slots, device)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
         # The handler measures the link, once the hosts have met.

@@ -48,6 +48,7 @@ class RunSummary:
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
         smaller_format: the format to suggest if the run gossips and waits for its link.
         has_smaller_format: False if no gradient format would send fewer bytes of this model.
+        step_ratio: the steps that its format needs for All-Reduce's loss, over All-Reduce's.
     """
 
     unit: str
@@ -71,6 +72,7 @@ class RunSummary:
     times: JobTimes | None = None
     smaller_format: SmallerFormat | None = None
     has_smaller_format: bool = True
+    step_ratio: float = 1.0
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -167,7 +169,8 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     """Compare some steps with this machine alone, except the longest, which may have compiled."""
     usual = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual)
-    line = f"{PREFIX} for the same global batch, a step is {describe_gain(times, len(usual))}"
+    gain = describe_gain(times, len(usual), summary.step_ratio)
+    line = f"{PREFIX} for the same global batch, a step is {gain}"
     advice = explain_small_gain(times, _list_waits(summary, len(usual)))
     line += f": {advice}." if advice else "."
     saving = _describe_smaller_format(summary)
@@ -183,7 +186,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"
     rows, advice = {}, _ONE_MACHINE if summary.unit == "worker" else ""
     if (times := summary.times) is not None:
-        head = f"the whole job was {describe_gain(times)}"
+        head = f"the whole job was {describe_gain(times, step_ratio=summary.step_ratio)}"
         rows = {"steps": pace, "time": describe_parts(times)}
         pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining hosts"
         advice = explain_small_gain(times, [*_list_waits(summary, steps), pause])

@@ -1,15 +1,14 @@
-"""Say whether a format below 4 bits sends fewer bytes of a model. For an adapter it may not."""
+"""Count the bits that the gradient formats take for a model, for the start line and the report."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from hf_decentral.codecs.gradients import formats
+from hf_decentral.codecs.gradients.adapters import find_adapter_rank
 from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
 
-_REFERENCE, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
-_WORTHWHILE = 0.9  # a format that keeps a larger share of the bytes is not called smaller
-_MOSTLY_UNQUANTIZED = 16  # bits; such a model is tiny, and narrow matrices are not the cause
+_FIRST, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
 
 
 @dataclass(frozen=True)
@@ -18,24 +17,34 @@ class FormatBits:
 
     shapes: Shapes
     workers: int
+    hosts: int = 2
+    on_cpu: bool = False
 
     def count_bits(self, averaging: str) -> float:
         """Return the bits a parameter in a quantized format, including scales, factors and vectors."""
-        return compute_bits_per_element(self.shapes, self.workers, formats.build_format(averaging))
+        fmt = formats.build_format(averaging)
+        return compute_bits_per_element(self.shapes, self.workers, fmt, self.on_cpu)
 
     def has_smaller_format(self, averaging: str) -> bool:
         """Return whether any format sends noticeably fewer bytes than this one."""
         if not formats.is_quantized(averaging):
             return True
-        return self.count_bits(formats.list_choices(_SMALLEST)[-1]) < _WORTHWHILE * self.count_bits(averaging)
+        return self.count_bits(_SMALLEST) < formats.SAME_BYTES * self.count_bits(averaging)
 
-    def describe_missing_saving(self, averaging: str) -> str:
-        """Return a warning if a format below 4 bits sends about as much as ``int4``; otherwise nothing."""
-        bits, reference = self.count_bits(averaging), self.count_bits(_REFERENCE)
-        if bits < _WORTHWHILE * reference or reference > _MOSTLY_UNQUANTIZED:
-            return ""
-        return (
-            f"{averaging} sends about {bits:.1f} bits a parameter of this model, and {_REFERENCE} "
-            f"{reference:.1f}, because narrow matrices such as an adapter's keep 4 bits and their scales. "
-            "To send less, use more gradient accumulation or train fewer parameters."
-        )
+    def get_step_ratio(self, averaging: str) -> float:
+        """Return the steps that an adapter needs in this format, over All-Reduce's; 1 for other models."""
+        rank = find_adapter_rank(self.shapes)
+        is_measured = rank and formats.has_adapter_format(averaging)
+        return formats.get_step_ratio(averaging, rank, self.hosts).steps if is_measured else 1.0
+
+    def describe(self, averaging: str) -> str:
+        """Return the start line's sentence on a quantized format."""
+        bits = f"{self.count_bits(averaging):.2f} bits a parameter"
+        if averaging != formats.AUTO_FORMAT:
+            is_open = formats.list_choices(averaging) and not find_adapter_rank(self.shapes)
+            return f"That takes {bits}{' until it has chosen' * bool(is_open)}."
+        if find_adapter_rank(self.shapes):
+            return (
+                f"This adapter takes {bits} in {_FIRST}, and {self.count_bits(_SMALLEST):.2f} in {_SMALLEST}."
+            )
+        return f"A new run starts in {_FIRST}, which takes {bits}."

@@ -20,10 +20,17 @@ _PARTS = {
 }
 
 
-def describe_gain(times: JobTimes, steps: int = 1) -> str:
-    """Compare ``times`` with this machine alone, in seconds for one of ``steps``."""
+def describe_gain(times: JobTimes, steps: int = 1, step_ratio: float = 1.0) -> str:
+    """Compare ``times`` with this machine alone, in seconds for one of ``steps``.
+
+    Args:
+        step_ratio: how many times as many steps the run's format needs for the same loss.
+    """
     spent, alone = (format_seconds(sum(parts.values()) / steps) for parts in times)
-    return f"{times.speedup:.2f} times as fast as this machine alone ({spent} against about {alone})"
+    gain = f"{times.speedup:.2f} times as fast as this machine alone ({spent} against about {alone})"
+    if step_ratio == 1:
+        return gain
+    return f"{gain}, or {times.speedup / step_ratio:.2f} to the same loss with {step_ratio:g} times the steps"
 
 
 def describe_parts(times: JobTimes) -> str:

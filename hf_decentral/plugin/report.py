@@ -28,7 +28,7 @@ from torch._C._distributed_c10d import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN, is_gradient_only
+from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
@@ -206,12 +206,11 @@ class RunReport:
         if self._rank == 0:
             line = self._describe_run(workers, len(places), len(set(hosts)), sharding)
             line += f" Optimizer: {self.optimizer}." * bool(self.optimizer)
+            with _suppress_errors():
+                line += "" if sharding else self._describe_bits(model, workers, len(set(hosts)), device)
             print_status(f"{line} {self._batch}".rstrip())
         if self._rank == 0 and self.remark:
             print_status(self.remark)
-        if self._rank == 0 and len(set(hosts)) > 1 and not sharding:
-            with _suppress_errors():
-                self._check_format_bits(model, workers)
         if len(set(places)) > 1 and self._code is None:
             from hf_decentral.plugin.code_check import CodeCheck
 
@@ -224,25 +223,22 @@ class RunReport:
             handler, device, hosts, everybody, count_traffic=workers > 1 and not sharding
         )
 
-    def _check_format_bits(self, model: nn.Module, workers: int) -> None:
-        """Keep the gradients' shapes for the advice, and warn if a format below 4 bits saves nothing."""
+    def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+        """Return the start line's words on a quantized format's bits, and keep the shapes for the report."""
         strategy = self._settings.strategy
-        if strategy.uses_gossip or not strategy.quantizes_gradients:
-            return
+        if hosts == 1 or strategy.uses_gossip or not strategy.quantizes_gradients:
+            return ""
+        from hf_decentral.allreduce.buckets import get_trainable_shapes
         from hf_decentral.plugin.format_bits import FormatBits
 
-        trained = ((name, p) for name, p in model.named_parameters() if p.requires_grad and not is_lazy(p))
-        shapes = {name: to_local(p).shape for name, p in trained if to_local(p).numel()}
-        if not shapes:
-            return
-        self._bits, name = FormatBits(shapes, workers), strategy.gradient_format or PLAIN
-        is_below_4_bits = is_gradient_only(name) and name != AUTO_FORMAT
-        if is_below_4_bits and (warning := self._bits.describe_missing_saving(name)):
-            logger.warning(warning)
+        shapes = dict(reversed(list(get_trainable_shapes(model).items())))  # as backward produces them
+        self._bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
+        return f" {self._bits.describe(self._get_format())}" if self._bits else ""
 
-    def _has_smaller_format(self) -> bool:
-        current = next(filter(None, self._tally.chosen_formats), self._settings.strategy.gradient_format)
-        return self._bits is None or self._bits.has_smaller_format(current or PLAIN)
+    def _get_format(self) -> str:
+        return (
+            next(filter(None, self._tally.chosen_formats), self._settings.strategy.gradient_format) or PLAIN
+        )
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         return describe_run(self._settings, workers, processes, hosts, sharding)
@@ -410,7 +406,9 @@ class RunReport:
         run = replace(run, file_differences=self._code.differences if self._code else ())
         run = replace(run, setting_differences=self.hyperparameters.differences)
         run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
-        run = replace(run, has_smaller_format=self._has_smaller_format())
+        if self._bits is not None:
+            run = replace(run, has_smaller_format=self._bits.has_smaller_format(self._get_format()))
+            run = replace(run, step_ratio=self._bits.get_step_ratio(self._get_format()))
         return self._add_batch_shares_to_summary(run)
 
     def _collect_summary(self, stage: str) -> RunSummary:

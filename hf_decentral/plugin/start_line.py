@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hf_decentral.codecs.gradients.formats import AUTO_CHOICES, AUTO_FORMAT, PLAIN
+from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.handlers.base import describe_workers
@@ -55,7 +55,7 @@ def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
     plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
     if name == AUTO_FORMAT:
         chosen = f"average gradients by All-Reduce, in the format that {name} chooses"
-        return f"{chosen} (a new run starts in {AUTO_CHOICES[-1]})" if several_hosts else plain
+        return chosen if several_hosts else plain
     if strategy.quantizes_gradients and several_hosts:
         return f"average gradients by All-Reduce, in {name} between hosts"
     if strategy.quantizes_gradients:

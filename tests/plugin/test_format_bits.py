@@ -1,61 +1,43 @@
-"""A format below 4 bits says so if it saves nothing, and the report then advises no smaller one."""
-
-import os
+"""The start line has a format's real bits, and the report advises only formats that send less."""
 
 import pytest
-import torch
-from torch import nn
 
-from hf_decentral import DecentralizedPlugin
-from hf_decentral.plugin import report
+from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.plugin.format_bits import FormatBits
-from tests.plugin.loops import accelerator
-from tests.plugin.test_report import listen
-from tests.processes import run
+from hf_decentral.plugin.gain import describe_gain
 
 
 def adapter(rank):
     return FormatBits({"a": (rank, 4096), "b": (4096, rank)}, 2)
 
 
-@pytest.mark.parametrize("averaging", ["int2", "int1", "subbit", "subbit(8)"])
-def test_only_narrow_matrices_get_the_warning(averaging):
-    assert f"{averaging} sends about 5.0 bits" in adapter(16).describe_missing_saving(averaging)
-    assert not adapter(1024).describe_missing_saving(averaging)
+FULL = FormatBits({"a": (1024, 4096), "b": (4096, 1024)}, 2)
+
+
+@pytest.mark.parametrize(
+    ("model", "averaging", "words"),
+    [
+        (adapter(16), "int4", "That takes 5.01 bits a parameter."),
+        (adapter(16), "subbit", "That takes 0.65 bits a parameter."),
+        (adapter(16), "auto", "This adapter takes 5.01 bits a parameter in int4, and 0.65 in subbit."),
+        (FULL, "auto", "A new run starts in int4, which takes 4.13 bits a parameter."),
+        (FULL, "subbit", "bits a parameter until it has chosen."),
+    ],
+)
+def test_the_start_line_has_the_bits(model, averaging, words):
+    assert model.describe(averaging).endswith(words)
 
 
 def test_a_smaller_format_exists_only_where_it_sends_less():
-    assert [adapter(rank).has_smaller_format("auto") for rank in (8, 16, 32)] == [False, False, True]
-    assert adapter(16).has_smaller_format("int8") and adapter(16).has_smaller_format("bf16")
-    assert adapter(1024).has_smaller_format("int1") and not adapter(1024).has_smaller_format("subbit(32)")
+    assert all(adapter(16).has_smaller_format(name) for name in ("bf16", "int8", "auto", "int1"))
+    assert not adapter(16).has_smaller_format("subbit(2)") and FULL.has_smaller_format("subbit(2)")
+    assert not FormatBits({"a": (16, 4096)}, 2).has_smaller_format("int4")  # narrow, but no adapter
 
 
-def _train_an_adapter(rank):
-    os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
-    log, seen = listen(), {}
-    for averaging in ("int1", "int4", "int8"):
-        log.buffer.clear()
-        DecentralizedPlugin(topology="allreduce", averaging=averaging).attach(own := accelerator())
-        model = nn.Sequential(
-            *(nn.Linear(*sides, bias=False) for sides in ((512, 512), (512, 16), (16, 512)))
-        )
-        model[0].requires_grad_(False)
-        model, optimizer = own.prepare(model, torch.optim.SGD(model[1:].parameters(), 0.1))
-        for _ in range(3):
-            own.backward(model(torch.randn(2, 512)).square().mean())
-            optimizer.step()
-            optimizer.zero_grad()
-        (running,) = report._unfinished
-        has_smaller, figures = running._has_smaller_format(), running.finish()
-        warnings = [record.getMessage() for record in log.buffer if "bits a parameter" in record.getMessage()]
-        seen[averaging] = warnings, has_smaller, figures.get("sync_bytes_per_step")
-    return seen
-
-
-@pytest.mark.processes
-def test_a_run_warns_once_with_the_bits_that_it_sends():
-    first, second = run(2, _train_an_adapter)
-    (warning,), has_smaller, sent = first["int1"]
-    assert f"int1 sends about {8 * sent / (2 * 16 * 512):.1f} bits" in warning and not has_smaller
-    assert first["int4"] == ([], False, sent) and first["int8"][:2] == ([], True)
-    assert not second["int1"][0]
+def test_the_gain_counts_an_adapters_further_steps():
+    assert adapter(8).get_step_ratio("subbit") > adapter(16).get_step_ratio("subbit") > 1
+    assert adapter(16).get_step_ratio("int4") == FULL.get_step_ratio("subbit") == 1
+    gain = describe_gain(JobTimes({"computing": 5.0}, {"computing": 10.0}), step_ratio=1.25)
+    assert gain.startswith("2.00 times") and gain.endswith(
+        "or 1.60 to the same loss with 1.25 times the steps"
+    )

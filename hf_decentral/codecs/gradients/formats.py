@@ -5,9 +5,11 @@ Settings, handlers, the planner, benchmarks and experiments all read this table.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.utils.names import import_object, parse_call_expression
@@ -19,7 +21,12 @@ PLAIN, AUTO_FORMAT = "plain", "auto"
 AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
 """The formats among which ``auto`` chooses, the most exact first."""
 AUTO_SUGGESTIONS = "int1", "subbit"
-"""The formats that ``auto`` names if they would be faster, but never takes."""
+"""The formats that ``auto`` names if they would be faster, where it may not take them."""
+SAME_BYTES = 0.9
+"""Advice names a format only if it sends less than this share of the current one's bytes."""
+DENSE = "-dense"
+"""After a format's name: it treats an adapter like any other matrices, as in checkpoints of release 0.1."""
+_ADAPTER_HOME = ".codecs.gradients.narrow_format.NarrowFormat"
 
 
 class RelativeStepsToConverge(NamedTuple):
@@ -56,6 +63,7 @@ class GradientFormat(NamedTuple):
         choices: the dotted path of the values among which a run chooses if the argument is left out, the most
             exact first.
         slack: the share by which a more exact choice may lengthen a step.
+        adapter_bits: the most bits per element of an adapter, which then has the format of ``narrow.py``.
     """
 
     step_ratio: RelativeStepsToConverge
@@ -69,6 +77,7 @@ class GradientFormat(NamedTuple):
     caution: str = ""
     choices: str = ""
     slack: float = 0.03
+    adapter_bits: float = 0.0
 
 
 FORMATS = {
@@ -92,6 +101,7 @@ FORMATS = {
         (39, 9),
         look_ahead=0.5,
         home=".codecs.gradients.low_bit_format.int2",
+        adapter_bits=2.3,
     ),
     "int1": GradientFormat(
         RelativeStepsToConverge(1.0, "1 to 1.15", "level with look-ahead, 512 to 16,384 tokens a step"),
@@ -100,6 +110,7 @@ FORMATS = {
         (31, 9),
         look_ahead=0.5,
         home=".codecs.gradients.low_bit_format.int1",
+        adapter_bits=1.3,
     ),
     "subbit": GradientFormat(
         RelativeStepsToConverge(1.5, "1 to 2", "assumed; measured only in short runs of small models"),
@@ -114,6 +125,7 @@ FORMATS = {
         "subbit(8) or subbit(2). Compare it with int4 before a long run.",
         choices=".codecs.gradients.subbit.PERIODS",
         slack=0.1,  # here fewer bits cost loss
+        adapter_bits=0.65,
     ),
 }
 _AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen
@@ -123,10 +135,23 @@ QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
 GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallback)
 """The formats that gossip lacks, finest first."""
 
+ADAPTER_CHOICES = tuple(name for name, row in FORMATS.items() if row.adapter_bits)
+"""The further formats among which ``auto`` chooses for an adapter, the most exact first."""
+ADAPTER_GAIN = 0.1
+"""The share of the time to a loss that one of them must save."""
+_ADAPTER_SLACK = 0.01  # small, since the step ratios already count what fewer bits cost
+# By the bits of a column, which are the bits of an element times the rank: what a format can spend on
+# directions. From scripts/maintenance/adapter_loss.py; see docs/results.md.
+_ADAPTER_STEP_RATIOS = {
+    20: RelativeStepsToConverge(1.02, "1 to 1.05", "LoRA with AdamW"),
+    10: RelativeStepsToConverge(1.05, "1 to 1.1", "LoRA with AdamW"),
+    0: RelativeStepsToConverge(1.15, "1.05 to 1.25", "LoRA with AdamW"),
+}
+
 
 def strip_arguments(averaging: str) -> str:
     """Return the name of a format or method without the arguments in parentheses."""
-    return averaging.partition("(")[0].strip() if ";" not in averaging else averaging
+    return averaging.removesuffix(DENSE).partition("(")[0].strip() if ";" not in averaging else averaging
 
 
 def is_quantized(averaging: str | None) -> bool:
@@ -141,6 +166,8 @@ def is_gradient_only(averaging: str) -> bool:
 
 def is_gradient_format(averaging: str) -> bool:
     """Return whether All-Reduce has this format. Gossip's ``int4(0.5)`` is none."""
+    if averaging.endswith(DENSE):
+        return averaging.removesuffix(DENSE) in ADAPTER_CHOICES or bool(_get_row(averaging).arguments)
     return averaging in (*FORMATS, AUTO_FORMAT) or bool(_get_row(averaging).arguments)
 
 
@@ -168,6 +195,30 @@ def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
     return next(name for name, own in known.items() if own <= limit)
 
 
+def get_step_ratio(averaging: str, rank: int = 0, hosts: int = 2) -> RelativeStepsToConverge:
+    """Return the steps that a format needs to reach a loss; for an adapter, given its rank."""
+    row = _get_row(averaging)
+    if not has_adapter_format(averaging) or not rank:
+        return row.step_ratio
+    column = row.adapter_bits * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
+    return next(ratio for bits, ratio in _ADAPTER_STEP_RATIOS.items() if column >= bits)
+
+
+def has_adapter_format(averaging: str) -> bool:
+    """Return whether a format sends an adapter's matrices in a way of their own."""
+    return bool(_get_row(averaging).adapter_bits) and not averaging.endswith(DENSE)
+
+
+def choose_for_adapter(seconds: Mapping[str, float], rank: int, hosts: int = 2) -> str:
+    """Return what ``auto`` takes for an adapter, given the formats' step times: its usual choice, unless one
+    below 4 bits reaches a loss clearly sooner.
+    """
+    usual = choose_most_exact(AUTO_FORMAT, seconds)
+    to_loss = {name: own * get_step_ratio(name, rank, hosts).steps for name, own in seconds.items()}
+    limit = min((1 - ADAPTER_GAIN) * to_loss[usual], (1 + _ADAPTER_SLACK) * min(to_loss.values()))
+    return next((name for name in ADAPTER_CHOICES if to_loss.get(name, math.inf) <= limit), usual)
+
+
 def get_caution(averaging: str) -> str:
     """Return the warning with which a run in this format starts, or an empty string."""
     return _get_row(averaging).caution
@@ -176,7 +227,7 @@ def get_caution(averaging: str) -> str:
 def _parse_arguments(averaging: str) -> tuple[int, ...]:
     name, names = strip_arguments(averaging), _get_row(averaging).arguments
     with suppress(ValueError, TypeError):
-        given = parse_call_expression(averaging).arguments or ()
+        given = parse_call_expression(averaging.removesuffix(DENSE)).arguments or ()
         if len(given) <= len(names) and all(type(number) is int and number > 0 for number in given):
             return given
     expected = f"{name} or {name}({', '.join(names)}) with whole numbers, 1 or more" if names else name
@@ -186,15 +237,18 @@ def _parse_arguments(averaging: str) -> tuple[int, ...]:
 def normalize_format_name(averaging: str) -> str:
     """Return a format in its canonical spelling; raise a :class:`SettingsError` for bad arguments."""
     arguments = ", ".join(map(str, _parse_arguments(averaging)))
-    return strip_arguments(averaging) + (arguments and f"({arguments})")
+    return strip_arguments(averaging) + (arguments and f"({arguments})") + DENSE * averaging.endswith(DENSE)
 
 
 def build_format(averaging: str) -> TileFormat:
     """Return the quantized format of this name; raise a :class:`SettingsError` if there is none."""
     if not isinstance(averaging, str) or not is_quantized(averaging):
         raise unknown_name_error("averaging for All-Reduce", averaging, QUANTIZED)
-    built: TileFormat = import_object(_get_row(averaging).home)(*_parse_arguments(averaging))
-    return built
+    row = _get_row(averaging)
+    built = import_object(row.home)(*_parse_arguments(averaging))
+    if has_adapter_format(averaging):
+        built = replace(built, adapter=import_object(_ADAPTER_HOME)(row.adapter_bits))
+    return cast("TileFormat", built)
 
 
 def get_gradient_format_title(name: str) -> str:

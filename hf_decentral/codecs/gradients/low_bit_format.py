@@ -26,6 +26,7 @@ class LowBitFormat(TileFormat):
 
     bits: int
     rank: int = _LOWEST_RANK
+    adapter: TileFormat | None = None
 
     keeps_zeros = False
     needs_float64 = True

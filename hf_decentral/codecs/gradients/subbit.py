@@ -44,6 +44,7 @@ class SubBitFormat(TileFormat):
 
     period: int = PERIODS[-1]
     rank: int = _LOWEST_RANK
+    adapter: TileFormat | None = None
 
     keeps_zeros = False
     needs_float64 = True

@@ -19,16 +19,15 @@ from typing import Any, ClassVar, NamedTuple, Protocol, runtime_checkable
 import torch
 from torch import Tensor
 
-Shapes = Mapping[str, Sequence[int]]
-"""The shape of each gradient by its name, in the order in which backward is expected to produce them."""
+from hf_decentral.codecs.gradients.adapters import WIDE, find_adapter_matrices, list_matrices
+from hf_decentral.codecs.gradients.adapters import Shapes as Shapes
 
-SMALLEST_MATRIX = 1024  # elements; smaller tensors, and vectors, are not quantized
 SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
 SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
-_WIDE = 64  # matrices with at least this many rows and columns can share a tile shape with little padding
+_FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
 
 
 class GradientRowRange(NamedTuple):
@@ -77,12 +76,16 @@ class TileFormat(ABC):
         takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
         vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
             backward ends.
+        has_equal_parts: whether a chunk holds whole matrices of one shape, which a GPU copies together.
+        adapter: the format of an adapter's matrices, if it is another.
     """
 
     keeps_zeros: ClassVar[bool] = True
     needs_float64: ClassVar[bool] = False
     takes_turn: ClassVar[bool] = False
     vector_chunks: ClassVar[int] = 1
+    has_equal_parts: ClassVar[bool] = False
+    adapter: TileFormat | None = None
 
     @abstractmethod
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
@@ -146,7 +149,11 @@ class GradientChunk:
         like = flat[self.parts[0].name]
         padded = sum(part.height * part.width for part in self.parts) < math.prod(self.shape)
         tiles = (like.new_zeros if padded else like.new_empty)(self.shape, dtype=dtype)
-        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles, flat), strict=True)
+        if self._stacks_parts(like):
+            views = self._iter_stacked_views(tiles, torch.stack([flat[part.name] for part in self.parts]))
+        else:
+            views = self._iter_tile_and_gradient_views(tiles, flat)
+        tiled, plain = zip(*views, strict=True)
         torch._foreach_copy_(tiled, plain)
         return tiles
 
@@ -154,8 +161,23 @@ class GradientChunk:
         """Copy this chunk's tensor ``[tiles, height, width]`` back into the flattened gradients; the inverse
         of :meth:`pack_into_tiles`.
         """
-        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles.view(self.shape), flat), strict=True)
+        like, tiles = flat[self.parts[0].name], tiles.view(self.shape)
+        if self._stacks_parts(like):
+            stacked = tiles.new_empty(len(self.parts), like.numel())
+            for source, target in self._iter_stacked_views(tiles, stacked):
+                target.copy_(source)
+            torch._foreach_copy_([flat[part.name] for part in self.parts], stacked.unbind())
+            return
+        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles, flat), strict=True)
         torch._foreach_copy_(plain, tiled)
+
+    def _stacks_parts(self, like: Tensor) -> bool:
+        """Return whether to copy through a stack: a strided copy takes a GPU a kernel for each matrix."""
+        return self.format is not None and self.format.has_equal_parts and not like.is_cpu
+
+    def _iter_stacked_views(self, tiles: Tensor, stacked: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        *_, (part, span) = self.iter_row_ranges_with_tiles()
+        return _iter_matching_views(tiles[: span.stop], stacked.view(-1, part.height, part.width))
 
     def _iter_tile_and_gradient_views(
         self, tiles: Tensor, flat: Mapping[str, Tensor]
@@ -163,18 +185,21 @@ class GradientChunk:
         """Yield matching views of the tiled tensor and of the flattened gradients, for copying between the
         two.
         """
-        _, height, width = self.shape
         for part, span in self.iter_row_ranges_with_tiles():
             matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
             if self.format is None:
                 yield tiles[span].view_as(matrix), matrix
-                continue
-            grid = tiles[span].view(-1, _ceil_div(part.width, width), height, width).transpose(1, 2)
-            for rows, columns in product(
-                _split_axis_into_tiles(part.height, height), _split_axis_into_tiles(part.width, width)
-            ):
-                tiled = grid[rows.tiles, : rows.used, columns.tiles, : columns.used]
-                yield tiled, matrix[rows.source, columns.source].view_as(tiled)
+            else:
+                yield from _iter_matching_views(tiles[span], matrix[None])
+
+
+def _iter_matching_views(tiles: Tensor, matrices: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield matching views of matrices ``[count, rows, columns]`` and of their tiles."""
+    (_, height, width), (count, *sides) = tiles.shape, matrices.shape
+    grid = tiles.view(count, -1, _ceil_div(sides[1], width), height, width).transpose(2, 3)
+    for rows, columns in product(*map(_split_axis_into_tiles, sides, (height, width))):
+        tiled = grid[:, rows.tiles, : rows.used, columns.tiles, : columns.used]
+        yield tiled, matrices[:, rows.source, columns.source].view_as(tiled)
 
 
 class _AxisTileRange(NamedTuple):
@@ -212,31 +237,57 @@ def split_gradients_into_chunks(
     into sub-matrices (tiles) of the shape that sends the fewest bytes.
 
     Args:
-        shapes: the gradients' shapes. A tensor with more than two axes is viewed as a matrix whose columns
-            are its last axis. If that axis is short, as in a convolution, the rows are its first axis
-            instead.
+        shapes: the gradients' shapes.
         size: the target number of elements per chunk; see :func:`choose_chunk_size`.
         workers: the number of workers among which a chunk's tiles are divided.
         fmt: the format of the matrices, or None for no quantization.
     """
-    size = fmt.scale_chunk_size(size) if fmt else size
+    if fmt is None or fmt.adapter is None or not (narrow := find_adapter_matrices(shapes)):
+        return _split_by_kind(shapes, size, workers, fmt)
+    by_shape: dict[tuple[int, int], list[GradientRowRange]] = defaultdict(list)
+    for name, matrix in narrow.items():
+        by_shape[matrix].append(GradientRowRange(name, 0, *matrix))
+    chunks = [
+        _build_chunk(parts, workers, fmt.adapter)
+        for matrices in by_shape.values()
+        for parts in _group_equal_matrices(matrices, size, workers)
+    ]
+    rest = {name: _fold_long_vector(shape) for name, shape in shapes.items() if name not in narrow}
+    return chunks + _split_by_kind(rest, size, workers, fmt)
+
+
+def _fold_long_vector(shape: Sequence[int]) -> Sequence[int]:
+    """Return a shape in which a vector is quantized. In float32, DoRA's would outweigh its matrices."""
+    return (shape[0] // _FOLDED, _FOLDED) if len(shape) == 1 and shape[0] % _FOLDED == 0 else shape
+
+
+def _group_equal_matrices(
+    matrices: Sequence[GradientRowRange], group_numel: int, workers: int
+) -> Iterator[tuple[GradientRowRange, ...]]:
+    """Yield groups of whole matrices with about ``group_numel`` elements, which the workers divide evenly."""
+    count = max(1, round(group_numel / (matrices[0].height * matrices[0].width)))
+    count -= count % workers if count > workers else 0
+    for first in range(0, len(matrices), count):
+        yield tuple(matrices[first : first + count])
+
+
+def _split_by_kind(shapes: Shapes, size: int, workers: int, fmt: TileFormat | None) -> list[GradientChunk]:
+    """Return chunks of vectors, and chunks of matrices that are about equally narrow."""
+    size, matrices = (fmt.scale_chunk_size(size), list_matrices(shapes)) if fmt else (size, {})
     kinds: dict[tuple[int, ...], list[GradientRowRange]] = defaultdict(list)
     for name, shape in shapes.items():
-        sides, numel = [side for side in shape if side != 1], math.prod(shape)
-        if fmt and len(sides) > 1 and numel >= SMALLEST_MATRIX:
-            width = sides[-1] if sides[-1] >= _WIDE else numel // sides[0]
-            matrix = numel // width, width
-            kinds[tuple(min(side, _WIDE).bit_length() for side in matrix)].append(
+        if matrix := matrices.get(name):
+            kinds[tuple(min(side, WIDE).bit_length() for side in matrix)].append(
                 GradientRowRange(name, 0, *matrix)
             )
-        elif numel:
+        elif numel := math.prod(shape):
             kinds[()].append(GradientRowRange(name, 0, numel, 1))
     share = sum(part.height for part in kinds.get((), ())) // (fmt.vector_chunks if fmt else 1)
     vector_size = min(size, max(share, _SMALLEST_VECTOR_CHUNK))
     return [
         _build_chunk(parts, workers, fmt if kind else None)
-        for kind, matrices in kinds.items()
-        for parts in _group_row_ranges_by_size(matrices, size if kind else vector_size)
+        for kind, ranges in kinds.items()
+        for parts in _group_row_ranges_by_size(ranges, size if kind else vector_size)
     ]
 
 
@@ -259,7 +310,7 @@ def _group_row_ranges_by_size(
     filled = 0
     for name, _, height, width in matrices:
         splits = max(1, round(height * width / group_numel))
-        step = _ceil_div(height, splits * _WIDE) * _WIDE
+        step = _ceil_div(height, splits * WIDE) * WIDE
         for first in range(0, height, step):
             part = GradientRowRange(name, first, min(step, height - first), width)
             if group and filled + part.height * width / 2 > group_numel:

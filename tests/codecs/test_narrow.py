@@ -1,0 +1,257 @@
+"""An adapter's gradients below 4 bits."""
+
+import numpy as np
+import pytest
+import torch
+from transformers import GPT2Config, GPT2LMHeadModel, MixtralConfig, MixtralForSequenceClassification
+
+from hf_decentral.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
+from hf_decentral.allreduce.step_model import _echo_collectives
+from hf_decentral.codecs.gradients.adapters import find_adapter_matrices, find_adapter_rank
+from hf_decentral.codecs.gradients.formats import build_format
+from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
+from hf_decentral.codecs.gradients.tiles import (
+    GradientChunk,
+    compute_bits_per_element,
+    split_gradients_into_chunks,
+)
+from hf_decentral.transport.collectives import WorkerPosition
+from tests.virtual_gpu.test_kernels import Kernels
+
+CPU, RANK, COLUMNS, WIDTHS = torch.device("cpu"), 16, 1024, (3, 3, 2, 1, 1)
+BUDGETS = {"int2": 2.3, "int1": 1.3, "subbit": 0.65, "subbit(2)": 0.65}
+# The inputs and outputs of a layer's linear maps.
+LLAMA_8B = [
+    (4096, 4096),
+    (4096, 1024),
+    (4096, 1024),
+    (4096, 4096),
+    (4096, 14336),
+    (4096, 14336),
+    (14336, 4096),
+]
+QWEN_500M = [(896, 896), (896, 128), (896, 128), (896, 896), (896, 4864), (896, 4864), (4864, 896)]
+GPT2 = [(768, 2304), (768, 768), (768, 3072), (3072, 768)]
+
+
+def adapter_shapes(rank, maps=LLAMA_8B, layers=32, name="lora_"):
+    return {
+        f"{layer}.{k}.{name}{side}.weight": shape
+        for layer in range(layers)
+        for k, (inputs, outputs) in enumerate(maps)
+        for side, shape in (("A", (rank, inputs)), ("B", (outputs, rank)))
+    }
+
+
+def noise(seed, *shape):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def gradient(seed):
+    """Return few strong directions, in columns of very different sizes, as real adapters have."""
+    directions = torch.linalg.qr(noise(0, RANK, RANK))[0] / torch.arange(1, RANK + 1)
+    return directions @ noise(seed, RANK, COLUMNS) * noise(1, COLUMNS).mul(1.2).exp2()
+
+
+class Sender:
+    def __init__(self, widths=WIDTHS, is_tall=False):
+        self.format, self.orient = NarrowFormat(1, widths, is_tall), (lambda x: x.mT if is_tall else x)
+        self.residual = self.orient(torch.zeros(1, RANK, COLUMNS)).contiguous()
+        self.codec = self.format.make_quantizer(*self.residual.shape[1:], CPU)
+        self.state = self.format.make_state(self.residual)
+
+    def __call__(self, tile):
+        tiles = self.orient(tile[None]).clone(memory_format=torch.contiguous_format)
+        self.message = self.codec.encode(tiles, self.residual, **self.state)
+        return self.orient(self.codec.decode(self.message))[0]
+
+
+def oracle(x, widths):
+    """Return a tile after quantization, in float64, with Householder's QR and no packed bits."""
+    gram = x / x.norm(dim=0) @ x.T
+    rows = (gram.diag() / gram.max()).sqrt()
+    gram = gram / gram.max() / rows.outer(rows) + 1e-4 * RANK * torch.eye(RANK)
+    basis = noise(0, len(widths) - 1, RANK).double().T
+    for _ in range(2):
+        basis = torch.linalg.qr(gram @ gram @ basis)[0]
+    strengths = (basis.T @ gram @ basis).diag() ** 0.25
+    values = (basis / rows[:, None] / strengths).T @ x
+    logs = values.norm(dim=0).log2()
+    counted = logs[logs > logs.max() - 14]
+    deviations, shares = {2: ([-0.3, 1.4], [0.8]), 3: ([-1.4, -0.4, 0.5, 1.5], [1 / 3, 2 / 3, 1])}[widths[0]]
+    sizes = [min(counted.mean() + k * counted.std(correction=0), logs.max()) for k in deviations]
+    sizes += [sizes[-1] + share * (logs.max() - sizes[-1]) for share in shares]
+    mantissas, exponents = torch.stack(sizes).exp2().frexp()
+    sizes = torch.cat([x.new_zeros(1), (mantissas * 16).round().ldexp(exponents - 4)])
+    gains = sizes[(logs.exp2()[:, None] - sizes).abs().argmin(1)]
+    levels, steps = [], []
+    for k, (row, bits) in enumerate(zip(values, widths[1:], strict=True)):
+        own = (row / gains)[gains > 0]
+        spacing = own.square().mean().sqrt() * [1.596, 0.996, 0.586, 0.335][bits - 1] * (1 if k else 0.8)
+        odd = ((own / spacing).floor() * 2 + 1).clamp(1 - 2**bits, 2**bits - 1)
+        levels.append(torch.zeros_like(row).masked_scatter(gains > 0, odd))
+        steps.append(own @ odd / (odd @ odd))
+    left = basis * rows[:, None] * strengths * torch.stack(steps)
+    units = (left.abs().amax(1, keepdim=True) * 2 / 127).log2().floor().exp2()
+    return (left / units).round() * units @ (torch.stack(levels) * gains)
+
+
+@pytest.mark.parametrize("is_tall", [False, True])
+@pytest.mark.parametrize("widths", [WIDTHS, (2, 1, 1), (3, 4, 4, 3, 2, 2, 1, 1)])
+def test_it_follows_the_float64_oracle(widths, is_tall):
+    send = Sender(widths, is_tall)
+    for seed in range(10, 15):
+        x = gradient(seed) * torch.logspace(-2, 2, RANK)[:, None]
+        total = x.double() + send.orient(send.residual)[0]
+        decoded = send(x).double()
+        # A value on the border between two levels may round the other way, and changes its column.
+        assert decoded.isclose(oracle(total, widths), rtol=1e-6, atol=0).all(0).sum() >= COLUMNS - 2
+        rest = send.orient(send.residual)[0]
+        assert ((decoded + rest - total).norm(dim=1) < 1e-6 * total.norm(dim=1)).all()
+
+
+@pytest.mark.parametrize("size", [1e-12, 1.0, 1e8])
+def test_decoding_is_exact_so_every_device_gets_the_same_bits(size):
+    send = Sender()
+    decoded = send(x := gradient(2) * size)
+    assert 8 * send.message.numel() == send.format.count_tile_bits(RANK, COLUMNS)
+    _, units, basis, planes = np.split(send.message[0].numpy(), np.cumsum([16, RANK, 4 * RANK]))
+    bits = np.split(np.unpackbits(planes, bitorder="little").reshape(-1, COLUMNS), np.cumsum(WIDTHS)[:-1])
+    indices, *digits = (2 ** np.arange(len(own)) @ own for own in bits)
+    gains = send.codec.view_scales(send.message)[0].double().numpy()[indices]
+    right = (
+        np.stack([2 * own - (2**width - 1) for own, width in zip(digits, WIDTHS[1:], strict=True)]) * gains
+    )
+    left = basis.view(np.int8).reshape(4, RANK) * 2.0 ** (units - 127.0)
+    for factor in left, right:  # as matrix units read them
+        assert np.array_equal(torch.tensor(factor).bfloat16().double(), factor)
+    assert np.array_equal(decoded.double(), left.T @ right)
+    assert (decoded - x).norm() < 0.5 * x.norm()
+    with torch.autocast("cpu"):
+        assert torch.equal(Sender()(x), decoded)
+    earlier, later = send.message, send(x)
+    assert torch.equal(send.codec.decode_mean(earlier, send.message)[0], (decoded + later) / 2)
+
+
+@pytest.mark.parametrize("widths", [WIDTHS, (2, 1, 1)])
+def test_small_rows_and_columns_arrive_and_unused_ones_stay_zero(widths):
+    send, x = Sender(widths), gradient(2) * torch.logspace(-2, 2, RANK)[:, None]
+    x[3], x[:, 5] = 0, 0
+    sent = torch.stack([send(x) for _ in range(800)])
+    assert not sent[:, 3].any() and not sent[:, :, 5].any()
+    assert all(((sent.mean(0) - x).norm(dim=axis) <= 0.2 * x.norm(dim=axis)).all() for axis in (0, 1))
+
+
+def test_the_residual_stays_bounded_for_the_few_columns_of_an_embedding():
+    send = Sender()
+    for seed in range(100):
+        send(x := gradient(seed) * (noise(seed + 500, COLUMNS) > 2))
+        assert send.residual.norm() < 4 * max(x.norm(), 8)
+
+
+@pytest.mark.parametrize("columns", [slice(None), slice(1)], ids=["one token", "one column"])
+def test_a_gradient_of_rank_one_arrives_at_once(columns):
+    x = torch.zeros(RANK, COLUMNS)
+    x[:, columns] = (noise(1, RANK, 1) * noise(2, COLUMNS))[:, columns]
+    assert (Sender()(x) - x).norm() < 0.2 * x.norm()
+
+
+def test_a_zero_gradient_sends_zeros_and_keeps_the_residual():
+    send, zero = Sender(), torch.zeros(RANK, COLUMNS)
+    assert not send(zero).any() and not send.residual.any()  # LoRA's A in step 1
+    send(gradient(2))
+    kept = send.residual.clone()
+    assert not send(zero).any() and torch.equal(send.residual, kept)
+
+
+def test_the_residual_of_a_spike_does_not_return():
+    send = Sender()
+    send(1e3 * gradient(2))
+    assert torch.equal(send(gradient(3)), Sender()(gradient(3)))
+
+
+@pytest.mark.parametrize("hosts", [2, 3])
+@pytest.mark.parametrize("bad", [torch.inf, torch.nan, 3e38])
+def test_an_overflow_reaches_all_hosts_and_leaves_no_trace(hosts, bad):
+    def draw(seed):
+        return {"a": noise(seed, hosts, RANK, COLUMNS), "b": noise(seed + 1, hosts, COLUMNS, RANK)}
+
+    network, fresh = (SimulatedAllReduce("subbit", draw(0).items()) for _ in range(2))
+    (broken := draw(0))["a"][1, 2, 3] = bad
+    network.reduce_(broken)
+    assert not any(own.isfinite().all() for own in broken["a"])
+    network.reduce_(after := draw(2))
+    fresh.reduce_(expected := draw(2))
+    torch.testing.assert_close(after, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("rank", [8, 12, 16, 64, 128])
+@pytest.mark.parametrize(("maps", "layers"), [(LLAMA_8B, 32), (QWEN_500M, 24), (GPT2, 12)])
+def test_the_formats_take_the_bits_that_they_name(maps, layers, rank):
+    for name, budget in BUDGETS.items():
+        for workers, on_cpu in (2, True), (3, False):
+            bits = compute_bits_per_element(
+                adapter_shapes(rank, maps, layers), workers, build_format(name), on_cpu
+            )
+            assert 0.85 * budget < bits <= budget, (name, workers)
+
+
+def test_the_vectors_of_dora_do_not_outweigh_its_matrices():
+    shapes = adapter_shapes(16)
+    shapes |= {f"{name}.magnitude": shape[:1] for name, shape in shapes.items() if "_B" in name}
+    assert compute_bits_per_element(shapes, 2, build_format("subbit")) < 0.8
+    assert find_adapter_rank(shapes) == 16
+
+
+def test_an_adapter_is_known_by_its_names_or_its_shapes():
+    assert find_adapter_rank(adapter_shapes(16, name="")) == 16
+    assert find_adapter_rank(adapter_shapes(256)) == 256 and not find_adapter_rank(
+        adapter_shapes(256, name="")
+    )
+    assert find_adapter_rank({"q.lora_A.default.weight": (4, 4096)}) == 4  # a module of FSDP2
+    with_head = adapter_shapes(8) | {"lm_head.modules_to_save.default.weight": (32000, 4096)}
+    assert find_adapter_matrices(with_head) == adapter_shapes(8) and not find_adapter_rank(with_head)
+
+
+@pytest.mark.parametrize("name", ["int2", "int1", "subbit(8)"])
+def test_full_models_keep_their_format_also_for_routers_and_heads(name):
+    with torch.device("meta"):
+        tiny = GPT2LMHeadModel(GPT2Config(n_embd=64, n_head=2, n_layer=2))
+        models = tiny, MixtralForSequenceClassification(MixtralConfig(num_hidden_layers=2))
+    for model in models:
+        shapes = {key: p.shape for key, p in model.named_parameters()}
+        own, dense = (
+            split_gradients_into_chunks(shapes, 1 << 24, 2, build_format(x)) for x in (name, f"{name}-dense")
+        )
+        assert [(c.parts, c.shape, c.message_bits) for c in own] == [
+            (c.parts, c.shape, c.message_bits) for c in dense
+        ]
+
+
+@pytest.mark.parametrize("workers", [2, 5])
+def test_a_gpu_packs_the_same_tiles_through_a_stack(workers, monkeypatch):
+    shapes = adapter_shapes(70, [(4100, 300)], layers=3)
+    flat = {name: noise(k, *shape).flatten().bfloat16() for k, (name, shape) in enumerate(shapes.items())}
+    chunks = split_gradients_into_chunks(shapes, 1 << 20, workers, build_format("int1"))
+    expected = [chunk.pack_into_tiles(flat, torch.float32) for chunk in chunks]
+    monkeypatch.setattr(GradientChunk, "_stacks_parts", lambda *_: True)
+    back = {name: torch.zeros_like(x) for name, x in flat.items()}
+    for chunk, tiles in zip(chunks, expected, strict=True):
+        assert torch.equal(chunk.pack_into_tiles(flat, torch.float32), tiles)
+        chunk.unpack_from_tiles(tiles, back)
+    torch.testing.assert_close(back, flat, rtol=0, atol=0)
+
+
+def test_a_gpu_launches_no_kernel_for_each_matrix_and_never_waits():
+    def count_kernels(layers):  # on meta tensors, which raise if the host reads one
+        shapes, position = adapter_shapes(16, layers=layers), WorkerPosition(0, 2)
+        reducer = QuantizedReducer(shapes, build_format("subbit"), position, torch.device("meta"))
+        gradients = {name: torch.empty(size, device="meta") for name, size in reducer.sizes.items()}
+        with Kernels() as seen:
+            for chunk in reducer.chunks:
+                _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
+        return seen.total, len(reducer.chunks)
+
+    (few, chunks), (many, more_chunks) = count_kernels(32), count_kernels(128)
+    print(few, "kernels in", chunks, "chunks")
+    assert few / chunks == many / more_chunks and max(few, many) < 2800

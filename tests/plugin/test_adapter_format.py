@@ -1,0 +1,187 @@
+"""PEFT's adapters below 4 bits, wherever formats run, and when ``auto`` takes them there."""
+
+import io
+import re
+from contextlib import redirect_stderr
+from unittest.mock import patch
+
+import pytest
+import torch
+from peft import LoraConfig, get_peft_model
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
+from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
+from hf_decentral.codecs.gradients.formats import choose_for_adapter
+from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
+from hf_decentral.handlers.tally import StepStatistics
+from tests.elastic import hosts as elastic_hosts
+from tests.elastic.test_two_hosts import as_launched, meet
+from tests.processes import run
+from tests.trainer import runs
+
+SLOW, FAST = 1e3, 1e13  # bits per second
+VARIANTS = {
+    "lora": {},
+    "bf16": {},
+    "unused": {},
+    "dora": {"use_dora": True},
+    "modules_to_save": {"modules_to_save": ["wpe"]},
+    "mixed ranks": {"rank_pattern": {"c_attn": 8, "c_fc": 72}},
+}
+
+
+def make_model(variant="lora"):
+    config = LoraConfig(
+        r=16, lora_alpha=32, target_modules="all-linear", fan_in_fan_out=True, **VARIANTS[variant]
+    )
+    model = get_peft_model(runs.model(n_embd=256, n_positions=128), config)
+    if variant == "unused":
+        model.add_adapter("idle", config)
+        for name, p in model.named_parameters():
+            p.requires_grad_("lora_" in name)
+    return model.bfloat16() if variant == "bf16" else model
+
+
+def join_trained(model):
+    trained = (p.detach() for p in model.parameters() if p.requires_grad)
+    return torch.cat([getattr(p, "full_tensor", p.float)().flatten() for p in trained])
+
+
+def train_by_hand(model, rank, workers, steps=12):
+    """Return the loss of the first and the last step."""
+    optimizer, losses = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 2e-3), []
+    for _ in range(steps):
+        optimizer.zero_grad()
+        losses.append(model(**runs.Rows()[rank::workers]).loss)
+        losses[-1].backward()
+        optimizer.step()
+    return float(losses[0].detach()), float(losses[-1].detach())
+
+
+def has_narrow_chunks(reducer):
+    chunks = [chunk for unit in reducer._mean.reducers.values() for chunk in unit.chunks]
+    return any(isinstance(chunk.format, NarrowFormat) for chunk in chunks)
+
+
+def train_variants(rank, hosts, variants):
+    results = []
+    for variant in variants:
+        losses = []
+        for averaging, steps in (None, 5), ("subbit", 12):  # without noise, its lag shows most
+            model = DistributedDataParallel(make_model(variant), find_unused_parameters=variant == "unused")
+            if averaging:
+                (reducer := QuantizedAllReduce(averaging, hosts)).attach(model)
+            losses.append(train_by_hand(model, rank, len(hosts), steps))
+        (first, exact), (_, ours) = losses
+        assert has_narrow_chunks(reducer) and ours < exact < first - 0.3, (variant, losses)
+        assert not any(p.any() for name, p in model.named_parameters() if "lora_B.idle" in name)
+        results.append(join_trained(model))
+        reducer.close()
+    return torch.cat(results)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("hosts", "variants"), [((0, 1), list(VARIANTS)), ((0, 1, 2), ["dora"]), ((0, 0, 1, 1), ["mixed ranks"])]
+)
+def test_all_kinds_of_adapters_learn_and_replicas_stay_equal(hosts, variants):
+    first, *others = run(len(hosts), train_variants, hosts, variants)
+    assert all(torch.equal(first, own) for own in others)
+
+
+def train_sharded(rank):
+    model, mesh = make_model(), init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+    fully_shard(model.transformer.h[0], mesh=mesh["shard"])
+    fully_shard(model, mesh=mesh["shard"])
+    (reducer := QuantizedAllReduce("auto", mesh=mesh["replicate"])).attach(model)
+    reducer._mean.get_conditions = lambda: RunConditions(SLOW, has_known_optimizer=True)
+    first, last = train_by_hand(model, rank, 4)
+    assert reducer._mean.chosen == "subbit" and has_narrow_chunks(reducer) and last < first - 0.3
+    return join_trained(model)
+
+
+@pytest.mark.processes
+def test_auto_sends_the_shards_of_fsdp2_below_four_bits():
+    first, *others = run(4, train_sharded)
+    assert all(torch.equal(first, own) for own in others)
+
+
+def train(folder, rate, resume=None, variant="lora", **changed):
+    """Return a finished Trainer, and what it printed."""
+    how = {"topology": "allreduce", "averaging": "auto", "max_steps": 8, "learning_rate": 1e-3} | changed
+    args = DecentralizedTrainingArguments(**runs.settings(folder, **how))
+    trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
+    with (
+        patch.object(StepStatistics, "get_link_rate", lambda _: rate),
+        redirect_stderr(io.StringIO()) as output,
+    ):
+        trainer.train(resume_from_checkpoint=resume)
+    return trainer, output.getvalue()
+
+
+def choose_and_resume(rank, folder):
+    whole, printed = train(f"{folder}/whole", SLOW, hosts="1,1", save_strategy="steps", save_steps=6)
+    assert whole.plugin.handler.tally.chosen_formats == ["subbit"]
+    if rank == 0:
+        bits = 8 * whole.plugin.sent_bytes / 8 / len(join_trained(whole.model))  # no step was in int4
+        assert 0.55 < bits < 0.65 and f"and {bits:.2f} in subbit." in printed
+        assert "auto sends this adapter in subbit until it has chosen" in printed
+        assert re.search(rf"subbit .* {bits:.2f} bits .* times the steps; --averaging int4 forbids", printed)
+        assert "to the same loss with" in printed and "smaller --averaging" not in printed
+    resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", hosts="1,1")
+    assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
+    chosen = []
+    for rate, changed in (
+        (SLOW, {"optim": "adamw_bnb_8bit"}),
+        (SLOW, {"optim": "adafactor"}),
+        (SLOW, {"variant": "modules_to_save"}),
+        (FAST, {}),
+    ):
+        trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
+        chosen += trainer.plugin.handler.tally.chosen_formats
+        assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
+    assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
+
+
+@pytest.mark.processes
+def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_path):
+    run(2, choose_and_resume, str(tmp_path))
+
+
+def train_under_a_lighthouse(rank, store, folder):
+    as_launched(rank, store)
+    trainer, printed = train(f"{folder}/{rank}", SLOW)
+    assert trainer.plugin.handler.tally.chosen_formats == ["subbit"] and "until it has chosen" in printed
+    meet(rank, store, "trained")
+    return join_trained(trainer.model)
+
+
+@pytest.mark.processes
+def test_elastic_hosts_begin_and_stay_below_four_bits(tmp_path):
+    first, second = elastic_hosts.run(2, train_under_a_lighthouse, str(tmp_path))
+    assert torch.equal(first, second) and not torch.equal(first, join_trained(make_model()))
+
+
+@pytest.mark.parametrize(
+    ("lower", "rank", "expected"),
+    [
+        ((9.5, 9.2, 9.0), 16, "int4"),  # 10 % faster, but not with its further steps
+        ((8.0, 6.5, 5.0), 16, "subbit"),
+        ((5.0, 5.0, 5.0), 16, "int2"),
+        ((8.0, 5.1, 5.0), 8, "int1"),
+    ],
+)
+def test_the_choice_counts_the_further_steps(lower, rank, expected):
+    seconds = {"int8": 20.0, "int4": 10.0} | dict(zip(("int2", "int1", "subbit"), lower, strict=True))
+    assert choose_for_adapter(seconds, rank) == expected
+
+
+def test_only_measured_optimizers_count():
+    class Own(torch.optim.AdamW):
+        pass
+
+    assert are_known_optimizers([torch.optim.AdamW, torch.optim.Adam])
+    assert not any(map(are_known_optimizers, ([], [Own], [torch.optim.AdamW, torch.optim.SGD])))
