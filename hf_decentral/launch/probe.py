@@ -17,6 +17,7 @@ from collections.abc import Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +33,7 @@ _FIELD = 64  # bytes of an address
 _LARGE = 16_384  # several full packets, which a tunnel with a wrong MTU drops
 _ZEROS = bytes(1 << 18)
 _JITTER_SECONDS = 0.01
+_QUEUE_SECONDS = 0.025  # a shorter wait may be that for a busy processor
 
 
 class ProbeTarget(NamedTuple):
@@ -40,6 +42,27 @@ class ProbeTarget(NamedTuple):
     id: str
     address: str
     port: int
+
+
+class Throughput(NamedTuple):
+    """What the test of one direction has found.
+
+    Attributes:
+        middle, end: the bits per second in the second and in the last third of its time.
+        packets, lost: how many packets arrived, and how many were sent again.
+        is_full: whether a queue had formed on the link, which therefore carries no more.
+    """
+
+    middle: float
+    end: float
+    packets: float
+    lost: int
+    is_full: bool = False
+
+    @property
+    def best(self) -> float:
+        """The higher rate, since a busy machine may have paused in either third."""
+        return max(self.middle, self.end)
 
 
 def may_probe(target: ProbeTarget, peers: Collection[str]) -> bool:
@@ -148,61 +171,119 @@ def _measure_round_trip_seconds(connection: socket.socket, size: int) -> float:
 
 def probe_bandwidth(
     paths: Sequence[ProbeTarget], seconds: float, round_trip: float
-) -> tuple[float, float, float]:
-    """Return the bits per second to a machine and from it, with a connection on each path, and the fraction
-    of packets that were lost.
+) -> tuple[Throughput, Throughput]:
+    """Return the throughput to a machine and from it, with a connection on each path.
 
     The directions take turns of ``seconds``, since the slower one's queue would hold up the other's answers.
     """
-    tests = [_probe_direction(paths, test, seconds, round_trip) for test in (_UPLOAD, _DOWNLOAD)]
-    (upload, download), sizes, lost = zip(*tests, strict=True)
-    return upload, download, sum(lost) / (sum(sizes) / PACKET_BYTES + sum(lost))
+    upload = _probe_direction(paths, _UPLOAD, seconds, round_trip)
+    return upload, _probe_direction(paths, _DOWNLOAD, seconds, round_trip)
+
+
+def probe_one_connection(
+    there: ProbeTarget, back: ProbeTarget, seconds: float, round_trip: float
+) -> tuple[Throughput, Throughput]:
+    """Return the throughput to a machine on one path and from it on another; the idle one looks for a queue.
+
+    The paths must share no TCP connection. One direction's queue delays the other's acknowledgements, which
+    ends the slow start of a connection's way back: it would then read 10 Mbit/s on a link of 200.
+    """
+
+    def probe(path: ProbeTarget, test: bytes, idle: ProbeTarget) -> Throughput:
+        with ThreadPoolExecutor(1) as pool:
+            delay = pool.submit(_measure_later_round_trip, idle, seconds / 2)
+            found = _probe_direction([path], test, seconds, round_trip)
+        return found._replace(is_full=delay.result() - round_trip > max(round_trip / 2, _QUEUE_SECONDS))
+
+    return probe(there, _UPLOAD, back), probe(back, _DOWNLOAD, there)
+
+
+def _measure_later_round_trip(target: ProbeTarget, pause: float) -> float:
+    """Return the shorter of two round trips after a pause, since a lost packet delays one too."""
+    with _connect_to_probe_server(target)[0] as connection:
+        time.sleep(pause)
+        return min(_measure_round_trip_seconds(connection, 1) for _ in range(2))
 
 
 def _probe_direction(
     paths: Sequence[ProbeTarget], test: bytes, seconds: float, round_trip: float
-) -> tuple[float, int, int]:
-    """Return the bits per second, the bytes and the lost packets of one direction."""
+) -> Throughput:
     with ExitStack() as stack, ThreadPoolExecutor(len(paths)) as pool:
         opened = pool.map(partial(_connect_to_probe_server, test=test), paths)
         connections = [stack.enter_context(connection) for connection, _ in opened]
         lost_before = _count_lost_packets()
+        stream = _Stream(connections, test)
         # Many connections would fill the link's queue, which delays their answers. One must speed up quickly.
-        growth = 4 if len(paths) == 1 else 2
-        stream = partial(_stream_blocks, test=test, seconds=seconds, round_trip=round_trip, growth=growth)
-        rates, sizes = zip(*pool.map(stream, connections), strict=True)
+        middle, end = _measure_rates(stream, seconds, round_trip, growth=3 if len(paths) == 1 else 2)
+        stream.finish()
         lost = max(0, _count_lost_packets() - lost_before) + max(0, int(_receive_padded_text(connections[0])))
-    return sum(rates), sum(sizes), lost
+    return Throughput(middle, end, stream.arrived / PACKET_BYTES, lost)
 
 
-def _stream_blocks(
-    connection: socket.socket, test: bytes, seconds: float, round_trip: float, growth: int
-) -> tuple[float, int]:
-    """Return the bits per second in the last third of ``seconds``, and the bytes of the whole time.
+class _Stream:
+    """Blocks that flow in one direction over several connections."""
 
-    At most ``growth`` times the bytes of the last round trip are in flight, or megabytes would wait in ssh.
+    def __init__(self, connections: Sequence[socket.socket], test: bytes) -> None:
+        self._asked, self._answered = _RATIOS[test]
+        self._sent, self._received = dict.fromkeys(connections, 0), dict.fromkeys(connections, 0)
+
+    @property
+    def arrived(self) -> int:
+        """The bytes that have arrived in the tested direction."""
+        return sum(self._received.values()) * _BLOCK // self._answered
+
+    def advance(self, window: int, blocks: int) -> bool:
+        """Wait until a connection can send or receive, do that, and return whether anything has arrived.
+
+        Each connection may have its share of ``window`` bytes in flight, and that many ``blocks`` more.
+        """
+        share = window // len(self._sent) + blocks * _BLOCK
+        room = {
+            connection: (received * _BLOCK // self._answered + share) * self._asked // _BLOCK
+            - self._sent[connection]
+            for connection, received in self._received.items()
+        }
+        senders = [connection for connection, size in room.items() if size > 0]
+        readable, writable, _ = select.select(list(room), senders, [], CONNECT_SECONDS)
+        if not readable and not writable:
+            raise TimeoutError
+        for connection in writable:
+            self._sent[connection] += connection.send(_ZEROS[: room[connection]])
+        for connection in readable:
+            self._received[connection] += len(_receive_some(connection, len(_ZEROS)))
+        return bool(readable)
+
+    def finish(self) -> None:
+        """Wait for the blocks in flight."""
+        for connection in self._sent:
+            connection.shutdown(socket.SHUT_WR)
+        for connection, sent in self._sent.items():
+            while missing := sent // self._asked * self._answered - self._received[connection]:
+                self._received[connection] += len(_receive_some(connection, min(missing, len(_ZEROS))))
+
+
+def _measure_rates(stream: _Stream, seconds: float, round_trip: float, growth: int) -> list[float]:
+    """Return the bits per second in the second and in the last third of ``seconds``.
+
+    About ``growth`` times the bytes of the last round trip are in flight, or megabytes would wait in ssh.
     """
-    began, (asked, answered) = time.perf_counter(), _RATIOS[test]
-    sent = received = arrived = early_bytes = 0  # the last two count bytes in the tested direction
-    elapsed = early_seconds = 0.0
-    recent = deque([(elapsed, arrived)])  # reaches back one round trip
+    began, elapsed, span = time.perf_counter(), 0.0, round_trip + _JITTER_SECONDS
+    recent = deque([(elapsed, 0)])  # the bytes that had arrived by each time, back to one round trip ago
+    thirds = [recent[0]] * 3  # the last arrival in each
     while elapsed < seconds:
-        window = growth * (_BLOCK + arrived - recent[0][1])
-        written, read = _send_and_receive(connection, (arrived + window) * asked // _BLOCK - sent)
-        sent, received = sent + written, received + read
-        if not read:
+        # What arrives at once after a lost packet has taken longer than a round trip.
+        trips = max(1.0, (elapsed - recent[0][0]) / span)
+        if not stream.advance(int(growth * (recent[-1][1] - recent[0][1]) / trips), blocks=growth):
             continue
-        arrived = received * _BLOCK // answered
-        recent.append((elapsed := time.perf_counter() - began, arrived))
-        while recent[1][0] < elapsed - round_trip - _JITTER_SECONDS:
+        recent.append((elapsed := time.perf_counter() - began, stream.arrived))
+        while recent[1][0] < elapsed - span:
             recent.popleft()
-        if elapsed < seconds * 2 / 3:
-            early_seconds, early_bytes = recent[-1]
-    rate = 8 * (arrived - early_bytes) / (elapsed - early_seconds)
-    connection.shutdown(socket.SHUT_WR)
-    while missing := sent // asked * answered - received:
-        received += len(_receive_some(connection, min(missing, len(_ZEROS))))
-    return rate, sent * _BLOCK // asked
+        for third in range(min(2, int(3 * elapsed / seconds)), 3):
+            thirds[third] = recent[-1]
+    return [
+        8 * (end[1] - start[1]) / (end[0] - start[0]) if end != start else 0.0
+        for start, end in pairwise(thirds)
+    ]
 
 
 def _send_and_receive(connection: socket.socket, most: int) -> tuple[int, int]:

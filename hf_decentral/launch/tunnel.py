@@ -211,6 +211,10 @@ class Tunnel:
         aliases = self._pool.map(lambda connection: connection.open_alias(port), self._links[index].data[1:])
         return [port, *filter(None, aliases)]
 
+    def open_second_path(self, index: int, port: int) -> int:
+        """Return a way to a machine's forwarded port that avoids the data connections; 0 if that fails."""
+        return self._links[index].control.open_alias(port)
+
     def is_connected(self, index: int) -> bool:
         """Return whether all ssh clients of a machine still run."""
         return self._links[index].is_open()

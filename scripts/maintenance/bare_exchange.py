@@ -57,7 +57,7 @@ def compare(options: argparse.Namespace) -> None:
     from scripts.benchmark_remote import open_pair  # the workers need none of its imports
 
     for loss, route, count in product(options.loss, options.routes, options.connections):
-        with open_pair(options, options.link, options.round_trip, loss) as pair:
+        with open_pair(options, options.link, options.round_trip, loss, options.uplink) as pair:
             pair.allow("accept")
             flags = [f"--{route}", *[f"--connections={count}"] * (count != "auto")]
             output = pair.run([*pair.make_launch(*flags), __file__, "--worker", *sys.argv[1:]])
@@ -69,6 +69,7 @@ def compare(options: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--link", default="100mbit")
+    parser.add_argument("--uplink", default="", help="the first machine's rate of sending; default: --link")
     parser.add_argument("--round_trip", type=float, default=0.05, help="seconds")
     parser.add_argument("--loss", type=float, nargs="+", default=[0.001, 0.0])
     parser.add_argument("--routes", nargs="+", default=["tunnel", "no-tunnel"])

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from hf_decentral.launch.bandwidth import count_retest_connections
 from hf_decentral.launch.checks import format_machine_table
 from hf_decentral.launch.messages import (
     ConnectionTestRequest,
@@ -53,6 +54,30 @@ def test_the_table_shows_both_rates_only_if_they_differ(upload, download, cell):
     link = ConnectionTestResult("", "", 0.05, min(upload, download), upload=upload, download=download)
     table = format_machine_table(ConnectionTestRequest("a", "", machines, []), {"a": {"b": link}})
     assert f"   {cell}   50.00 ms" in table
+
+
+@pytest.mark.parametrize(
+    ("rate", "round_trip", "is_full", "expected"),
+    [(2e6, 0.05, False, 4), (2e6, 0.05, True, 1), (2e6, 0.001, False, 1), (2e8, 0.05, False, 1)],
+)
+def test_a_low_rate_is_believed_only_if_it_has_filled_a_queue(rate, round_trip, is_full, expected):
+    assert count_retest_connections(ConnectionTestResult("", "", round_trip, rate), is_full) == expected
+
+
+@needs_namespaces
+@needs_sshd
+@pytest.mark.processes
+def test_a_full_uplink_does_not_lower_the_measured_rate_back(tmp_path):
+    machines = Machines(tmp_path, 2)
+    network = machines.network  # with its queues outside the senders, as a modem's
+    network.latency, network.rates, network.uploads = 0.025, ("200mbit", "20mbit"), ("10gbit", "10gbit")
+    with machines:
+        machines.rent()
+        machines.write("records.py", RECORDS)
+        first = machines.launch_by_ssh("--connections 1 records.py")
+        assert first.end() == 0, first.output
+    home = json.loads((machines.folders[0] / "seen.json").read_text())
+    assert 0 < home["link"] == home["upload"] < 24e6 < home["download"]
 
 
 @needs_namespaces
