@@ -17,6 +17,7 @@ from hf_decentral.transport import Transport, messages
 from hf_decentral.transport.link import rings
 from hf_decentral.transport.link.chunks import ALIGNMENT, assign_chunks_to_buffers
 from hf_decentral.transport.places import Place
+from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.workers.handshake import check_same_on_all_workers
 from hf_decentral.workers.machines import get_machine, name_ranks
@@ -28,6 +29,7 @@ logger = logging.getLogger(__name__)
 Gather = Callable[[Any], list[Any]]
 Broadcast = Callable[[Tensor], object]
 MESSAGE_BYTES = 1 << 23  # the deadline applies to each message, so a slow link is not taken for a lost worker
+_NOTICED_SECONDS = 5.0
 # PEFT freezes these too, though they may be fresh: inactive adapters, and the unused original of a new head.
 _NOT_BASE_WEIGHTS = ("lora_", "original_module.", "modules_to_save.")
 
@@ -96,6 +98,8 @@ def _synchronize(tensors: Mapping[str, Tensor], worker: int, gather: Gather, bro
         return
     plain = [part for name in names for part in list_plain_tensors(tensors[name])]
     size = sum(part.nbytes for part in plain)
+    if worker == 0:
+        advise_seeding(names, size)
     device = next((part.device for part in plain if not part.is_cpu), "cpu")
     room = min(MESSAGE_BYTES, size + ALIGNMENT * len(plain))
     buffer = torch.zeros(1, room, dtype=torch.uint8, device=device)
@@ -108,6 +112,17 @@ def _synchronize(tensors: Mapping[str, Tensor], worker: int, gather: Gather, bro
                 part.copy_(place)
             wait_for_device(message)
             progress.advance(sum(part.nbytes for part, _ in chunk))
+
+
+def advise_seeding(names: Sequence[str], nbytes: int) -> None:
+    """Say how to avoid a long transfer of a new LoRA adapter, given the names of the tensors that differ."""
+    rate = read_launch_info().link
+    if rate and (seconds := 8 * nbytes / rate) > _NOTICED_SECONDS and all("lora_" in name for name in names):
+        logger.warning(
+            "The machines have drawn different weights for the adapter, and sending the first one's takes "
+            "about %.0f s. To skip that, call set_seed() before you create the adapter.",
+            seconds,
+        )
 
 
 def wait_for_device(message: Tensor) -> None:
