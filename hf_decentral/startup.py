@@ -22,9 +22,9 @@ SWITCH = "HF_DECENTRAL_AUTORUN"
 _MARKER = "HF_DECENTRAL_RUNNING"
 # The settings that change a run by themselves; any other one alone gets a warning. The patterns are loose
 # on purpose: a misspelt name must reach the settings parser, which reports it.
-_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM)")
+_VARIABLE = re.compile("DECENTRAL_(?:TOP|AV|ALG|BAL|LIGH|LOOK|OPTIM|SAME)")
 _SETTING = re.compile(
-    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth|look.?a)"
+    r"^[^#\n]*?(?<![\w-])(?:(?:hf.?)?dece[a-z]*[-_. ]?)?(?:topo|aver|algo|bala|lighth|look.?a|same.?b)"
     r"[\w-]*[\"']?\s*:",
     re.I | re.M,
 )

@@ -119,6 +119,7 @@ def test_a_script_that_sets_itself_up_is_not_patched(worker, source, redirected)
         ("mpirun_config:\r\n  decentral_topology: aer\r\n", True),
         ('{"mpirun_config": {"decentral_averaging": "int4"}}', True),
         ("look_ahead: 0.5", True),
+        ("mpirun_config:\n  decentral_same_batch: true", True),
         ("algorithm: diloco", True),
         ("mpirun_config:\n  decentralized-topolgy : aer", True),  # for the reader, which reports it
         ("mpirun_config:\n  # decentral_topology: aer\n  decentral_comm_timeout: 5", False),
