@@ -9,7 +9,7 @@ default over a home's cable line. Needs root, iproute2, nftables, sshd, peft and
 
 --rivals (those that --whole does not name run only a few steps, to time a step):
     alone       one machine
-    auto        two machines with the launcher's defaults
+    auto        two machines with --same-batch and the launcher's defaults
     lossy       the same with packet loss
     unlimited   the same without latency or a limit on the rate, which is what this processor allows
     bf16        DDP's bf16 hook
@@ -188,16 +188,15 @@ def run_job(pair: Pair, job: str, rank: int, rival: Rival, is_whole: bool) -> Re
     write_data(data, job, steps)
     if is_sleeping:
         thin_llama.write_model(model, options.layers)
-    machines = 1 if rival.name == ALONE else 2
     flags = f"""
         --dtype float32 --bf16 false --use_cpu --max_length {JOBS[job].tokens[options.compute]}
         --use_peft --lora_r {rank} --lora_target_modules all-linear --lora_dropout 0 --learning_rate 5e-5
-        --per_device_train_batch_size {rows} --gradient_accumulation_steps {ROWS_A_STEP // rows // machines}
+        --per_device_train_batch_size {rows} --gradient_accumulation_steps {ROWS_A_STEP // rows}
         --per_device_eval_batch_size {rows} --gradient_checkpointing {not is_sleeping} {schedule}
         --max_steps {steps} --logging_steps 1 --disable_tqdm true --report_to none --output_dir out
     """.split()
     flags += ["--model_name_or_path", str(model) if is_sleeping else CPU_MODEL, "--dataset_name", str(data)]
-    launch = pair.make_launch(*rival.launch_flags) if machines > 1 else []
+    launch = [] if rival.name == ALONE else pair.make_launch("--same-batch", *rival.launch_flags)
     sleep = JOBS[job].sleep * options.sleep_scale if is_sleeping else 0.0
     sent_bytes: list[int] = []
     output = pair.run(
