@@ -16,7 +16,9 @@ def main() -> None:
     if sys.argv[1:2] == [SSH_TASK_FLAG]:
         from hf_decentral.launch.ssh_tasks import TASKS
 
-        return TASKS[sys.argv[2]]()
+        TASKS[sys.argv[2]]()
+        if sys.argv[1] == SSH_TASK_FLAG:  # otherwise the task has received a command to run
+            return
     from hf_decentral.cli.app import build_app  # keeps `import hf_decentral.cli` fast
 
     try:

@@ -24,6 +24,7 @@ from hf_decentral.launch.settings import stays_on_one_connection
 from hf_decentral.launch.setup.machines import describe_what_is_missing
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import SshTarget
+from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.tunnel import Tunnel
 from hf_decentral.utils.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
@@ -33,10 +34,21 @@ _OFFER_SECONDS = 30.0
 
 
 class FirstLauncher(MachineLauncher):
-    """The launcher of the first machine, which serves the stores and decides who takes part."""
+    """The launcher of the first machine, which serves the stores and decides who takes part.
 
-    def __init__(self, options: LaunchOptions, machine: MachineInfo, signals: StopSignalRecorder) -> None:
+    Args:
+        standbys: a process on each machine of ``--ssh``.
+    """
+
+    def __init__(
+        self,
+        options: LaunchOptions,
+        machine: MachineInfo,
+        signals: StopSignalRecorder,
+        standbys: Sequence[Standby],
+    ) -> None:
         super().__init__(options, machine, signals)
+        self._standbys = standbys
         self._settings = dict(machine.program.settings)
         if options.elastic and options.join_timeout != JOIN_SECONDS:
             self._settings.setdefault("join_timeout", f"{options.join_timeout:.12g}")
@@ -80,7 +92,7 @@ class FirstLauncher(MachineLauncher):
     def _choose_route(self, reason_to_tunnel: Future[str]) -> list[SshTarget]:
         """Open the tunnel if the run needs it, and return the machines of ``--ssh``."""
         options = self._options
-        direct = [replace(target, silence_seconds=self._silence) for target in options.parse_ssh_targets()]
+        direct = [replace(standby.target, silence_seconds=self._silence) for standby in self._standbys]
         if direct:
             print_message(f"Starting {', '.join(map(str, direct))} through ssh.")
         if options.secret:
@@ -117,8 +129,9 @@ class FirstLauncher(MachineLauncher):
             where = "it" if missing == 1 else "each"
             print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
             print_message(f"\n    {self._join_line}\n")
-        for target in targets:
-            remote = RemoteLauncher(target, words, self._tunnel, options.secret)
+        for target, standby in zip(targets, self._standbys, strict=True):
+            with self._signals.exit_at_once():  # its login may still take long
+                remote = RemoteLauncher(target, words, self._tunnel, options.secret, standby)
             self._remotes[target.role.index] = remote
             self._resources.callback(remote.close)
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import platform
 import socket
 import sys
-from contextlib import AbstractContextManager, closing, nullcontext
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
@@ -22,6 +23,7 @@ from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.setup.machines import MachineSetup
 from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh import SshRole
+from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.store import import_torch_quietly
 from hf_decentral.launch.versions import compute_text_checksum
 
@@ -45,31 +47,52 @@ def launch(options: LaunchOptions) -> int:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )
-    with _start_setup(options) as setup:
-        reason_to_tunnel = route.start_choosing_route(options)
-        import_torch_quietly()
-        # A machine that joins takes the file's settings from the first one, whose flags may override them.
-        named = settings.merge_settings_sources(options.settings, "" if options.join else options.config_file)
-        variables = _apply_config_file(options, program) if options.config_file else {}
-        if setup:
-            setup.print_plans(program)
-        if options.dry_run:
-            sys.stdout.write(f"{format_torchrun_commands(options, named, variables)}\n")
-            return 0
-        os.environ.update(variables)
-        machine = _describe_machine(options, replace(program, settings=named))
-        if setup and setup.carry_out(uses_gpus=bool(machine.gpus)):
-            reason_to_tunnel = route.start_choosing_route(options)  # only now can all machines run the test
-    with StopSignalRecorder() as signals:
-        if not endpoints:
-            return FirstLauncher(options, machine, signals).run(reason_to_tunnel)
-        again = False
-        while True:
-            try:
-                return JoiningLauncher(options, machine, signals).run(endpoints, again=again)
-            except FirstMachineLost:
-                again = True
-                print_message("Waiting for the first machine. If it has ended, repeat its command there.")
+    with ExitStack() as stack:
+        with _start_setup(options) as setup:
+            reason_to_tunnel = route.start_choosing_route(options)
+            standbys = [] if setup or options.dry_run else _start_standbys(options, stack)
+            import_torch_quietly()
+            # A machine that joins takes the file's settings from the first one, whose flags override them.
+            named = settings.merge_settings_sources(
+                options.settings, "" if options.join else options.config_file
+            )
+            variables = _apply_config_file(options, program) if options.config_file else {}
+            if setup:
+                setup.print_plans(program)
+            if options.dry_run:
+                sys.stdout.write(f"{format_torchrun_commands(options, named, variables)}\n")
+                return 0
+            os.environ.update(variables)
+            machine = _describe_machine(options, replace(program, settings=named))
+            if setup:  # only afterwards do the machines have the code that they will run
+                if setup.carry_out(uses_gpus=bool(machine.gpus)):
+                    reason_to_tunnel = route.start_choosing_route(options)
+                standbys = _start_standbys(options, stack)
+        gc.freeze()  # at the exit, collecting torch's objects would take each launcher half a second
+        signals = stack.enter_context(StopSignalRecorder())
+        if endpoints:
+            return _join(options, machine, signals, endpoints)
+        return FirstLauncher(options, machine, signals, standbys).run(reason_to_tunnel)
+
+
+def _join(
+    options: LaunchOptions,
+    machine: MachineInfo,
+    signals: StopSignalRecorder,
+    endpoints: list[addresses.Endpoint],
+) -> int:
+    again = False
+    while True:
+        try:
+            return JoiningLauncher(options, machine, signals).run(endpoints, again=again)
+        except FirstMachineLost:
+            again = True
+            print_message("Waiting for the first machine. If it has ended, repeat its command there.")
+
+
+def _start_standbys(options: LaunchOptions, stack: ExitStack) -> list[Standby]:
+    targets = options.parse_ssh_targets()
+    return [stack.enter_context(closing(Standby(target, options.secret))) for target in targets]
 
 
 def _start_setup(options: LaunchOptions) -> AbstractContextManager[MachineSetup | None]:

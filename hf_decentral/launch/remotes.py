@@ -14,6 +14,7 @@ from hf_decentral.launch.output import escape_control_characters, print_message
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.shell import NO_FOLDER, NO_PACKAGE
 from hf_decentral.launch.ssh import DISCONNECTED, SSH_FAILED, SshTarget, end_client
+from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.tunnel import Tunnel
 
 _POLL_SECONDS, _LAST_OUTPUT_SECONDS = 0.1, 3.0
@@ -27,20 +28,30 @@ class RemoteLauncher:
     Args:
         words: the arguments with which it joins.
         secret_names: the variables that it gets from this process.
+        standby: the process there that becomes the first launcher.
     """
 
     def __init__(
-        self, target: SshTarget, words: Sequence[str], tunnel: Tunnel | None, secret_names: Sequence[str]
+        self,
+        target: SshTarget,
+        words: Sequence[str],
+        tunnel: Tunnel | None,
+        secret_names: Sequence[str],
+        standby: Standby,
     ) -> None:
         self.target, self.may_lack_something = target, False
         self._words, self._tunnel, self._secret_names = words, tunnel, secret_names
         self._closing = threading.Event()
         self._former: set[str] = set()  # the ids of its earlier launchers
         self._name, self._last_line = str(target), ""
-        self._start()
+        self._start(standby)
 
-    def _start(self) -> None:
-        self._client = self.target.start(["launch", "--attached", *self._words], self._secret_names)
+    def _start(self, standby: Standby | None = None) -> None:
+        argv = ["launch", "--attached", *self._words]
+        started = standby.run(self.target.role, argv) if standby else None
+        self._client, output = started or (self.target.start(argv, self._secret_names), "")
+        for line in output.split("\n"):
+            self._show(line)
         if self._client.stdin:
             self._client.stdin.close()  # a script's prompt must fail, not wait
         self._relay = threading.Thread(target=self._relay_output, args=(self._client,), daemon=True)
@@ -48,9 +59,12 @@ class RemoteLauncher:
 
     def _relay_output(self, client: subprocess.Popen[bytes]) -> None:
         for line in client.stdout or ():
-            if text := line.decode(errors="replace").rstrip().rpartition("\r")[2]:
-                self._last_line = text
-                print_message(escape_control_characters(f"[{self._name}] {text}"))
+            self._show(line.decode(errors="replace"))
+
+    def _show(self, line: str) -> None:
+        if text := line.rstrip().rpartition("\r")[2]:
+            self._last_line = text
+            print_message(escape_control_characters(f"[{self._name}] {text}"))
 
     def raise_if_exited(self) -> None:
         """Raise a LaunchError if the launcher has exited. Call it only before training."""

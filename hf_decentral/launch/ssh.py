@@ -24,6 +24,7 @@ from hf_decentral.launch.output import escape_control_characters
 from hf_decentral.launch.versions import compute_text_checksum
 
 SSH_FAILED, DISCONNECTED = 255, 75  # exit statuses
+KEY_REFUSED = "Permission denied"  # ssh's words
 ROLE_VARIABLE = "HF_DECENTRAL_SSH"
 _TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
 _ALIVE_SECONDS, _SPARE_SECONDS = 15, 60
@@ -56,6 +57,10 @@ class SshRole:
     def read(cls) -> SshRole:
         """Return the role of this process."""
         return cls(**json.loads(os.environ.get(ROLE_VARIABLE) or "{}"))
+
+    def to_json(self) -> str:
+        """Return the value of the variable from which :meth:`read` reads this role."""
+        return json.dumps(asdict(self))
 
 
 @dataclass(frozen=True)
@@ -121,7 +126,7 @@ class SshTarget:
 
         The terminal's Ctrl-C does not reach the client, which is killed when the calling thread ends.
         """
-        role = shlex.quote(f"{ROLE_VARIABLE}={json.dumps(asdict(self.role))}")
+        role = shlex.quote(f"{ROLE_VARIABLE}={self.role.to_json()}")
         remote = f"exec env {role} " + shell.wrap_script(f"set -- {shlex.join(argv)}; {script}")
         prctl = ctypes.CDLL(None).prctl
         return subprocess.Popen(
@@ -138,7 +143,7 @@ class SshTarget:
         by_hand = shlex.join([*self.client, self.destination])
         if "Host key verification failed" in output:
             advice = f"log in by hand once, and check and accept its host key: `{by_hand}`"
-        elif "Permission denied" in output:
+        elif KEY_REFUSED in output:
             advice = (
                 "install your key there with ssh-copy-id or on the provider's page; if it has a passphrase, "
                 "load it with ssh-add"

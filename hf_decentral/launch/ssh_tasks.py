@@ -1,4 +1,4 @@
-"""Short tasks that the first machine runs on an ``--ssh`` machine before its launcher. None imports torch."""
+"""Short tasks that the first machine runs on an ``--ssh`` machine before its launcher."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ import psutil
 
 from hf_decentral.launch.addresses import choose_training_address, find_reachable_endpoint
 from hf_decentral.launch.probe import ProbeServer, ProbeTarget, probe_links
-from hf_decentral.launch.ssh import ROLE_VARIABLE
+from hf_decentral.launch.ssh import ROLE_VARIABLE, SshRole
+from hf_decentral.launch.store import import_torch_quietly
 from hf_decentral.utils.network import get_local_address_for_host
 
 MARK = "hf-decentral answers:"
-_CONNECT_SECONDS = 2.5  # covers a lost SYN packet; every start behind NAT waits this long
+_CONNECT_SECONDS = 1.3  # TCP repeats a lost SYN packet after 1 s; every start behind NAT waits this long
 
 
 def _answer(value: object) -> None:
@@ -39,16 +40,24 @@ def try_direct_path() -> None:
             _answer(not any(link.problem for link in links.values()))
 
 
+def stand_by() -> None:
+    """Import torch, then read a launcher's role and arguments, and make them those of this process."""
+    _answer(True)
+    import_torch_quietly()
+    if line := sys.stdin.readline():  # none if the first machine has given up
+        os.environ[ROLE_VARIABLE], sys.argv[1:] = json.loads(line)
+
+
 def end_earlier_processes() -> None:
     """Kill what the same launch has started here through connections that are now lost.
 
     Its workers hold the GPUs, and sshd keeps a dead connection's forwarded ports for up to two hours.
     """
     me = psutil.Process()
-    own, earlier = {me, *me.parents()}, []
+    own, token, earlier = {me, *me.parents()}, SshRole.read().token, []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process in own or process.environ().get(ROLE_VARIABLE) != os.environ[ROLE_VARIABLE]:
+            if process in own or not token or token not in process.environ().get(ROLE_VARIABLE, ""):
                 continue
             earlier.append(process)
             # A tunnel's connection runs only `cat`. The others may be shared with the user's terminals.
@@ -60,4 +69,4 @@ def end_earlier_processes() -> None:
             process.kill()
 
 
-TASKS = {"route": try_direct_path, "clean": end_earlier_processes}
+TASKS = {"route": try_direct_path, "standby": stand_by, "clean": end_earlier_processes}

@@ -16,6 +16,8 @@ from hf_decentral.launch.messages import Message, decode, encode
 
 _LOG, _LENGTH, _BEATS = (f"hf_decentral/launch/{name}" for name in ("log", "length", "beats"))
 _POLL_SECONDS = 0.2
+# A message is often answered, and the start is a chain of them. So polls are frequent for a while after each.
+_QUICK_POLL_SECONDS, _QUICK_SECONDS = 0.02, 4.0
 _LONGEST_TICK_SECONDS = 1.0
 CONNECT_SECONDS = 60.0
 """Both ends of a new connection to a TCPStore look up the other's name: 10 s for each silent DNS server."""
@@ -70,7 +72,7 @@ class SharedMessageLog:
         self._inbox: deque[Message] = deque()
         self._length = self._bytes_read = 0
         self._clock = self._answered_at = 0.0  # seconds, without those in which this process did not run
-        self._ticked_at = time.monotonic()
+        self._ticked_at = self._received_at = time.monotonic()
         self._beats: dict[str, tuple[int, float]] = {}
         self._wake, self._closing = threading.Event(), False
         self._thread = threading.Thread(
@@ -116,7 +118,9 @@ class SharedMessageLog:
             while self._outbox or not self._closing:
                 self._wake.clear()
                 self._sync_log_and_heartbeats(store)
-                self._wake.wait(0 if self._closing else _POLL_SECONDS)
+                is_quiet = time.monotonic() - self._received_at > _QUICK_SECONDS
+                pause = _POLL_SECONDS if is_quiet else _QUICK_POLL_SECONDS
+                self._wake.wait(0 if self._closing else pause)
         except RuntimeError:
             self.broken = True
 
@@ -128,7 +132,7 @@ class SharedMessageLog:
         if (length := store.add(_LENGTH, 0)) != self._length:
             log = store.get(_LOG)
             self._inbox.extend(filter(None, map(decode, log[self._bytes_read :].splitlines())))
-            self._length, self._bytes_read = length, len(log)
+            self._length, self._bytes_read, self._received_at = length, len(log), time.monotonic()
         elapsed = min(self.seconds_since_response(), _LONGEST_TICK_SECONDS)  # a stalled store stalls all
         for launcher in self.watched:
             beats = store.add(f"{_BEATS}/{launcher}", 0)

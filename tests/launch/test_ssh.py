@@ -70,3 +70,18 @@ def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
         (tmp_path / "known_hosts").write_text("")
         first = machines.launch_by_ssh("train.py")
         assert first.end() == 2 and "accept its host key" in first.output, first.output
+
+
+@pytest.mark.parametrize(("refusal", "logins"), [("", 2), ("exit 1", 3)])
+def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, refusal, logins):
+    # An earlier release fails on that task.
+    (tmp_path / "login.sh").write_text(
+        f'echo Welcome; case "$SSH_ORIGINAL_COMMAND" in *"task standby"*) {refusal};; esac\n'
+        'eval "$SSH_ORIGINAL_COMMAND"\n'
+    )
+    with Machines(tmp_path) as machines:
+        machines.write("records.py", RECORDS)
+        server = machines.start_sshd(1, f"ForceCommand sh {tmp_path}/login.sh")
+        first = machines.launch_by_ssh("records.py")
+        assert first.end() == 0 and first.output.count("] Welcome") == 1, first.output
+        assert server.output.count("Accepted publickey") == logins  # with the test of the route

@@ -95,11 +95,11 @@ def test_a_lost_machine_is_dialled_again_although_its_sshd_still_holds_the_ports
 
 
 def test_a_machine_that_is_lost_during_the_logins_returns_with_all_its_connections(tmp_path):
-    hold, held = tmp_path / "hold", tmp_path / "held"
+    logins, held = tmp_path / "logins", tmp_path / "held"
     # The first two connections of the tunnel pass, and a further one hangs.
     (tmp_path / "login.sh").write_text(
-        f"if [ -e {hold} ]; then rm {hold}; touch {held}; exec sleep 100; fi\n"
-        f'case "$SSH_ORIGINAL_COMMAND" in *attached*) [ -e {held} ] || touch {hold};; esac\n'
+        f'case "$SSH_ORIGINAL_COMMAND" in *"exec cat"*) echo >> {logins}\n'
+        f"[ $(wc -l < {logins}) = 3 ] && touch {held} && exec sleep 100;; esac\n"
         'eval "$SSH_ORIGINAL_COMMAND"\n'
     )
     with Machines(tmp_path, 2, "20mbit") as machines:
