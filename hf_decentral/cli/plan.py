@@ -44,6 +44,11 @@ class PlanCommand(PlanSettings):
     hf-decentral plan --model gpt2 --hosts 4 --workers-per-host 4 --link 25gbit --intra-link pcie
     --step-seconds 0.245
 
+    For a LoRA job that takes one machine 9 s a step, shared with a second one over a cable line:
+
+    hf-decentral plan --params 42M --rank 16 --step-seconds 9 --accumulation 4 --same-batch --hosts 2
+    --link 200mbit --uplink 20mbit --round-trip 0.05
+
     The output begins with the gain over one machine, and with what to launch.
 
     Decentralized configurations need more steps for All-Reduce's loss;
@@ -64,6 +69,7 @@ class PlanCommand(PlanSettings):
         given, notes = self.load_cluster_profile()
         from hf_decentral.balance.planning import balance_cluster_profile
         from hf_decentral.timing import prices
+        from hf_decentral.timing.adapters import find_rank
         from hf_decentral.timing.planning import (
             format_launch_command,
             format_launch_file,
@@ -91,9 +97,10 @@ class PlanCommand(PlanSettings):
         show = partial(console.print, markup=False, soft_wrap=True)
         head = [*compare_with_one_machine(given, planned), f"recommended: {planned.recommendation.why}"]
         show(_wrap_lines([*head, "", format_cluster_summary(given), ""]))
-        all_formats = bool(averagings)  # then only those that the user named were compared
+        # The user named them, or they decide the gain, as they do for an adapter.
+        all_formats = bool(averagings or find_rank(measured))
         console.print(_build_table(planned, all_formats, self.global_batch is not None), width=WIDTH)
-        show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes, all_formats)]))
+        show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes, all_formats, measured)]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),

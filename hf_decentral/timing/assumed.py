@@ -32,6 +32,7 @@ _MEMORY_BYTES_PER_SECOND = 600e9  # memory bandwidth of an A40, which limits the
 _MAX_OPTIMIZER_SHARE = 0.2  # of the step time
 _LATENCY, _INSIDE_LATENCY = 30e-6, 5e-6  # seconds, between hosts and inside a host
 _CONNECTIONS, _CONNECTION_USE = 32, 0.3  # a message waits for the slowest; fitted to bare_exchange.py
+_BACKWARD_SHARE = 1 - ModelWorkload.forward_share  # of a micro-batch
 _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 
@@ -128,6 +129,23 @@ def override_measurements(
     return _widen_measurement_uncertainty(
         replace(other, cluster=replace(cluster, **changes)), uncertain
     ), notes
+
+
+def apply_accumulation(profile: ClusterProfile, micro_batches: int) -> ClusterProfile:
+    """Split a step into micro-batches. All-Reduce sends only during the backward pass of the last one."""
+    return replace(profile, work=replace(profile.work, forward_share=1 - _BACKWARD_SHARE / micro_batches))
+
+
+def share_one_batch(profile: ClusterProfile) -> ClusterProfile:
+    """Return the cluster as it runs with ``same_batch``, given one in which each worker has a whole batch."""
+    backward = 1 - profile.work.forward_share
+    # The last backward pass stays as long, until a worker has less than one micro-batch.
+    backward = max(backward, min(profile.workers * backward, _BACKWARD_SHARE))
+    return replace(
+        profile.stretched(compute=1 / profile.workers),
+        work=replace(profile.work, forward_share=1 - backward),
+        about={**profile.about, "same_batch": True},
+    )
 
 
 def apply_packet_loss(profile: ClusterProfile, loss: float) -> tuple[ClusterProfile, str]:

@@ -13,13 +13,16 @@ from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import LocalStepInfo, State
 from hf_decentral.codecs.gradients.formats import (
+    ADAPTER_CHOICES,
     AUTO_CHOICES,
     AUTO_FORMAT,
     FORMATS,
     GRADIENT_ONLY,
     PLAIN,
     QUANTIZED,
+    SAME_BYTES,
     get_gossip_compatible_averaging,
+    has_adapter_format,
     is_gradient_format,
     is_gradient_only,
     strip_arguments,
@@ -28,6 +31,7 @@ from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
 from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.timing.adapters import find_rank, is_declared_adapter
 from hf_decentral.timing.assumed import STEP_PASSES
 from hf_decentral.timing.codec_costs import compute_quantized_bytes_per_element, guess_transformer_shapes
 from hf_decentral.timing.measured import ClusterProfile, CompressionCost
@@ -159,21 +163,37 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     measured ones if available. Otherwise they are estimated from the matching gossip codec or, failing that,
     from the optimizer's step time.
     """
-    work, width = profile.work, get_parameter_dtype(profile).itemsize
-    shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
-    share = (
-        compute_quantized_bytes_per_element(
-            shapes, fmt, profile.workers, profile.about.get("backend") == "gloo"
-        )
-        / width
-    )
+    work, share = profile.work, _count_payload_share(profile, fmt)
     if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
+    if has_adapter_format(fmt) and find_rank(profile):  # on a CPU they take 0.6 to 1.1 of its time
+        return replace(estimate_quantizer_cost(profile, AUTO_CHOICES[-1]), payload=share)
     if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
     return CompressionCost(share, *FORMATS[strip_arguments(fmt)].passes).scaled(
         work.local_seconds / STEP_PASSES
     )
+
+
+def _count_payload_share(profile: ClusterProfile, fmt: str) -> float:
+    """Return the bytes of a quantized format as a share of the gradients' bytes."""
+    work, width = profile.work, get_parameter_dtype(profile).itemsize
+    shapes = work.shapes or guess_transformer_shapes(work.parameter_bytes / width)
+    layout = profile.workers, profile.is_on_cpu, is_declared_adapter(profile)
+    return compute_quantized_bytes_per_element(shapes, fmt, *layout) / width
+
+
+def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
+    """Return the more exact format that sends about as many bytes as ``fmt``, or else ``fmt`` itself."""
+    family = strip_arguments(fmt) if has_adapter_format(fmt) and find_rank(profile) else fmt
+    if family not in QUANTIZED:  # outside an adapter, arguments change the bytes
+        return fmt
+    names = list(QUANTIZED)
+    kept = names[0]
+    for name in names[1 : names.index(family) + 1]:
+        if _count_payload_share(profile, name) < SAME_BYTES * _count_payload_share(profile, kept):
+            kept = name
+    return kept
 
 
 @dataclass(frozen=True)
@@ -219,9 +239,7 @@ def list_candidates(
     Raises:
         SettingsError: a name that does not exist.
     """
-    usual = dict.fromkeys((*AVERAGINGS, *profile.work.codings))
-    level = (name for name in GRADIENT_ONLY if not FORMATS[name].caution)
-    asked = [*usual, *level] if averagings is None else averagings
+    asked = _list_default_averagings(profile) if averagings is None else averagings
     tried = [name for name in asked if not is_gradient_only(name)]
     for name in tried:
         methods.build(name)
@@ -247,6 +265,37 @@ def list_candidates(
     return chosen, left_out
 
 
+def _list_default_averagings(profile: ClusterProfile) -> list[str]:
+    """Return the methods to compare if the user names none. A format's caution does not concern adapters."""
+    usual = dict.fromkeys((*AVERAGINGS, *profile.work.codings))
+    level = (name for name in GRADIENT_ONLY if not FORMATS[name].caution)
+    return [*usual, *(ADAPTER_CHOICES if find_rank(profile) else level)]
+
+
+def list_auto_formats(profile: ClusterProfile) -> tuple[str, ...]:
+    """Return the formats among which ``auto`` chooses for this model."""
+    return (*AUTO_CHOICES, *ADAPTER_CHOICES) if find_rank(profile) else AUTO_CHOICES
+
+
+def merge_equivalent_formats(
+    profile: ClusterProfile, candidates: Sequence[CandidateStrategy], averagings: Sequence[str]
+) -> tuple[list[CandidateStrategy], dict[str, str]]:
+    """Replace each format of All-Reduce that saves no bytes by the more exact one that sends as many.
+
+    Returns:
+        The candidates, and the reason for each of ``averagings`` that is no longer among them.
+    """
+    reduced = [own.averaging for own in candidates if own.topology == ALLREDUCE]
+    exact = {fmt: find_most_exact_equivalent(profile, fmt) for fmt in reduced}
+    merged = [CandidateStrategy(ALLREDUCE, fmt) for fmt in dict.fromkeys(exact.values())]
+    reasons = {
+        f"{ALLREDUCE} + {fmt}": f"for this model it sends about as many bytes as {other}"
+        for fmt, other in exact.items()
+        if fmt != other and fmt in averagings
+    }
+    return merged + [own for own in candidates if own.topology != ALLREDUCE], reasons
+
+
 def _list_gradient_formats(profile: ClusterProfile, asked: Sequence[str]) -> list[str]:
     """Return the formats in ``asked`` that All-Reduce can use on this cluster; quantized ones need several
     hosts.
@@ -254,7 +303,8 @@ def _list_gradient_formats(profile: ClusterProfile, asked: Sequence[str]) -> lis
     unquantized = (name for name in FORMATS if name not in QUANTIZED)
     hooks = [name for name in unquantized if run_trial_exchange(name, get_parameter_dtype(profile)).share < 1]
     usable = [*hooks, *QUANTIZED] if len(set(profile.hosts)) > 1 else hooks
-    formats = dict.fromkeys(filter(is_gradient_format, [*asked, *AUTO_CHOICES * (AUTO_FORMAT in asked)]))
+    automatic = list_auto_formats(profile) if AUTO_FORMAT in asked else ()
+    formats = dict.fromkeys(filter(is_gradient_format, [*asked, *automatic]))
     return [fmt for name in usable for fmt in formats if strip_arguments(fmt) == name]
 
 

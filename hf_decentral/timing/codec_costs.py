@@ -186,20 +186,30 @@ def guess_transformer_shapes(parameters: float) -> Shapes:
     return ((width, 4 * width), (4 * width,)) * max(1, round(parameters / (4 * width**2)))
 
 
+def name_gradients(shapes: Shapes, is_adapter: bool = False) -> dict[str, tuple[int, ...]]:
+    """Return the shapes by name, in the order of backward. Those of an adapter get names like PEFT's."""
+    return {f"lora_A.{k}" if is_adapter else str(k): shape for k, shape in enumerate(reversed(shapes))}
+
+
 @lru_cache(maxsize=256)
-def _plan_gradient_chunks(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> list[GradientChunk]:
-    named = {str(k): shape for k, shape in enumerate(reversed(shapes))}
+def plan_gradient_chunks(
+    shapes: Shapes, fmt: str, workers: int, on_cpu: bool, is_adapter: bool = False
+) -> list[GradientChunk]:
+    """Return the chunks in which a quantized All-Reduce sends these gradients."""
+    named = name_gradients(shapes, is_adapter)
     return split_gradients_into_chunks(
         named, choose_chunk_size(sum(map(math.prod, shapes)), on_cpu), workers, build_format(fmt)
     )
 
 
-def compute_quantized_bytes_per_element(shapes: Shapes, fmt: str, workers: int, on_cpu: bool) -> float:
+def compute_quantized_bytes_per_element(
+    shapes: Shapes, fmt: str, workers: int, on_cpu: bool, is_adapter: bool = False
+) -> float:
     """Return the bytes that a quantized All-Reduce sends per gradient element.
 
     This includes low-rank factors, scales, padding and one-dimensional parameters.
     """
-    bits = sum(chunk.message_bits for chunk in _plan_gradient_chunks(shapes, fmt, workers, on_cpu))
+    bits = sum(chunk.message_bits for chunk in plan_gradient_chunks(shapes, fmt, workers, on_cpu, is_adapter))
     return bits / 8 / sum(map(math.prod, shapes))
 
 
@@ -224,7 +234,7 @@ def measure_quantizer_costs(
         barrier()
         payload = compute_quantized_bytes_per_element(shapes, fmt, workers, on_cpu) / dtype.itemsize
         sizes = {
-            p: math.prod(p.shape) for p in _plan_gradient_chunks(shapes, fmt, workers, on_cpu) if p.format
+            p: math.prod(p.shape) for p in plan_gradient_chunks(shapes, fmt, workers, on_cpu) if p.format
         }
         codings[fmt] = CompressionCost(payload)
         if sizes:

@@ -22,7 +22,7 @@ from hf_decentral.errors import out_of_range_error
 from hf_decentral.timing.clock import SimulatedClock, StepTransfers
 from hf_decentral.timing.cluster import Cluster, Vector
 from hf_decentral.timing.links import CollectiveCosts, NetworkCostModel, RoundCosts
-from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
+from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload, Piece
 from hf_decentral.topology.base import Topology
 
 MIB = 2.0**20
@@ -45,6 +45,7 @@ class SyncMethodSpec:
         bucket_bytes: the approximate size of a bucket.
         order: ``"awc"``, ``"atc"`` or ``"cta"``; None: gradients are averaged, inside backward.
         late_by: extra steps that an exchange may stay in flight, beyond what its order needs.
+        chunks: when each chunk of gradients is complete, and its share of the bytes; empty: as DDP's buckets.
     """
 
     topology: Topology | None = None
@@ -53,6 +54,7 @@ class SyncMethodSpec:
     order: str | None = None
     late_by: int = 0
     owned: bool = False
+    chunks: tuple[Piece, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,7 @@ class StepTimeSimulator:
         )
         self._transfers: dict[int, tuple[RoundCosts | None, StepTransfers | None]] = {}
         self._all_reduce_stages: list[tuple[float, float, float]] = []  # seconds to encode, send and decode
+        self._overlapped_latency = 0.0
         self._all_reduce = self._clock.links.estimate_all_reduce_costs() if method.topology is None else None
         if method.owned and method.coding is not None:
             self._all_reduce = estimate_quantized_all_reduce_costs(cluster, workers, method.coding.payload)
@@ -177,11 +180,12 @@ class StepTimeSimulator:
         """Return when the last bucket is decoded, given when each is full on the slowest worker.
 
         All workers wait for that one, so the pipeline of :meth:`_simulate_gradient_averaging` needs no
-        vectors.
+        vectors. A quantized All-Reduce has many chunks in flight, so their latencies overlap.
         """
         if not self._all_reduce_stages:
+            self._overlapped_latency = float(costs.groups.latency.min()) if self._method.owned else 0.0
             self._all_reduce_stages = [
-                (before, float(costs.groups.estimate_seconds(size)[0]), after)
+                (before, float(costs.groups.estimate_seconds(size)[0]) - self._overlapped_latency, after)
                 for before, size, after in self._bucket_costs
             ]
         encoded = arrived = decoded = -np.inf
@@ -189,11 +193,13 @@ class StepTimeSimulator:
             encoded = (ready if ready > encoded else encoded) + before  # max() takes three times as long
             arrived = (encoded if encoded > arrived else arrived) + seconds
             decoded = (arrived if arrived > decoded else decoded) + after
-        return decoded
+        return decoded + self._overlapped_latency
 
     @cached_property
     def _bucket_time_and_byte_fractions(self) -> list[tuple[float, float]]:
         """For each gradient bucket, the share of backward after which it is full, and that of all bytes."""
+        if self._method.chunks:
+            return list(self._method.chunks)
         work, size = self._work, self._method.bucket_bytes
         buckets = plan_ddp_buckets(work, size)
         return split_gradient_buckets(buckets, size / work.parameter_bytes) if self._method.owned else buckets

@@ -248,6 +248,11 @@ class ClusterProfile:
         """The host of each worker."""
         return tuple(self.cluster.hosts if self.cluster.hosts is not None else range(self.workers))
 
+    @property
+    def is_on_cpu(self) -> bool:
+        """Whether the gradients were measured on CPUs, which send them in smaller chunks."""
+        return self.about.get("backend") == "gloo"
+
     def stretched(self, compute: float = 1.0, link: float = 1.0, inside: float = 1.0) -> ClusterProfile:
         """Return the cluster with its compute and transfer times multiplied by the given factors."""
         c = self.cluster

@@ -8,8 +8,11 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.codecs.gradients.formats import (
     AUTO_FORMAT,
+    QUANTIZED,
+    choose_for_adapter,
     choose_most_exact,
     get_caution,
+    has_adapter_format,
     is_gradient_only,
 )
 from hf_decentral.timing import units
@@ -27,6 +30,7 @@ MAX_ROWS = 5
 
 def format_cluster_summary(profile: ClusterProfile) -> str:
     """Describe the model and the cluster in one line."""
+    from hf_decentral.timing.adapters import find_rank
     from hf_decentral.timing.assumed import count_workers_per_host
 
     sizes, c = count_workers_per_host(profile), profile.cluster
@@ -36,7 +40,9 @@ def format_cluster_summary(profile: ClusterProfile) -> str:
         *([f"{units.format_link_rate(c.link)} between hosts"] if len(sizes) > 1 else []),
         *([f"{units.format_link_rate(c.inside)} inside"] if max(sizes) > 1 else []),
         f"{format_number(profile.work.parameter_bytes / 1e6)} MB of parameters",
-        f"{format_milliseconds(c.distribution.mean + profile.work.local_seconds)} ms a step alone",
+        *([f"an adapter of rank {rank}"] if (rank := find_rank(profile)) else []),
+        f"{format_milliseconds(c.distribution.mean + profile.work.local_seconds)} ms "
+        + ("for a worker's share of a step" if profile.about.get("same_batch") else "a step alone"),
     ]
     return (f"{profile.model}: " if profile.model else "") + ", ".join(parts)
 
@@ -77,15 +83,19 @@ def select_rows_to_print(plan: PlanResult, all_formats: bool = False) -> list[Pr
     return sorted(rows, key=lambda row: row.loss_adjusted_step_seconds)
 
 
-def list_table_footnotes(plan: PlanResult, notes: Sequence[str], all_formats: bool = False) -> list[str]:
+def list_table_footnotes(
+    plan: PlanResult, notes: Sequence[str], all_formats: bool = False, profile: ClusterProfile | None = None
+) -> list[str]:
     """Return the lines printed below the plan's table: warnings, omitted configurations and notes."""
+    from hf_decentral.timing.adapters import find_rank
     from hf_decentral.timing.planning import format_method_name
 
-    rows = select_rows_to_print(plan, all_formats)
+    rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
+    is_measured = profile and find_rank(profile) and has_adapter_format(codec)  # so auto may take it too
+    cautions = [] if is_measured else [*_suggest_int4_all_reduce(plan), get_caution(codec)]
     return [
-        *_suggest_int4_all_reduce(plan),
-        *filter(None, [get_caution(plan.recommendation.codec)]),
-        *_describe_auto_choice(plan),
+        *filter(None, cautions),
+        *(_describe_auto_choice(plan, profile) if profile else []),
         *_describe_gossip_break_even(plan),
         *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
@@ -132,12 +142,21 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
     ]
 
 
-def _describe_auto_choice(plan: PlanResult) -> list[str]:
+def _describe_auto_choice(plan: PlanResult, profile: ClusterProfile) -> list[str]:
     """Return what ``--averaging auto`` would choose, if its quantized formats were compared."""
+    from hf_decentral.timing.adapters import find_rank
+    from hf_decentral.timing.candidates import find_most_exact_equivalent, list_auto_formats
+
     seconds = {row.codec: row.step_seconds for row in plan.rows if row.topology == "allreduce"}
-    if not {"int8", "int4"} <= seconds.keys():
+    quantized = (name for name in list_auto_formats(profile) if name in QUANTIZED)
+    if any(find_most_exact_equivalent(profile, name) not in seconds for name in quantized):
         return []
-    return [f"--averaging auto, the default of launch, would take {choose_most_exact(AUTO_FORMAT, seconds)}"]
+    chosen = usual = choose_most_exact(AUTO_FORMAT, seconds)
+    if rank := find_rank(profile):
+        own = {name: seconds[name] for name in list_auto_formats(profile) if name in seconds}
+        chosen = choose_for_adapter(own, rank, len(set(profile.hosts)))
+    condition = "" if chosen == usual else f" under Adam or AdamW, and otherwise {usual}"
+    return [f"--averaging auto, the default of launch, would take {chosen}{condition}"]
 
 
 def _describe_gossip_break_even(plan: PlanResult) -> list[str]:

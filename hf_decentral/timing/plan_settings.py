@@ -4,7 +4,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,7 +40,7 @@ class PlanSettings:
 
     cluster: Path | None = option("File of `hf-decentral calibrate`; other flags override its values.")
     model: str | None = _cluster_option(f"One of {', '.join(MODELS)}.", metavar="NAME")
-    params: str | None = _cluster_option("Parameters: 124M, 1.5B.", metavar="COUNT")
+    params: str | None = _cluster_option("Trained parameters: 124M, 1.5B.", metavar="COUNT")
     dtype: str | None = _cluster_option(
         f"Type of the parameters: {', '.join(DTYPES)}. Default: as measured, or float32."
     )
@@ -74,6 +75,15 @@ class PlanSettings:
     step_ms: float | None = option("Former --step-seconds, in milliseconds.", hidden=True)
     round_trip: float | None = _cluster_option("Ping time between hosts in seconds, in place of --latency.")
     loss: float | None = _cluster_option("Fraction of packets lost between hosts: 0.001 is 0.1 %.")
+    uplink: str | None = _cluster_option(
+        "The slowest host's upload, if it differs from --link: 20mbit.", metavar="RATE"
+    )
+    rank: int | None = _cluster_option("Rank of a LoRA adapter, whose trained parameters --params counts.")
+    accumulation: int | None = _run_option("Micro-batches in --step-seconds. Default: as measured, or 1.")
+    same_batch: bool = _run_option(
+        "The workers share the batch that one computes in --step-seconds, as with `launch --same-batch`.",
+        False,
+    )
 
     def check(self) -> None:
         """Reject invalid names and values, and unusable output paths, before anything is computed.
@@ -94,6 +104,8 @@ class PlanSettings:
         for name, least, most, unit, question in (
             ("steps", 1, 1e12, "steps", "leave it out"),
             ("global_batch", 1, 1e12, "samples", "count the samples of all workers in one optimizer step"),
+            ("rank", 1, 4096, "", "give the r of the LoraConfig"),
+            ("accumulation", 1, 1e6, "micro-batches", "give the script's gradient_accumulation_steps"),
             ("price", 0, 1e6, "a worker and hour", "give what one worker costs in an hour"),
             ("step_cv", 0, 2, "", "0.05 is a spread of 5 %; is yours in percent?"),
             ("latency", 0, 1, "seconds", "30 microseconds are usual, which is 3e-5"),
@@ -107,6 +119,12 @@ class PlanSettings:
         if self.speeds is not None and self.slow_worker is not None:
             raise SettingsError(
                 "both --speeds and --slow-worker were given", "expected one of them", "leave one out"
+            )
+        if self.rank is not None and self.model is not None:
+            raise SettingsError(
+                "both --rank and --model were given",
+                "expected the adapter's size, and --model counts all parameters",
+                "give the trained parameters with --params",
             )
         if self.write is not None and self.write.is_file() and not self.force:
             raise SettingsError(
@@ -141,7 +159,7 @@ class PlanSettings:
             parameter_bytes=size,
             hosts=self.hosts,
             workers_per_host=self.workers_per_host,
-            link=None if self.link is None else units.normalize_bit_rate_flag("--link", self.link),
+            link=self._resolve_link(),
             intra_link=None
             if self.intra_link is None
             else units.normalize_bit_rate_flag("--intra-link", self.intra_link),
@@ -158,12 +176,40 @@ class PlanSettings:
         else:
             profile = build_nominal_cluster_profile(figures, self.model or f"{self.params} parameters")
             notes = ["nothing was measured; `hf-decentral calibrate` narrows the uncertainty"]
+        profile = self._apply_job_flags(profile, known)
         if self.speeds is not None:
             profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
+        if self.same_batch:
+            notes.append("all rows assume --same-batch, so give it to the launcher too")
         if self.loss:
             profile, note = apply_packet_loss(profile, self.loss)
             notes.append(note)
         return profile, notes
+
+    def _apply_job_flags(self, profile: ClusterProfile, measured: ClusterProfile | None) -> ClusterProfile:
+        """Return the cluster with the adapter, the micro-batches and the batch that the flags describe."""
+        from hf_decentral.timing.adapters import declare_adapter, find_rank
+        from hf_decentral.timing.assumed import apply_accumulation, share_one_batch
+        from hf_decentral.timing.candidates import get_parameter_dtype
+
+        # --params changes only the size of a measured adapter.
+        measured_rank = find_rank(measured) if measured and not self.model else 0
+        if rank := self.rank or measured_rank:
+            if self.params and rank != measured_rank:  # another model than the measured one
+                profile = replace(profile, work=replace(profile.work, shapes=(), gradient_codings={}))
+            parameters = profile.work.parameter_bytes / get_parameter_dtype(profile).itemsize
+            profile = declare_adapter(profile, rank, parameters)
+        if self.accumulation is not None:
+            profile = apply_accumulation(profile, self.accumulation)
+        return share_one_batch(profile) if self.same_batch else profile
+
+    def _resolve_link(self) -> str | None:
+        """Return the slower of the given rates, since every host sends as much as it receives."""
+        flags = {"--link": self.link, "--uplink": self.uplink}
+        rates = [
+            units.normalize_bit_rate_flag(flag, text) for flag, text in flags.items() if text is not None
+        ]
+        return min(rates, key=lambda rate: units.parse_bit_rate(rate) or math.inf, default=None)
 
     def _resolve_latency(self) -> float | None:
         """Return the given seconds from one host to another."""

@@ -32,7 +32,7 @@ from hf_decentral.timing.assumed import (
     count_workers_per_host,
     resize_cluster,
 )
-from hf_decentral.timing.candidates import CandidateStrategy, list_candidates
+from hf_decentral.timing.candidates import CandidateStrategy, list_candidates, merge_equivalent_formats
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.predict import (
     Prediction,
@@ -157,6 +157,7 @@ def plan(
     if price is not None and not 0 <= price < math.inf:
         raise out_of_range_error("price", price, "money per worker and hour, 0 or more", "leave it out")
     compared, left_out = list_candidates(measured, topologies, averagings)
+    compared, repeated = merge_equivalent_formats(measured, compared, averagings or ())
     own = validate_steps_to_loss_ratios(prices or {})
     rows = predict_candidate_performance(
         measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own
@@ -165,7 +166,7 @@ def plan(
     return PlannerResult(
         sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
         _make_recommendation(measured, rows, bounds),
-        left_out,
+        left_out | repeated,
         _find_gossip_break_even(measured, rows, bounds, own),
     )
 
@@ -196,6 +197,8 @@ def recommend_strategy(
         SettingsError: a name that does not exist.
     """
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
+    if averagings is None:
+        compared, _ = merge_equivalent_formats(measured, compared, ())
     rows = predict_candidate_performance(measured, compared, interval=False)
     reduced = [row for row in rows if row.topology == ALLREDUCE and row.codec in (averagings or (row.codec,))]
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
@@ -260,7 +263,9 @@ def _find_gossip_break_even(
     def keeps_all_reduce(percent: int) -> bool:
         tried = {**step_ratios, GOSSIP: percent / 100}
         adjusted = [
-            replace(row, steps_to_same_loss=get_steps_to_loss_ratio(row.topology, row.codec, tried))
+            row
+            if row.topology == ALLREDUCE
+            else replace(row, steps_to_same_loss=get_steps_to_loss_ratio(row.topology, row.codec, tried))
             for row in predictions
         ]
         return _make_recommendation(profile, adjusted, get_time_range).topology == ALLREDUCE
@@ -386,6 +391,7 @@ def predict_scaling(
         compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))
         if topologies is averagings is None and hosts > 1:
             compared[1:1] = [CandidateStrategy(ALLREDUCE, name) for name in _SCALING_FORMATS]
+        compared, _ = merge_equivalent_formats(grown, compared, ())
         for candidate in compared if grown.workers > 1 else ():
             step = predict_step_time(grown, candidate)
             points.append(
@@ -459,6 +465,8 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
         )
     if "balance" in profile.about:
         settings["balance"] = profile.about["balance"]
+    if profile.about.get("same_batch"):
+        settings["same_batch"] = "true"
     each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
     if several:
         settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"

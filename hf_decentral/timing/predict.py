@@ -16,6 +16,7 @@ from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.config.values import EQUAL
 from hf_decentral.engine.bucket import MAX_BUCKETS
+from hf_decentral.timing.adapters import find_rank, schedule_chunks
 from hf_decentral.timing.assumed import count_workers_per_host, limit_to_one_connection
 from hf_decentral.timing.candidates import (
     CandidateStrategy,
@@ -127,7 +128,7 @@ def predict_candidate_performance(
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
-        ratio = get_steps_to_loss_ratio(candidate.topology, candidate.averaging, prices)
+        ratio = _find_step_ratio(profile, candidate, prices)
         mixes, problem = _assess_mixing_rate(profile, candidate)
         row = Prediction(
             **vars(times),
@@ -149,6 +150,14 @@ def predict_candidate_performance(
         )
         rows.append(row)
     return rows
+
+
+def _find_step_ratio(
+    profile: ClusterProfile, candidate: CandidateStrategy, prices: Mapping[str, float] | None
+) -> float:
+    """Return the steps that a configuration needs for All-Reduce's loss with this model and these hosts."""
+    rank, hosts = find_rank(profile), len(set(profile.hosts))
+    return get_steps_to_loss_ratio(candidate.topology, candidate.averaging, prices, rank, hosts)
 
 
 def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -> tuple[MixingRate, str]:
@@ -228,7 +237,8 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
     cost = CompressionCost(once.payload, once.before_seconds / inside, decoded * once.after_seconds)
     width = get_parameter_dtype(profile).itemsize
     chunk_bytes = width * choose_chunk_size(round(profile.work.parameter_bytes / width))
-    return SyncMethodSpec(coding=cost, bucket_bytes=chunk_bytes, owned=True)
+    chunks = schedule_chunks(profile, fmt) if find_rank(profile) else ()
+    return SyncMethodSpec(coding=cost, bucket_bytes=chunk_bytes, owned=True, chunks=chunks)
 
 
 def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:

@@ -20,6 +20,7 @@ from hf_decentral.codecs.gradients.formats import (
     QUANTIZED,
     RelativeStepsToConverge,
     check_gossip_averaging,
+    get_step_ratio,
     is_gradient_only,
     strip_arguments,
 )
@@ -47,7 +48,11 @@ Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts a
 
 
 def get_steps_to_loss_ratio(
-    topology: str, averaging: str, step_ratios: Mapping[str, float] | None = None
+    topology: str,
+    averaging: str,
+    step_ratios: Mapping[str, float] | None = None,
+    rank: int = 0,
+    hosts: int = 2,
 ) -> float:
     """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
@@ -56,6 +61,8 @@ def get_steps_to_loss_ratio(
         averaging: the averaging method.
         step_ratios: the user's validated ratios, which override :data:`STEP_RATIOS`. In both, the most
             specific name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
+        rank: that of the adapter, if nothing else is trained; otherwise 0.
+        hosts: the number of hosts.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
@@ -63,6 +70,8 @@ def get_steps_to_loss_ratio(
     family = strip_arguments(averaging) if topology == ALLREDUCE else averaging
     names = [_strip_whitespace(kind + end) for kind in kinds for end in (f"+{averaging}", f"+{family}", "")]
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
+    if topology == ALLREDUCE:
+        defaults[f"{ALLREDUCE}+{family}"] = get_step_ratio(averaging, rank, hosts).steps
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 
 
