@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer, TrainingArguments
 
+from hf_decentral.allreduce.choice import RunConditions
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench import verify
 from hf_decentral.bench.models import init_worker_context
@@ -60,6 +61,7 @@ def communicate() -> None:
     stock = collectives.check_ddp(GPU)
     check_traffic()
     check_overlap()
+    check_adapter()
     passed, report = verify.run_accuracy_checks(world)
     assert passed, report
     assert any(key.startswith("nccl|_reduce_scatter") for step in events.steps for key in step)  # FSDP2's
@@ -96,6 +98,29 @@ def check_overlap() -> None:
     pipeline.wait()
     assert tensor.tolist() == [6] * 4
     pipeline.close()
+
+
+def check_adapter() -> None:
+    """Let ``auto`` take an adapter below 4 bits; only the transport then waits, and the means add up."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(*x, bias=False) for x in [(1024, 16), (16, 1024)] * 2)).to(
+        GPU
+    )
+    exact, wrapped = DistributedDataParallel(deepcopy(model)), DistributedDataParallel(model)
+    (reducer := QuantizedAllReduce("auto", (0, 0, 1, 1))).attach(wrapped)
+    reducer._mean.get_conditions = lambda: RunConditions(1e3, has_known_optimizer=True)
+    x, total = torch.randn(2, 1024, device=GPU) + dist.get_rank(), 0
+    exact(x).square().sum().backward()
+    for _ in range(12):
+        model.zero_grad()
+        before = events.steps[-1].copy()
+        wrapped(x).square().sum().backward()
+        waits = [key for key in events.steps[-1] - before if key.startswith("sync")]
+        total += torch.cat([p.grad.flatten() for p in model.parameters()])
+    expected = 12 * torch.cat([p.grad.flatten() for p in exact.parameters()])
+    assert reducer._mean.chosen == "subbit" and all("transport/" in key for key in waits), waits
+    assert (total - expected).norm() < 0.1 * expected.norm()
+    reducer.close()
 
 
 def check_lost_machine(stock: DistributedDataParallel) -> None:
