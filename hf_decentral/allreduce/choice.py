@@ -159,7 +159,7 @@ class FormatChooser:
         fmt, device = step_model.build_wire_format(name)[0], self._like.device
         if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
             return False  # bf16 is as exact as DDP for them, in half the bytes
-        if fmt and fmt.needs_float64 and device.type == "mps":
+        if fmt and not fmt.runs_on(device):
             return False
         return not fmt or formats.is_quantized(current) or self._has_memory_for_residuals()
 
@@ -194,16 +194,17 @@ def choose_first_format(
     shapes: Shapes,
     conditions: RunConditions,
     position: WorkerPosition,
-    gather: Callable[[list[float]], Tensor],
+    run: Callable[[Iterable[Steps]], None],
+    like: Tensor,
 ) -> str:
     """Return the format of an adapter's timed steps under ``auto``, and say why if it is below 4 bits.
-
-    Args:
-        gather: returns every worker's numbers as rows. Collective.
+    Collective.
     """
-    rates, known = gather([conditions.link_rate, conditions.has_known_optimizer]).T.tolist()
     usual, smallest = formats.AUTO_CHOICES[-1], formats.ADAPTER_CHOICES[-1]
-    if not max(rates) or not all(known):
+    is_allowed = conditions.has_known_optimizer and formats.build_format(smallest).runs_on(like.device)
+    own = like.new_tensor([[conditions.link_rate, is_allowed]], dtype=torch.float32)
+    rates, allowed = gather_rows(own, position, run).T.tolist()
+    if not max(rates) or not all(allowed):
         return formats.AUTO_FORMAT
     workers, numel = position.hosts * position.workers_per_host, sum(map(math.prod, shapes.values()))
     bits = numel * compute_bits_per_element(shapes, workers, formats.build_format(usual))

@@ -24,6 +24,7 @@ from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.allreduce.offsets import extrapolate, subtract_offsets
+from hf_decentral.codecs.gradients.formats import has_adapter_format
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import print_status, warn_once
@@ -274,16 +275,19 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     if not handler.reduces_gradients:
         raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={step_fraction} was given with gossip")
     given, active = handler.config.look_ahead is not None, False
+    is_adapter: bool | None = None
     held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
 
     def is_active(optimizer: Optimizer) -> bool:
-        nonlocal active
+        nonlocal active, is_adapter
         if (alive := held()) is not None:
+            if is_adapter is None:  # the models are prepared by the first step
+                is_adapter = _uses_adapter_format(optimizer, alive)
             active = alive.keeps_replicas_equal(optimizer) and (
                 given
                 or (
                     alive.quantizes_gradients_of(optimizer)
-                    and _looks_ahead_by_default(optimizer)
+                    and _looks_ahead_by_default(optimizer, is_adapter)
                     and not _is_stepping_in_no_sync(optimizer, alive.models)
                 )
             )
@@ -292,9 +296,18 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     return _RunLookAhead(optimizer, step_fraction, is_active)
 
 
-def _looks_ahead_by_default(optimizer: Optimizer) -> bool:
+def _uses_adapter_format(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
+    """Return whether an optimizer's gradients are in the adapters' format, which needs no look-ahead."""
+    from hf_decentral.allreduce.buckets import get_trainable_shapes  # only quantized runs load them
+    from hf_decentral.codecs.gradients.adapters import find_adapter_rank
+
+    shapes = map(get_trainable_shapes, find_trained_models(optimizer, handler.models))
+    return has_adapter_format(handler.config.averaging) and any(map(find_adapter_rank, shapes))
+
+
+def _looks_ahead_by_default(optimizer: Optimizer, is_adapter: bool) -> bool:
     """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
-    if type(optimizer) in _AHEAD_BY_DEFAULT:
+    if type(optimizer) in _AHEAD_BY_DEFAULT and not is_adapter:
         return True
     return bool(_list_states_with_offsets(optimizer)) if optimizer.state else is_dummy_step()
 

@@ -72,6 +72,8 @@ class HostMean:
         self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
+        if caution := formats.get_caution(averaging):
+            warn_once(caution)
         self.reducers: dict[str, QuantizedReducer] = {}
         self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
         self._turns: Counter[str] = Counter()  # by unit
@@ -89,8 +91,6 @@ class HostMean:
         self._rank = find_adapter_rank(shapes)
         self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
         self._select_format(self.chosen or None)
-        if not self._rank and (caution := formats.get_caution(self._configured)):
-            warn_once(caution)
 
     def choose_place_of_residuals(self, numel: int) -> None:
         """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
@@ -237,14 +237,8 @@ class HostMean:
         """
         if not self.needs_first_format:
             return
-        position, before = self._runner.position, self._format
-
-        def gather(numbers: list[float]) -> Tensor:
-            return gather_rows(
-                like.new_tensor([numbers], dtype=torch.float32), position, partial(self._run, like)
-            )
-
-        self._initial = choose_first_format(self._unstarted, self.get_conditions(), position, gather)
+        position, before, run = self._runner.position, self._format, partial(self._run, like)
+        self._initial = choose_first_format(self._unstarted, self.get_conditions(), position, run, like)
         self._unstarted = {}
         self._select_format(None)
         self._replan(before, self._initial)

@@ -107,7 +107,7 @@ class QuantizedReducer:
         splits_last_chunks: bool = False,
     ) -> None:
         self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
-        if fmt and fmt.needs_float64 and position.hosts > 1 and device.type == "mps":
+        if fmt and position.hosts > 1 and not fmt.runs_on(device):
             raise SettingsError(
                 f"a format below 4 bits, such as int1, was chosen for gradients on {device}",
                 "these formats compute in float64, which Apple's GPUs lack",

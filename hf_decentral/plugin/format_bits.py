@@ -42,7 +42,7 @@ class FormatBits:
         bits = f"{self.count_bits(averaging):.2f} bits a parameter"
         if averaging != formats.AUTO_FORMAT:
             is_open = formats.list_choices(averaging) and not find_adapter_rank(self.shapes)
-            return f"That takes {bits}{' until it has chosen' * bool(is_open)}."
+            return f"In {averaging} this model takes {bits}{' until it has chosen' * bool(is_open)}."
         if find_adapter_rank(self.shapes):
             return (
                 f"This adapter takes {bits} in {_FIRST}, and {self.count_bits(_SMALLEST):.2f} in {_SMALLEST}."

@@ -28,7 +28,8 @@ def get_batch_size(loader: object) -> int | None:
         return None
     # Under split_batches, only the shard of a stream still has the given size.
     batches = loader.dataset if isinstance(loader.dataset, IterableDatasetShard) else loader.batch_sampler
-    return getattr(loader if batches is None else batches, "batch_size", None)
+    size = getattr(loader if batches is None else batches, "batch_size", None)
+    return size if isinstance(size, int) else None  # an own sampler may have one for each length
 
 
 def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: Iterable[object]) -> str:

@@ -226,7 +226,7 @@ class RunReport:
     def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
         """Return the start line's words on a quantized format's bits, and keep the shapes for the report."""
         strategy = self._settings.strategy
-        if hosts == 1 or strategy.uses_gossip or not strategy.quantizes_gradients:
+        if hosts == 1 or not strategy.quantizes_gradients:
             return ""
         from hf_decentral.allreduce.buckets import get_trainable_shapes
         from hf_decentral.plugin.format_bits import FormatBits
@@ -408,6 +408,7 @@ class RunReport:
         run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
         if self._bits is not None:
             run = replace(run, has_smaller_format=self._bits.has_smaller_format(self._get_format()))
+        if self._bits is not None and self._tally.get_run_conditions().has_known_optimizer:
             run = replace(run, step_ratio=self._bits.get_step_ratio(self._get_format()))
         return self._add_batch_shares_to_summary(run)
 

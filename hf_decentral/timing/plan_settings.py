@@ -104,7 +104,7 @@ class PlanSettings:
         for name, least, most, unit, question in (
             ("steps", 1, 1e12, "steps", "leave it out"),
             ("global_batch", 1, 1e12, "samples", "count the samples of all workers in one optimizer step"),
-            ("rank", 1, 4096, "", "give the r of the LoraConfig"),
+            ("rank", 2, 4096, "", "give the r of the LoraConfig"),
             ("accumulation", 1, 1e6, "micro-batches", "give the script's gradient_accumulation_steps"),
             ("price", 0, 1e6, "a worker and hour", "give what one worker costs in an hour"),
             ("step_cv", 0, 2, "", "0.05 is a spread of 5 %; is yours in percent?"),

@@ -203,6 +203,17 @@ def test_the_vectors_of_dora_do_not_outweigh_its_matrices():
     assert find_adapter_rank(shapes) == 16
 
 
+def test_a_shard_of_one_row_is_quantized():
+    shapes = {"q.lora_A.weight": (1, 4096), "q.lora_B.weight": (512, 8)}
+    assert compute_bits_per_element(shapes, 2, build_format("subbit")) < 3
+
+
+def test_a_narrow_model_that_is_trained_whole_has_no_rank():
+    autoencoder = {"encoder": (64, 784), "decoder": (784, 64)}
+    recommender = {"users": (2000, 32), "items": (900, 32), "up": (512, 32), "down": (32, 512)}
+    assert find_adapter_rank(autoencoder) == find_adapter_rank(recommender) == 0
+
+
 def test_an_adapter_is_known_by_its_names_or_its_shapes():
     assert find_adapter_rank(adapter_shapes(16, name="")) == 16
     assert find_adapter_rank(adapter_shapes(256)) == 256 and not find_adapter_rank(

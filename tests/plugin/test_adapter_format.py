@@ -133,6 +133,8 @@ def choose_and_resume(rank, folder):
         assert "to the same loss with" in printed and "smaller --averaging" not in printed
     resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", hosts="1,1")
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
+    named, _ = train(f"{folder}/named", FAST, hosts="1,1", averaging="subbit")
+    assert torch.equal(join_trained(named.model), join_trained(whole.model))  # neither looks ahead
     chosen = []
     for rate, changed in (
         (SLOW, {"optim": "adamw_bnb_8bit"}),

@@ -8,7 +8,7 @@ from hf_decentral.plugin.gain import describe_gain
 
 
 def adapter(rank):
-    return FormatBits({"a": (rank, 4096), "b": (4096, rank)}, 2)
+    return FormatBits({"lora_A.weight": (rank, 4096), "lora_B.weight": (4096, rank)}, 2)
 
 
 FULL = FormatBits({"a": (1024, 4096), "b": (4096, 1024)}, 2)
@@ -17,8 +17,8 @@ FULL = FormatBits({"a": (1024, 4096), "b": (4096, 1024)}, 2)
 @pytest.mark.parametrize(
     ("model", "averaging", "words"),
     [
-        (adapter(16), "int4", "That takes 5.01 bits a parameter."),
-        (adapter(16), "subbit", "That takes 0.65 bits a parameter."),
+        (adapter(16), "int4", "this model takes 5.01 bits a parameter."),
+        (adapter(16), "subbit", "this model takes 0.65 bits a parameter."),
         (adapter(16), "auto", "This adapter takes 5.01 bits a parameter in int4, and 0.65 in subbit."),
         (FULL, "auto", "A new run starts in int4, which takes 4.13 bits a parameter."),
         (FULL, "subbit", "bits a parameter until it has chosen."),

@@ -103,7 +103,7 @@ def check_overlap() -> None:
 def check_adapter() -> None:
     """Let ``auto`` take an adapter below 4 bits; only the transport then waits, and the means add up."""
     torch.manual_seed(0)
-    model = torch.nn.Sequential(*(torch.nn.Linear(*x, bias=False) for x in [(1024, 16), (16, 1024)] * 2)).to(
+    model = torch.nn.Sequential(*(torch.nn.Linear(*x, bias=False) for x in [(1024, 16), (16, 1024)] * 4)).to(
         GPU
     )
     exact, wrapped = DistributedDataParallel(deepcopy(model)), DistributedDataParallel(model)

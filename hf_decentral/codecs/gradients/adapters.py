@@ -13,6 +13,7 @@ Shapes = Mapping[str, Sequence[int]]
 SMALLEST_MATRIX = 1024  # elements; smaller tensors, and vectors, are not quantized
 WIDE = 64  # matrices with at least this many rows and columns can share a tile shape with little padding
 _NARROW = 8  # the long side over the short one; a transformer's own matrices have 4 or less
+_FEWEST_PAIRS = 4  # an adapter has some in every layer, and an autoencoder or a recommender one or two
 _PEFT_NAME = re.compile(r"(^|\.)lora_(embedding_)?[AB]\.")
 
 
@@ -46,8 +47,16 @@ def find_adapter_matrices(shapes: Shapes) -> dict[str, tuple[int, int]]:
 
 
 def find_adapter_rank(shapes: Shapes) -> int:
-    """Return the median rank if all quantized matrices are an adapter's, and otherwise 0."""
+    """Return the median rank if nothing but an adapter and vectors is trained, and otherwise 0.
+
+    An adapter's measured step ratios then hold. Without PEFT's names, all matrices must therefore come in
+    pairs of one rank.
+    """
     adapter = find_adapter_matrices(shapes)
     if not adapter or len(adapter) < len(list_matrices(shapes)):
         return 0
-    return median_low(map(min, adapter.values()))
+    wide = sorted(height for height, width in adapter.values() if height < width)
+    tall = sorted(width for height, width in adapter.values() if height > width)
+    if any(map(_PEFT_NAME.search, adapter)) or (wide == tall and len(wide) >= _FEWEST_PAIRS):
+        return median_low(map(min, adapter.values()))
+    return 0

@@ -99,6 +99,10 @@ class TileFormat(ABC):
     def make_quantizer(self, height: int, width: int, device: torch.device) -> TileQuantizer:
         """Return a quantizer for tiles of this shape. It is stateless, since chunks and threads share it."""
 
+    def runs_on(self, device: torch.device) -> bool:
+        """Return whether a device can compute this format. Apple's GPUs lack float64."""
+        return not self.needs_float64 or device.type != "mps"
+
     def scale_chunk_size(self, size: int) -> int:
         """Return this format's elements per chunk, given the usual number."""
         return size
@@ -258,7 +262,8 @@ def split_gradients_into_chunks(
 
 def _fold_long_vector(shape: Sequence[int]) -> Sequence[int]:
     """Return a shape in which a vector is quantized. In float32, DoRA's would outweigh its matrices."""
-    return (shape[0] // _FOLDED, _FOLDED) if len(shape) == 1 and shape[0] % _FOLDED == 0 else shape
+    numel = math.prod(shape)  # a shard of FSDP2 may be a single row
+    return (numel // _FOLDED, _FOLDED) if numel in shape and numel % _FOLDED == 0 else shape
 
 
 def _group_equal_matrices(
