@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache, partial
 from types import FrameType
 from typing import Any, Protocol
@@ -20,11 +20,12 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
+from torch.nn.parameter import is_lazy
 from torch.optim import LBFGS, Adam, AdamW, Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.allreduce.offsets import extrapolate, subtract_offsets
-from hf_decentral.codecs.gradients.formats import has_adapter_format
+from hf_decentral.codecs.gradients import formats
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.log import print_status, warn_once
@@ -239,6 +240,7 @@ class _SyncHandlerProtocol(Protocol):
     config: Any
     models: list[nn.Module]
     reduces_gradients: bool
+    tally: Any
 
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
 
@@ -275,19 +277,17 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     if not handler.reduces_gradients:
         raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={step_fraction} was given with gossip")
     given, active = handler.config.look_ahead is not None, False
-    is_adapter: bool | None = None
     held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
 
     def is_active(optimizer: Optimizer) -> bool:
-        nonlocal active, is_adapter
+        nonlocal active
         if (alive := held()) is not None:
-            if is_adapter is None:  # the models are prepared by the first step
-                is_adapter = _uses_adapter_format(optimizer, alive)
             active = alive.keeps_replicas_equal(optimizer) and (
                 given
                 or (
                     alive.quantizes_gradients_of(optimizer)
-                    and _looks_ahead_by_default(optimizer, is_adapter)
+                    and _is_below_four_bits(alive)
+                    and _looks_ahead_by_default(optimizer)
                     and not _is_stepping_in_no_sync(optimizer, alive.models)
                 )
             )
@@ -296,18 +296,26 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     return _RunLookAhead(optimizer, step_fraction, is_active)
 
 
-def _uses_adapter_format(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
-    """Return whether an optimizer's gradients are in the adapters' format, which needs no look-ahead."""
-    from hf_decentral.allreduce.buckets import get_trainable_shapes  # only quantized runs load them
-    from hf_decentral.codecs.gradients.adapters import find_adapter_rank
+def find_share_for_auto(optimizer: Optimizer, models: Iterable[nn.Module]) -> float:
+    """Return the default share under ``auto``: none unless it may send these gradients below 4 bits."""
+    from hf_decentral.codecs.gradients.adapters import find_adapter_rank  # only quantized runs load it
 
-    shapes = map(get_trainable_shapes, find_trained_models(optimizer, handler.models))
-    return has_adapter_format(handler.config.averaging) and any(map(find_adapter_rank, shapes))
+    names = {id(p): name for model in models for name, p in model.named_parameters()}
+    trained = (p for p in get_params(optimizer) if p.requires_grad and not is_lazy(p))
+    is_adapter = find_adapter_rank({names.get(id(p), str(id(p))): p.shape for p in trained})
+    return formats.resolve_look_ahead_setting(formats.ADAPTER_CHOICES[-1], None) if is_adapter else 0.0
 
 
-def _looks_ahead_by_default(optimizer: Optimizer, is_adapter: bool) -> bool:
+def _is_below_four_bits(handler: _SyncHandlerProtocol) -> bool:
+    """Return whether a format with a default is in use. A dummy step precedes the loading of a choice."""
+    if handler.config.averaging != formats.AUTO_FORMAT:
+        return True
+    return any(map(formats.has_adapter_format, handler.tally.chosen_formats)) or is_dummy_step()
+
+
+def _looks_ahead_by_default(optimizer: Optimizer) -> bool:
     """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
-    if type(optimizer) in _AHEAD_BY_DEFAULT and not is_adapter:
+    if type(optimizer) in _AHEAD_BY_DEFAULT:
         return True
     return bool(_list_states_with_offsets(optimizer)) if optimizer.state else is_dummy_step()
 

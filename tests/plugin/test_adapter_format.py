@@ -14,6 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
+from hf_decentral.allreduce.look_ahead import OFFSET
 from hf_decentral.codecs.gradients.formats import choose_for_adapter
 from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.handlers.tally import StepStatistics
@@ -133,8 +134,7 @@ def choose_and_resume(rank, folder):
         assert "to the same loss with" in printed and "smaller --averaging" not in printed
     resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", hosts="1,1")
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
-    named, _ = train(f"{folder}/named", FAST, hosts="1,1", averaging="subbit")
-    assert torch.equal(join_trained(named.model), join_trained(whole.model))  # neither looks ahead
+    assert all(state[OFFSET].any() for state in whole.optimizer.state.values())  # as if it were named
     chosen = []
     for rate, changed in (
         (SLOW, {"optim": "adamw_bnb_8bit"}),
@@ -144,6 +144,7 @@ def choose_and_resume(rank, folder):
     ):
         trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
         chosen += trainer.plugin.handler.tally.chosen_formats
+        assert not any(OFFSET in state for state in trainer.optimizer.state.values())
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
 
