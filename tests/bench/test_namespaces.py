@@ -91,7 +91,7 @@ def test_nothing_stays_after_an_error():
 
 @shaped
 def test_a_failed_setup_is_cleaned_up(monkeypatch: pytest.MonkeyPatch):
-    def refuse(device: str, rate: str) -> tuple[str, ...]:
+    def refuse(device: str, *_: object) -> tuple[str, ...]:
         return ("tc", "qdisc", "add", "dev", device, "root", "nonsense")
 
     monkeypatch.setattr(namespaces, "_make_rate_limit_command", refuse)
