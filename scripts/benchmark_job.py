@@ -270,7 +270,8 @@ def draw(results: Results, path: Path) -> None:
     panels = figure.subplots(len(whole), sharex=True, squeeze=False)[:, 0]
     for axes, (job, times) in zip(panels, whole.items(), strict=True):
         alone = times.pop(ALONE)
-        bars = axes.barh([ALONE, *times], [alone, *times.values()], color=["0.6", *["C0"] * len(times)])
+        names = [name.replace(", 0 % loss", " machines").replace("% loss", "% packet loss") for name in times]
+        bars = axes.barh([ALONE, *names], [alone, *times.values()], color=["0.6", *["C0"] * len(times)])
         labels = [f"{seconds:.0f} s, {alone / seconds:.2f} times as fast" for seconds in times.values()]
         axes.bar_label(bars, [f"{alone:.0f} s", *labels], padding=4)
         axes.set_title(f"LoRA {job[:3].upper()}{job[3:]}", loc="left")

@@ -142,7 +142,7 @@ class HostMean:
 
     def _should_compile(self, unit: str) -> bool:
         _, device, numel = self._plans[unit]
-        if self._rank:  # beside the frozen model's passes, it would take hours to earn back
+        if self._rank:  # it would stall the start, and saves little beside the frozen model's passes
             return False
         return self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda")
 

@@ -166,7 +166,7 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     work, share = profile.work, _count_payload_share(profile, fmt)
     if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if has_adapter_format(fmt) and find_rank(profile):  # on a CPU they take 0.6 to 1.1 of its time
+    if has_adapter_format(fmt) and find_rank(profile):  # not measured here; on a CPU, up to twice int4's
         return replace(estimate_quantizer_cost(profile, AUTO_CHOICES[-1]), payload=share)
     if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)

@@ -143,9 +143,9 @@ _ADAPTER_SLACK = 0.01  # small, since the step ratios already count what fewer b
 # By the bits of a column, which are the bits of an element times the rank: what a format can spend on
 # directions. From scripts/maintenance/adapter_loss.py; see docs/results.md.
 _ADAPTER_STEP_RATIOS = {
-    20: RelativeStepsToConverge(1.02, "1 to 1.05", "LoRA with AdamW"),
-    10: RelativeStepsToConverge(1.05, "1 to 1.1", "LoRA with AdamW"),
-    0: RelativeStepsToConverge(1.15, "1.05 to 1.25", "LoRA with AdamW"),
+    20: RelativeStepsToConverge(1.02, "1 to 1.05", "0.98 at rank 16 and 4,096 tokens a step, one seed"),
+    10: RelativeStepsToConverge(1.05, "1 to 1.3", "0.94 to 1.15 on three models at rank 16, 3 seeds"),
+    0: RelativeStepsToConverge(1.15, "1 to 1.5", "assumed; level at rank 8 with small batches"),
 }
 
 
