@@ -144,6 +144,12 @@ class LowBitQuantizer:
         return rows.mT, columns
 
 
+def compute_tile_norms(tiles: Tensor) -> Tensor:
+    """Return the norm ``[N, 1, 1]`` of each tile."""
+    norms: Tensor = torch.linalg.vector_norm(tiles, dim=(1, 2), keepdim=True)
+    return norms
+
+
 def add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: Tensor) -> Tensor:
     """Add the gradient tiles to their error-feedback ``residual`` in place, and return a mask of the tiles
     whose gradient is not zero.
@@ -152,7 +158,7 @@ def add_gradients_to_residual(tiles: Tensor, residual: Tensor, previous_norms: T
     is dropped if both it and the previous gradient are far larger than the new gradient. A large residual
     alone is normal: with 1 or 2 bits, sparse gradients accumulate for several steps before being sent.
     """
-    norm, left_over = (torch.linalg.vector_norm(x, dim=(1, 2), keepdim=True) for x in (tiles, residual))
+    norm, left_over = compute_tile_norms(tiles), compute_tile_norms(residual)
     # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
     used: Tensor = norm != 0
     limit = torch.minimum(previous_norms / _SPIKE, left_over.div_(_HARMLESS))

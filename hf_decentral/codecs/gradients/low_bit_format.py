@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.gradients import tiles
-from hf_decentral.codecs.gradients.low_bit import LowBitQuantizer
+from hf_decentral.codecs.gradients.low_bit import LowBitQuantizer, compute_tile_norms
 from hf_decentral.codecs.gradients.quantizer import IntegerFormat
 from hf_decentral.codecs.gradients.tiles import GradientChunk, GradientRowRange, TileFormat, TileQuantizer
 
@@ -17,7 +17,7 @@ _LARGEST_TILE = 1 << 20  # elements; factors weigh less in large tiles
 _GPU_CHUNK = 1 << 25  # elements; a chunk takes over 100 kernels, whatever its size
 _LOWEST_RANK, _HIGHEST_RANK = 4, 32
 _OVERHEAD = 0.55  # bits per element for factors, scales and padding, which set the rank
-_WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
+WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class LowBitFormat(TileFormat):
         """Choose the highest rank that fits the overhead, or 4 bits where factors would save few bytes."""
         fallback = IntegerFormat(4).plan_chunk(parts, workers)
         chunk = tiles.find_best_tiling(parts, workers, self, unit=4, largest=_LARGEST_TILE)
-        if chunk.message_bits > _WORTHWHILE * fallback.message_bits:
+        if chunk.message_bits > WORTHWHILE * fallback.message_bits:
             return fallback
         budget = (self.bits + _OVERHEAD) * sum(part.height * part.width for part in parts)
         ranks = range(_HIGHEST_RANK, self.rank, -1)
@@ -60,7 +60,7 @@ class LowBitFormat(TileFormat):
 
     def make_state(self, residual: Tensor) -> dict[str, Tensor]:
         """Estimate the norm of each tile's last gradient, which shows spikes, by that of its residual."""
-        return {"norms": torch.linalg.vector_norm(residual, dim=(1, 2), keepdim=True)}
+        return {"norms": compute_tile_norms(residual)}
 
 
 def int1() -> LowBitFormat:

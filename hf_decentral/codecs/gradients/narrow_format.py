@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 
 from hf_decentral.codecs.gradients.adapters import WIDE
+from hf_decentral.codecs.gradients.low_bit import compute_tile_norms
+from hf_decentral.codecs.gradients.low_bit_format import WORTHWHILE
 from hf_decentral.codecs.gradients.narrow import NarrowQuantizer, count_field_bytes
 from hf_decentral.codecs.gradients.quantizer import IntegerFormat
 from hf_decentral.codecs.gradients.tiles import GradientChunk, GradientRowRange, TileFormat, TileQuantizer
@@ -22,7 +24,6 @@ _SAVED_ERROR = 0.637, 0.244, 0.082, 0.026  # by each further bit, for a unit Gau
 _GAIN_BITS = 3
 _FEWEST_WIDTHS = 2, 1, 1  # coarser gains lose far less than a single direction does
 _LONGEST_TILE = 1 << 12  # columns; further ones would save little, and share the gains' sizes
-_WORTHWHILE = 0.8  # of the bytes in 4 bits; matrices that would need more are sent in 4 bits
 
 
 @dataclass(frozen=True)
@@ -57,7 +58,7 @@ class NarrowFormat(TileFormat):
         if fitting := bisect_right(choices, limit, key=lambda widths: find_smallest(widths).message_bits):
             return find_smallest(choices[fitting - 1])
         fewest, fallback = find_smallest(choices[0]), IntegerFormat(4).plan_chunk(parts, workers)
-        return fewest if fewest.message_bits <= _WORTHWHILE * fallback.message_bits else fallback
+        return fewest if fewest.message_bits <= WORTHWHILE * fallback.message_bits else fallback
 
     def _list_chunk_shapes(
         self, count: int, rank: int, columns: int, workers: int
@@ -81,7 +82,7 @@ class NarrowFormat(TileFormat):
 
     def make_state(self, residual: Tensor) -> dict[str, Tensor]:
         """Estimate the norm of each tile's last gradient, which shows spikes, by that of its residual."""
-        return {"norms": torch.linalg.vector_norm(residual, dim=(1, 2), keepdim=True)}
+        return {"norms": compute_tile_norms(residual)}
 
     def _orient(self, height: int, width: int) -> tuple[int, int]:
         return (width, height) if self.is_tall else (height, width)

@@ -78,7 +78,7 @@ class SubBitFormat(TileFormat):
 
     def make_state(self, residual: Tensor) -> dict[str, Tensor]:
         """Start without a basis. Estimate the last gradient's norm from the residual, which sums many."""
-        norms = torch.linalg.vector_norm(residual, dim=(1, 2), keepdim=True) / self.period
+        norms = low_bit.compute_tile_norms(residual) / self.period
         return {"norms": norms, "basis": residual.new_zeros(len(residual), self.rank, residual.shape[2])}
 
 
