@@ -75,6 +75,7 @@ class NarrowQuantizer:
         draw = torch.Generator().manual_seed(0)
         start = torch.randn(len(directions), rank, generator=draw, dtype=torch.float32, device="cpu")
         self._start = start.to(device)
+        self._ones = floats([[[1] * rank]])  # a product with it sums a short axis faster than sum() does
 
     def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
         """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave the rest in ``residual``.
@@ -94,7 +95,7 @@ class NarrowQuantizer:
             integers, units = _round_basis(synthesis.mul_(steps))
             residual.baddbmm_(*self._order(integers * units, levels.mul_(gains)), alpha=-1)
         sizes = sizes.addcmul_(norms, norms.new_zeros(1)).bfloat16()  # zero times an infinite norm is NaN
-        planes = self._pack(torch.cat([indices, digits.to(torch.uint8)], 1))
+        planes = self._pack(torch.cat([indices, digits], 1).to(torch.int8))  # far faster than uint8
         fields = sizes, low_bit.to_exponents(units), integers.to(torch.int8), planes
         words = [field.flatten(1).view(torch.uint8) for field in fields]
         return torch.cat([*words, planes.new_zeros(len(tiles), self._fields[-1])], 1)
@@ -128,7 +129,7 @@ class NarrowQuantizer:
         An orthogonal iteration replaces ``eigh``, which would make the host wait for a GPU.
         """
         # A column weighs by its length, not its square, or a few large ones would set all directions.
-        lengths = torch.mul(tiles, tiles, out=scratch).sum(1, keepdim=True).sqrt_()
+        lengths = (self._ones.expand(len(tiles), -1, -1) @ torch.mul(tiles, tiles, out=scratch)).sqrt_()
         weighted = torch.mul(tiles, lengths.clamp_(min=_SMALLEST_GAIN).rsqrt_(), out=scratch)
         gram = weighted @ weighted.mT
         gram.div_(gram.amax((1, 2), keepdim=True).clamp_(min=_SMALLEST_GAIN))
@@ -156,7 +157,8 @@ class NarrowQuantizer:
         rounded = words.add_(1 << _GAIN_MANTISSA - 1).bitwise_and_(-1 << _GAIN_MANTISSA).view(torch.float32)
         sizes = torch.nn.functional.pad(rounded, (1, 0))
         limits = sizes[:, :, 1:].add(sizes[:, :, :-1]).div_(2)
-        return sizes, (lengths > limits.mT).view(torch.uint8).sum(1, keepdim=True, dtype=torch.uint8)
+        is_above = lengths.new_empty(len(lengths), limits.shape[2], lengths.shape[2])  # bool is slow on CPUs
+        return sizes, torch.gt(lengths, limits.mT, out=is_above).sum(1, keepdim=True)
 
     def _round_values(self, values: Tensor, gains: Tensor) -> tuple[Tensor, Tensor, Tensor]:
         """Round values, which are divided by their gains, to even levels. Return their digits from zero, the
@@ -167,7 +169,7 @@ class NarrowQuantizer:
         spacings = (
             torch.linalg.vector_norm(values, dim=2, keepdim=True).mul_(self._spacings).div_(count.sqrt_())
         )
-        digits = torch.addcdiv((self._tops + 1) / 2, values, spacings.clamp_(min=_SMALLEST_UNIT))
+        digits = values.div(spacings.clamp_(min=_SMALLEST_UNIT)).add_((self._tops + 1) / 2)
         levels = torch.add(-self._tops, digits.floor_().clamp_(min=0).clamp_(max=self._tops), alpha=2)
         energies = torch.linalg.vector_norm(levels.mul_(is_sent), dim=2, keepdim=True).square_()
         return digits, levels, values.mul_(levels).sum(2, keepdim=True).div_(energies.clamp_(min=1))
