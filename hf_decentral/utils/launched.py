@@ -10,6 +10,8 @@ from dataclasses import asdict, dataclass, field
 VARIABLE = "HF_DECENTRAL_LAUNCH"
 FOLDER_VARIABLE = "HF_DECENTRAL_LAUNCH_FOLDER"
 """Names a temporary folder that a machine's launcher and workers share."""
+DETACHED_VARIABLE = "HF_DECENTRAL_DETACHED"
+"""Is not empty if the first machine's output is read elsewhere, so that "this machine" would mislead."""
 FORWARD_ATTEMPTS = 8
 FORWARD_REQUESTS = "hf_decentral/launch/forwards"
 """The store's key for lines of ``SSH_INDEX PORT ID STRIPE``. ``KEY/LINE`` gets a problem, or nothing."""
