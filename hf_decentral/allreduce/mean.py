@@ -272,7 +272,7 @@ class HostMean:
         formats.check_all_reduce_averaging(name)
         self._format, self._dtype = build_wire_format(self._initial if name == self._configured else name)
         self.averaging, self.chosen, runner = name, chosen or "", self._runner
-        is_settled = self._rank and formats.has_adapter_format(name)  # its choices send an adapter alike
+        is_settled = formats.uses_adapter_format(name, self._rank)  # its choices send an adapter alike
         measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
         self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
 

@@ -34,7 +34,7 @@ class FormatBits:
     def get_step_ratio(self, averaging: str) -> float:
         """Return the steps that an adapter needs in this format, over All-Reduce's; 1 for other models."""
         rank = find_adapter_rank(self.shapes)
-        is_measured = rank and formats.has_adapter_format(averaging)
+        is_measured = formats.uses_adapter_format(averaging, rank)
         return formats.get_step_ratio(averaging, rank, self.hosts).steps if is_measured else 1.0
 
     def describe(self, averaging: str) -> str:

@@ -22,10 +22,10 @@ from hf_decentral.codecs.gradients.formats import (
     QUANTIZED,
     SAME_BYTES,
     get_gossip_compatible_averaging,
-    has_adapter_format,
     is_gradient_format,
     is_gradient_only,
     strip_arguments,
+    uses_adapter_format,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.engine.bucket import BucketTransfer, ParameterBuckets
@@ -166,7 +166,7 @@ def estimate_quantizer_cost(profile: ClusterProfile, fmt: str) -> CompressionCos
     work, share = profile.work, _count_payload_share(profile, fmt)
     if known := work.gradient_codings.get(strip_arguments(fmt)) or work.codings.get(fmt):
         return replace(known, payload=share)
-    if has_adapter_format(fmt) and find_rank(profile):  # not measured here; on a CPU, up to twice int4's
+    if uses_adapter_format(fmt, find_rank(profile)):  # not measured here; on a CPU, up to twice int4's
         return replace(estimate_quantizer_cost(profile, AUTO_CHOICES[-1]), payload=share)
     if known := work.codings.get(get_gossip_compatible_averaging(fmt)):
         return CompressionCost(share, _LOW_BIT_ENCODE_RATIO * known.before_seconds, known.after_seconds)
@@ -185,7 +185,7 @@ def _count_payload_share(profile: ClusterProfile, fmt: str) -> float:
 
 def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
     """Return the more exact format that sends about as many bytes as ``fmt``, or else ``fmt`` itself."""
-    family = strip_arguments(fmt) if has_adapter_format(fmt) and find_rank(profile) else fmt
+    family = strip_arguments(fmt) if uses_adapter_format(fmt, find_rank(profile)) else fmt
     if family not in QUANTIZED:  # outside an adapter, arguments change the bytes
         return fmt
     names = list(QUANTIZED)

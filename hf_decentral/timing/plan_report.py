@@ -12,8 +12,8 @@ from hf_decentral.codecs.gradients.formats import (
     choose_for_adapter,
     choose_most_exact,
     get_caution,
-    has_adapter_format,
     is_gradient_only,
+    uses_adapter_format,
 )
 from hf_decentral.timing import units
 from hf_decentral.timing.units import format_number
@@ -91,7 +91,7 @@ def list_table_footnotes(
     from hf_decentral.timing.planning import format_method_name
 
     rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
-    is_measured = profile and find_rank(profile) and has_adapter_format(codec)  # so auto may take it too
+    is_measured = profile and uses_adapter_format(codec, find_rank(profile))  # so auto may take it too
     cautions = [] if is_measured else [*_suggest_int4_all_reduce(plan), get_caution(codec)]
     return [
         *filter(None, cautions),

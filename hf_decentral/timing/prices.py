@@ -21,7 +21,6 @@ from hf_decentral.codecs.gradients.formats import (
     RelativeStepsToConverge,
     check_gossip_averaging,
     get_step_ratio,
-    has_adapter_format,
     is_gradient_only,
     strip_arguments,
 )
@@ -71,7 +70,7 @@ def get_steps_to_loss_ratio(
     family = strip_arguments(averaging) if topology == ALLREDUCE else averaging
     names = [_strip_whitespace(kind + end) for kind in kinds for end in (f"+{averaging}", f"+{family}", "")]
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
-    if topology == ALLREDUCE and rank and has_adapter_format(averaging):
+    if topology == ALLREDUCE:
         defaults[f"{ALLREDUCE}+{family}"] = get_step_ratio(averaging, rank, hosts).steps
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 

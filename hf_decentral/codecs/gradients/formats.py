@@ -198,7 +198,7 @@ def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
 def get_step_ratio(averaging: str, rank: int = 0, hosts: int = 2) -> RelativeStepsToConverge:
     """Return the steps that a format needs to reach a loss; for an adapter, given its rank."""
     row = _get_row(averaging)
-    if not has_adapter_format(averaging) or not rank:
+    if not uses_adapter_format(averaging, rank):
         return row.step_ratio
     column = row.adapter_bits * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
     return next(ratio for bits, ratio in _ADAPTER_STEP_RATIOS.items() if column >= bits)
@@ -207,6 +207,11 @@ def get_step_ratio(averaging: str, rank: int = 0, hosts: int = 2) -> RelativeSte
 def has_adapter_format(averaging: str) -> bool:
     """Return whether a format sends an adapter's matrices in a way of their own."""
     return bool(_get_row(averaging).adapter_bits) and not averaging.endswith(DENSE)
+
+
+def uses_adapter_format(averaging: str, rank: int) -> bool:
+    """Return whether all matrices are sent in that way. ``rank`` is 0 unless only an adapter is trained."""
+    return rank > 0 and has_adapter_format(averaging)
 
 
 def choose_for_adapter(seconds: Mapping[str, float], rank: int, hosts: int = 2) -> str:
