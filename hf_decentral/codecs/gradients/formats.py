@@ -149,9 +149,16 @@ _ADAPTER_STEP_RATIOS = {
 }
 
 
+def _split_name(averaging: str) -> tuple[str, str, str]:
+    """Return a name's family, call and suffix: ``subbit``, ``subbit(2)`` and ``-dense``."""
+    call = averaging.removesuffix(DENSE)
+    family = averaging if ";" in averaging else call.partition("(")[0].strip()
+    return family, call, averaging.removeprefix(call)
+
+
 def strip_arguments(averaging: str) -> str:
     """Return the name of a format or method without the arguments in parentheses."""
-    return averaging.removesuffix(DENSE).partition("(")[0].strip() if ";" not in averaging else averaging
+    return _split_name(averaging)[0]
 
 
 def is_quantized(averaging: str | None) -> bool:
@@ -166,9 +173,9 @@ def is_gradient_only(averaging: str) -> bool:
 
 def is_gradient_format(averaging: str) -> bool:
     """Return whether All-Reduce has this format. Gossip's ``int4(0.5)`` is none."""
-    if averaging.endswith(DENSE):
-        return averaging.removesuffix(DENSE) in ADAPTER_CHOICES or bool(_get_row(averaging).arguments)
-    return averaging in (*FORMATS, AUTO_FORMAT) or bool(_get_row(averaging).arguments)
+    _, call, suffix = _split_name(averaging)
+    known = ADAPTER_CHOICES if suffix else (*FORMATS, AUTO_FORMAT)
+    return call in known or bool(_get_row(averaging).arguments)
 
 
 def _get_row(averaging: str) -> GradientFormat:
@@ -206,7 +213,8 @@ def get_step_ratio(averaging: str, rank: int = 0, hosts: int = 2) -> RelativeSte
 
 def has_adapter_format(averaging: str) -> bool:
     """Return whether a format sends an adapter's matrices in a way of their own."""
-    return bool(_get_row(averaging).adapter_bits) and not averaging.endswith(DENSE)
+    _, _, suffix = _split_name(averaging)
+    return bool(_get_row(averaging).adapter_bits) and not suffix
 
 
 def uses_adapter_format(averaging: str, rank: int) -> bool:
@@ -230,9 +238,9 @@ def get_caution(averaging: str) -> str:
 
 
 def _parse_arguments(averaging: str) -> tuple[int, ...]:
-    name, names = strip_arguments(averaging), _get_row(averaging).arguments
+    (name, call, _), names = _split_name(averaging), _get_row(averaging).arguments
     with suppress(ValueError, TypeError):
-        given = parse_call_expression(averaging.removesuffix(DENSE)).arguments or ()
+        given = parse_call_expression(call).arguments or ()
         if len(given) <= len(names) and all(type(number) is int and number > 0 for number in given):
             return given
     expected = f"{name} or {name}({', '.join(names)}) with whole numbers, 1 or more" if names else name
@@ -241,8 +249,8 @@ def _parse_arguments(averaging: str) -> tuple[int, ...]:
 
 def normalize_format_name(averaging: str) -> str:
     """Return a format in its canonical spelling; raise a :class:`SettingsError` for bad arguments."""
-    arguments = ", ".join(map(str, _parse_arguments(averaging)))
-    return strip_arguments(averaging) + (arguments and f"({arguments})") + DENSE * averaging.endswith(DENSE)
+    (family, _, suffix), arguments = _split_name(averaging), ", ".join(map(str, _parse_arguments(averaging)))
+    return family + (arguments and f"({arguments})") + suffix
 
 
 def build_format(averaging: str) -> TileFormat:
