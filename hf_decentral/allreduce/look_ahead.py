@@ -248,13 +248,17 @@ class _SyncHandlerProtocol(Protocol):
 
 
 def configure_look_ahead(
-    optimizer: Optimizer, share: float, handler: _SyncHandlerProtocol
+    optimizer: Optimizer, models: Iterable[nn.Module], handler: _SyncHandlerProtocol
 ) -> RemovableHandle:
     """Replace an earlier run's look-ahead by this run's, unless the script has attached its own.
 
     Returns:
         The handle of a step hook that drops offsets which nothing uses.
     """
+    averaging = handler.config.averaging
+    if averaging == formats.AUTO_FORMAT and handler.reduces_gradients and _trains_adapter(optimizer, models):
+        averaging = formats.ADAPTER_CHOICES[-1]  # the hooks must be there before auto chooses such a format
+    share = formats.resolve_look_ahead_setting(averaging, handler.config.look_ahead)
     attached = vars(_unwrap_optimizer(optimizer)).get(_ATTACHED)
     if attached is None or isinstance(attached, _RunLookAhead):
         if share:
@@ -286,7 +290,7 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
                 given
                 or (
                     alive.quantizes_gradients_of(optimizer)
-                    and _is_below_four_bits(alive)
+                    and _has_format_with_default(optimizer, alive)
                     and _looks_ahead_by_default(optimizer)
                     and not _is_stepping_in_no_sync(optimizer, alive.models)
                 )
@@ -296,21 +300,19 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
     return _RunLookAhead(optimizer, step_fraction, is_active)
 
 
-def find_share_for_auto(optimizer: Optimizer, models: Iterable[nn.Module]) -> float:
-    """Return the default share under ``auto``: none unless it may send these gradients below 4 bits."""
+def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
     from hf_decentral.codecs.gradients.adapters import find_adapter_rank  # only quantized runs load it
 
     names = {id(p): name for model in models for name, p in model.named_parameters()}
     trained = (p for p in get_params(optimizer) if p.requires_grad and not is_lazy(p))
-    is_adapter = find_adapter_rank({names.get(id(p), str(id(p))): p.shape for p in trained})
-    return formats.resolve_look_ahead_setting(formats.ADAPTER_CHOICES[-1], None) if is_adapter else 0.0
+    return find_adapter_rank({names.get(id(p), str(id(p))): p.shape for p in trained}) > 0
 
 
-def _is_below_four_bits(handler: _SyncHandlerProtocol) -> bool:
-    """Return whether a format with a default is in use. A dummy step precedes the loading of a choice."""
-    if handler.config.averaging != formats.AUTO_FORMAT:
-        return True
-    return any(map(formats.has_adapter_format, handler.tally.chosen_formats)) or is_dummy_step()
+def _has_format_with_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
+    """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
+    names = handler.config.averaging, *handler.tally.chosen_formats
+    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in names)
+    return has_default or (not optimizer.state and is_dummy_step())
 
 
 def _looks_ahead_by_default(optimizer: Optimizer) -> bool:

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
-from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, resolve_look_ahead_setting
+from hf_decentral.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.engine import registry
 from hf_decentral.errors import DecentralizedError
 from hf_decentral.handlers.tally import StepStatistics, TrafficCounters
@@ -148,20 +148,13 @@ class SyncHandler:
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
-        from hf_decentral.allreduce.look_ahead import (
-            configure_look_ahead,
-            find_share_for_auto,
-            zero_look_ahead_offsets,
-        )
+        from hf_decentral.allreduce.look_ahead import configure_look_ahead, zero_look_ahead_offsets
 
         _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
         self.tally.optimizer_types = list(map(type, self.optimizers))
-        share = self.config.look_ahead_share
-        if self.config.averaging == AUTO_FORMAT and self.config.look_ahead is None and self.reduces_gradients:
-            share = find_share_for_auto(optimizer, models)
-        self._step_hooks.append(configure_look_ahead(optimizer, share, self))
+        self._step_hooks.append(configure_look_ahead(optimizer, models, self))
         self._clear_offsets = zero_look_ahead_offsets
 
     def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
