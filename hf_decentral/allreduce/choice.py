@@ -87,26 +87,22 @@ class FormatChooser:
         rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
         may_go_lower = self.rank and not is_unknown
         seconds = self._predict(timed, (*names, *formats.ADAPTER_CHOICES) if may_go_lower else names, rate)
-        usual = formats.choose_most_exact(averaging, seconds)
-        chosen = (
-            formats.choose_for_adapter(seconds, self.rank, self.position.hosts) if may_go_lower else usual
-        )
-        shown = names if chosen == usual else (usual, *formats.ADAPTER_CHOICES)
-        times = ", ".join(f"{format_seconds(seconds[name])} in {name}" for name in shown if name in seconds)
-        evidence = f"at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
+        chosen = usual = formats.choose_most_exact(averaging, seconds)
+        if may_go_lower:
+            chosen = formats.choose_for_adapter(seconds, usual, self.rank, self.position.hosts)
         if chosen != usual:
-            announce(self._describe_adapter_choice(chosen, usual, evidence))
+            announce(self._describe_adapter_choice(chosen, usual, seconds, rate))
             return chosen
-        slack = formats.get_slack(averaging)
-        line = (
-            f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
-        )
-        if chosen == formats.AUTO_CHOICES[-1] and not may_go_lower:
-            line += _describe_savings(seconds[chosen], self._predict(timed, self._list_smaller(chosen), rate))
-        announce(line)
+        suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
+        smaller = self._predict(timed, self._list_smaller(chosen), rate) if suggests else {}
+        savings = _describe_savings(seconds[chosen], smaller)
+        announce(_describe_choice(averaging, chosen, seconds, rate) + savings)
         return chosen
 
-    def _describe_adapter_choice(self, chosen: str, usual: str, evidence: str) -> str:
+    def _describe_adapter_choice(
+        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float
+    ) -> str:
+        evidence = _describe_times((usual, *formats.ADAPTER_CHOICES), seconds, rate)
         numel = sum(sum(own.sizes.values()) for own in self.reducers)
         bits = 8 * step_model.count_message_bytes(self.reducers, chosen) / numel
         ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts).steps
@@ -235,6 +231,17 @@ def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[S
 
     run([exchange()])
     return rows
+
+
+def _describe_choice(averaging: str, chosen: str, seconds: Mapping[str, float], rate: float) -> str:
+    slack = formats.get_slack(averaging)
+    evidence = _describe_times(formats.list_choices(averaging), seconds, rate)
+    return f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
+
+
+def _describe_times(names: Iterable[str], seconds: Mapping[str, float], rate: float) -> str:
+    times = ", ".join(f"{format_seconds(seconds[name])} in {name}" for name in names if name in seconds)
+    return f"at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
 
 
 def _describe_savings(seconds: float, smaller: Mapping[str, float]) -> str:

@@ -154,7 +154,7 @@ def _describe_auto_choice(plan: PlanResult, profile: ClusterProfile) -> list[str
     chosen = usual = choose_most_exact(AUTO_FORMAT, seconds)
     if rank := find_rank(profile):
         own = {name: seconds[name] for name in list_auto_formats(profile) if name in seconds}
-        chosen = choose_for_adapter(own, rank, len(set(profile.hosts)))
+        chosen = choose_for_adapter(own, usual, rank, len(set(profile.hosts)))
     condition = "" if chosen == usual else f" under Adam or AdamW, and otherwise {usual}"
     return [f"--averaging auto, the default of launch, would take {chosen}{condition}"]
 

@@ -179,7 +179,7 @@ def test_elastic_hosts_begin_and_stay_below_four_bits(tmp_path):
 )
 def test_the_choice_counts_the_further_steps(lower, rank, expected):
     seconds = {"int8": 20.0, "int4": 10.0} | dict(zip(("int2", "int1", "subbit"), lower, strict=True))
-    assert choose_for_adapter(seconds, rank) == expected
+    assert choose_for_adapter(seconds, "int4", rank) == expected
 
 
 def test_only_measured_optimizers_count():

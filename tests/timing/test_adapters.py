@@ -94,7 +94,8 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
     for name, row in rows.items():
         assert row["steps_to_same_loss"] == formats.get_step_ratio(name, rank, hosts).steps
         assert f"allreduce+{name} ".replace("+plain", "") in out
-    chosen = formats.choose_for_adapter(get_seconds(rows), rank, hosts)
+    usual = formats.choose_most_exact("auto", get_seconds(rows))
+    chosen = formats.choose_for_adapter(get_seconds(rows), usual, rank, hosts)
     assert f"would take {chosen} under Adam or AdamW, and otherwise int4" in out
     best = rows[out.partition("--averaging ")[2].partition(")")[0]]
     assert (

@@ -222,11 +222,10 @@ def uses_adapter_format(averaging: str, rank: int) -> bool:
     return rank > 0 and has_adapter_format(averaging)
 
 
-def choose_for_adapter(seconds: Mapping[str, float], rank: int, hosts: int = 2) -> str:
-    """Return what ``auto`` takes for an adapter, given the formats' step times: its usual choice, unless one
-    below 4 bits reaches a loss clearly sooner.
+def choose_for_adapter(seconds: Mapping[str, float], usual: str, rank: int, hosts: int = 2) -> str:
+    """Return what ``auto`` takes for an adapter, given the formats' step times: its ``usual`` choice, unless
+    one below 4 bits reaches a loss clearly sooner.
     """
-    usual = choose_most_exact(AUTO_FORMAT, seconds)
     to_loss = {name: own * get_step_ratio(name, rank, hosts).steps for name, own in seconds.items()}
     limit = min((1 - ADAPTER_GAIN) * to_loss[usual], (1 + _ADAPTER_SLACK) * min(to_loss.values()))
     return next((name for name in ADAPTER_CHOICES if to_loss.get(name, math.inf) <= limit), usual)
