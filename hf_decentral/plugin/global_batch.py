@@ -14,11 +14,28 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
 
 
-def describe_global_batch(rows: int, growth: int, workers: int) -> str:
-    """Return a phrase for a step of ``rows`` rows, which are ``growth`` times those of one worker alone."""
+def describe_global_batch(
+    accelerator: Accelerator, settings: Settings, rows: int, readers: int, workers: int, is_trainer: bool
+) -> str:
+    """Return a phrase for the rows of a step on all machines, compared with those of one worker alone.
+
+    Args:
+        rows: the loader's batch size times the accumulation steps.
+        readers: how many of this launch's processes read different rows.
+        workers: those of this launch.
+        is_trainer: whether a Trainer takes the steps, without which there is no ``same_batch``.
+    """
+    launches, is_kept = Membership.from_settings(settings).launches, is_trainer and settings.same_batch
+    if accelerator.split_batches:
+        readers = 1
+    elif not is_kept:
+        readers *= launches
+    rows, workers = rows * readers, workers * launches
+    growth = 1 if is_kept else min(readers, workers)  # tensor parallelism has fewer readers
     size = f"{rows:,} row{'s' * (rows != 1)}"
     if growth > 1:
-        return f"{size}, {growth} times that of one worker alone"
+        advice = f"; {SAME_BATCH} keeps {rows // growth:,}" if is_trainer else ""
+        return f"{size}, {growth} times that of one worker alone{advice}"
     return f"{size}, as on one worker alone" if workers > 1 else size
 
 
@@ -44,13 +61,9 @@ def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: 
     config, axis = getattr(accelerator, "parallelism_config", None), get_replica_mesh(accelerator)
     # While plugin.shard() prepares a loader, the Accelerator counts the processes of all launches.
     readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
-    launches = Membership.from_settings(settings).launches
-    workers = launches * (readers if axis is None else int(axis.size()))
+    workers = readers if axis is None else int(axis.size())
     rows = size * accelerator.gradient_accumulation_steps
-    if accelerator.split_batches:
-        batch = describe_global_batch(rows, 1, workers)
-    else:
-        batch = describe_global_batch(rows * readers * launches, workers, workers)
+    batch = describe_global_batch(accelerator, settings, rows, readers, workers, is_trainer=False)
     return f"Global batch of the first loader: {batch}."
 
 

@@ -21,7 +21,6 @@ from transformers.trainer_utils import has_length
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import DataError
 from hf_decentral.plugin.global_batch import describe_global_batch, get_batch_size
-from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -83,22 +82,12 @@ def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
     is_own = is_overridden(trainer, "get_train_dataloader", ("trl.",))
     if not (size := get_batch_size(loader) if is_own else trainer._train_batch_size):
         return
-    launches, accumulation = (
-        Membership.from_settings(plugin.settings).launches,
-        args.gradient_accumulation_steps,
-    )
+    accumulation = args.gradient_accumulation_steps
     readers = trainer.get_total_train_batch_size(args) // (trainer._train_batch_size * accumulation)
-    if trainer.accelerator.split_batches:
-        readers = growth = 1
-    elif plugin.settings.same_batch:
-        growth = 1
-    else:
-        readers *= launches
-        growth = min(readers, plugin.workers * launches)  # tensor parallelism has fewer readers
-    rows = size * accumulation * readers
-    advice = f"; {SAME_BATCH} keeps {rows // growth:,}" if growth > 1 else ""
-    batch = describe_global_batch(rows, growth, plugin.workers * launches)
-    plugin.report.state_batch(f"Global batch: {batch}{advice}.")
+    batch = describe_global_batch(
+        trainer.accelerator, plugin.settings, size * accumulation, readers, plugin.workers, is_trainer=True
+    )
+    plugin.report.state_batch(f"Global batch: {batch}.")
 
 
 def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Accelerator) -> torch.Tensor:
