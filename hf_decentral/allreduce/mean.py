@@ -108,7 +108,7 @@ class HostMean:
         if not gather_shards(gather_rows(row, position, partial(self._run, like))).all():
             self._initial = _WITHOUT_RESIDUALS
             self._select_format(self.chosen or None)
-            announce(f"auto begins in {self._initial}: a host lacks the memory for the residuals of int4.")
+            announce(f"auto begins in {self._initial}: a machine lacks the memory for the residuals of int4.")
 
     def _run(self, like: Tensor, reductions: Iterable[Steps]) -> None:
         for collectives in reductions:
