@@ -311,6 +311,7 @@ def test_few_rows_hold_all_reduce_and_the_advice():
         (("--hosts", "100000"), "4,096 at most"),
         (("--steps", "0"), "--steps"),
         (("--rank", "0"), "--rank=0"),
+        (("--rank", "1"), "--rank=1 was given. Expected 2 to 4,096. Give the r of the LoraConfig."),
         (("--rank", "16"), "--params"),
         (("--accumulation", "0"), "--accumulation=0"),
         (("--uplink", "2MB/s"), "--uplink="),
