@@ -57,7 +57,7 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
         [*launcher, *words[2:]], cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=240
     )
     assert ended.returncode == 0, ended.stderr
-    assert "2 workers on 1 host" in ended.stderr and synchronization in ended.stderr
+    assert "2 workers on 1 machine" in ended.stderr and synchronization in ended.stderr
     assert float(re.search(r"Validation loss ([\d.]+)", ended.stdout)[1]) < 1.5  # guessing gives 2.3
     saved = GPT2LMHeadModel.from_pretrained(tmp_path / folder)
     assert measure_accuracy(GPT2LMHeadModel(saved.config)) < 0.2  # guessing gives 0.1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 import shutil
-import socket
 import tempfile
 import uuid
 import zlib
@@ -14,6 +13,8 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+
+from hf_decentral.workers.machines import get_machine
 
 Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns those of all ranks
 logger = logging.getLogger(__name__)
@@ -57,15 +58,11 @@ def warn_if_disks_not_shared(
 ) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
     if num_disks > 1:
-        where = "on every host" if on_each_host else f"by worker 0, on {socket.gethostname()}"
-        what = (
-            "every checkpoint; any one of them is enough to resume"
-            if one_suffices
-            else "its own part of every checkpoint; an exact resume needs them all"
-        )
+        what = "every checkpoint" if one_suffices else "its part of a checkpoint; an exact resume needs all"
+        where = "every machine" if on_each_host else get_machine()[0]
         logger.warning(
-            "The hosts do not share %r, so each of the %d disks gets %s. The final model is saved %s.",
-            *(folder, num_disks, what, where),
+            "The machines do not share %r, so each gets %s. The final model is saved on %s.",
+            *(folder, what, where),
         )
 
 

@@ -182,9 +182,8 @@ class ElasticRunReport(RunReport):
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         run, slots = self._settings, self._settings.slots or 1
         how = describe_strategy(run.strategy, several_hosts=slots > 1)
-        sentence = (
-            f"up to {slots} host{'s' * (slots != 1)} with {describe_workers(workers, processes)} each {how}"
-        )
+        who = describe_workers(workers, processes)
+        sentence = f"up to {slots} machine{'s' * (slots != 1)} with {who} each {how}"
         if not read_launch_info().names:
             sentence += f". This is slot {run.slot} of the lighthouse at {run.lighthouse}"
         return format_start_line(sentence, run, slots > 1)
@@ -197,7 +196,9 @@ class ElasticRunReport(RunReport):
         # The handler measures the link, once the hosts have met.
         self._units, self._tally.remote = [0], frozenset()
 
-    def _spans_machines(self) -> bool:
+    @property
+    def spans_machines(self) -> bool:
+        """Whether the run has room for several machines."""
         return (self._settings.slots or 1) > 1
 
     def _count_workers(self, handler: Any) -> tuple[float, int]:
@@ -221,5 +222,13 @@ class ElasticRunReport(RunReport):
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
         later = [text for text in self.data.found if text not in self.data.differences]
         return RunSummary(
-            "host", [[own]], seconds, names, tally.link, tally.faults, note, data_differences=later
+            "machine",
+            [[own]],
+            seconds,
+            names,
+            tally.link,
+            tally.faults,
+            note,
+            data_differences=later,
+            own=slot,
         )

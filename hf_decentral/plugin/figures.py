@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
+from hf_decentral.plugin.fastest import NOTICEABLE, Baselines
 from hf_decentral.plugin.gain import advise_on_full_link, describe_gain, describe_parts, explain_small_gain
 from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import read_launch_info
@@ -20,8 +21,8 @@ if TYPE_CHECKING:
 
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
-_NOTICEABLE = 1.1  # a smaller ratio of two times is called level
 _WORTH_A_LINE = 0.05  # of the bytes sent
+_LONG_TRANSFER = 1.0  # seconds
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; `hf-decentral launch` adds machines"
 
 
@@ -30,7 +31,7 @@ class RunSummary:
     """The measurements of all hosts at the end of a run, from which its report is computed.
 
     Attributes:
-        unit: what the report compares: "host", or "worker" in a run on one host.
+        unit: what the report compares: "machine", or "worker" in a run on one machine.
         totals: the steps, seconds and bytes of each process that has reported, grouped by host or worker.
         compute_seconds: the time of a step without waiting, by host or worker index.
         names: the display names, by host or worker index.
@@ -49,6 +50,11 @@ class RunSummary:
         smaller_format: the format to suggest if the run gossips and waits for its link.
         has_smaller_format: False if no gradient format would send fewer bytes of this model.
         step_ratio: the steps that its format needs for All-Reduce's loss, over All-Reduce's.
+        own: the machine that reports.
+        processes: each machine's number of processes, if they differ.
+        speeds: each machine's rows in a unit of time, if the balancer has timed its workers.
+        pass_share: the passes' share of the reporting machine's computing alone.
+        is_trainer: whether the job is a Trainer's ``train()``.
     """
 
     unit: str
@@ -73,6 +79,18 @@ class RunSummary:
     smaller_format: SmallerFormat | None = None
     has_smaller_format: bool = True
     step_ratio: float = 1.0
+    own: int = 0
+    processes: Mapping[int, int] = field(default_factory=dict)
+    speeds: Mapping[int, float] = field(default_factory=dict)
+    pass_share: float = 1.0
+    is_trainer: bool = False
+
+    @property
+    def baselines(self) -> Baselines:
+        """The machines that the run is compared with."""
+        timed = {unit: own for unit, own in self.compute_seconds.items() if own > 0}
+        speeds = self.speeds or {unit: self.processes.get(unit, 1) / own for unit, own in timed.items()}
+        return Baselines(self.names, speeds, self.own, self.pass_share)
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -80,13 +98,14 @@ def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Seque
     if tally.equal_share_seconds is None:
         return summary
     seconds: dict[int, float] = {}
+    speeds: dict[int, float] = {}
     for worker, own in tally.equal_share_seconds.items():
-        if units[worker] in summary.names:
-            seconds[units[worker]] = max(own, seconds.get(units[worker], 0.0))
+        if (unit := units[worker]) in summary.names and own > 0:
+            seconds[unit] = max(own, seconds.get(unit, 0.0))
+            speeds[unit] = speeds.get(unit, 0.0) + 1 / own
     full = sorted({units[worker] for worker in tally.single_pass_workers} & set(summary.names))
-    return replace(
-        summary, compute_seconds=seconds or summary.compute_seconds, follows_speeds=True, memory_full=full
-    )
+    seconds = seconds or dict(summary.compute_seconds)
+    return replace(summary, compute_seconds=seconds, speeds=speeds, follows_speeds=True, memory_full=full)
 
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
@@ -105,6 +124,7 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
         figures["step_seconds"] = fmean(t.seconds / (t.steps - 1) for t in processes)
     if processes and summary.times is not None:
         figures["speedup"] = summary.times.speedup
+        figures["speedup_over_fastest"] = summary.baselines.compute_gain_over_fastest(summary.times)
         for part in ("evaluation", "checkpoints", "collectives"):
             figures[f"{part}_seconds"] = summary.times.spent[part]
     if processes and summary.is_complete:
@@ -166,45 +186,56 @@ def _estimate_ddp_step_time(
 
 
 def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
-    """Compare some steps with this machine alone, except the longest, which may have compiled."""
+    """Compare some steps with one machine alone, except the longest, which may have compiled."""
     usual = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual)
-    gain = describe_gain(times, len(usual), summary.step_ratio)
-    line = f"{PREFIX} for the same global batch, a step is {gain}"
-    advice = explain_small_gain(times, _list_waits(summary, len(usual)))
-    line += f": {advice}." if advice else "."
+    gain = describe_gain(times, summary.baselines, len(usual), summary.step_ratio)
+    advice = _advise(summary, times, _list_waits(summary, len(usual)))
+    line = f"{PREFIX} for the same global batch, a step takes {gain}{f'; {advice}' if advice else ''}"
+    line = f"{line.removesuffix('.')}."  # a command ends in dots
     saving = _describe_smaller_format(summary)
     return f"{line} Gossip waits for the link: {saving}." if saving else line
 
 
+def _advise(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
+    """Return what to change if the run gains little over the reporting machine, or over the fastest."""
+    leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
+    return "; ".join(filter(None, (explain_small_gain(times, waits), leaving_out)))
+
+
 def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    """Return the text of the end-of-run report: the gain over one machine, and where time and bytes went."""
+    """Return the text of the end-of-run report: the gain over one machine, and where time and bytes went.
+
+    A row that would tell nothing is left out, so that the others are read.
+    """
     known = {name.removeprefix(KEY_PREFIX): value for name, value in metrics.items()}
     steps = max(totals.steps for unit in summary.totals for totals in unit)
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
     head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"
-    rows, advice = {}, _ONE_MACHINE if summary.unit == "worker" else ""
+    # Whoever gave the launcher one machine knows of it.
+    rows, advice = {}, _ONE_MACHINE if summary.unit == "worker" and not read_launch_info().names else ""
     if (times := summary.times) is not None:
-        head = f"the whole job was {describe_gain(times, step_ratio=summary.step_ratio)}"
-        rows = {"steps": pace, "time": describe_parts(times)}
-        pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining hosts"
-        advice = explain_small_gain(times, [*_list_waits(summary, steps), pause])
+        gain = describe_gain(times, summary.baselines, step_ratio=summary.step_ratio)
+        head = f"{'train()' if summary.is_trainer else 'training'} took {gain}"
+        rows = {"time": f"{pace}; {describe_parts(times)}"}
+        pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines"
+        advice = _advise(summary, times, [*_list_waits(summary, steps), pause])
     elif "wait_share" in known:
         rows = {"waiting": f"{known['wait_share']:.0%} of the time"}
+    shares, slowest = _describe_batch_shares(summary), _describe_slowest_host(summary, known)
     rows |= {
-        "format": summary.chosen_format and f"{summary.chosen_format}, once it was chosen",
-        "sent": _describe_sent_bytes(summary, known),
+        "sent": _describe_sent_bytes(summary, known) + _describe_ddp_step(known),
         "of which": _describe_model_averaging_traffic(known),
         "start": _describe_transfers(known),
         "link": _describe_link_bandwidth(summary.link),
-        "slowest": _describe_slowest_host(summary, known),
-        "shares": _describe_batch_shares(summary, known),
+        "shares" if shares else "slowest": "; ".join(
+            filter(None, (shares, slowest, _explain_batch_shares(summary, known)))
+        ),
         "files": "; ".join(summary.file_differences),
         "data": "; ".join(summary.data_differences),
         "settings": "; ".join(summary.setting_differences),
         "faults": _describe_host_failures(summary.faults),
-        "estimate": _describe_ddp_comparison(known),
         "advice": advice,
         "faster": _describe_smaller_format(summary),
     }
@@ -216,16 +247,15 @@ def _describe_sent_bytes(summary: RunSummary, metrics: Mapping[str, float]) -> s
         return ""
     sent, ddp = metrics["bytes_per_step"], metrics["ddp_bytes_per_step"]
     text = f"{format_with_unit(sent, 'B')} per {summary.unit} and step"
-    if summary.is_ddp or not (sent and ddp):
-        return (
-            f"{text} (this run is plain DDP)"
-            if summary.is_ddp
-            else f"{text}; DDP sends {format_with_unit(ddp, 'B')}"
-        )
+    text += f" in {summary.chosen_format}" * bool(summary.chosen_format)
+    if summary.is_ddp:
+        return f"{text} (this run is plain DDP)"
+    if not (sent and ddp):
+        return f"{text}; DDP sends {format_with_unit(ddp, 'B')}"
     if 0.95 < ddp / sent < 1.05:
-        return f"{text}, as much as DDP"
+        return f"{text}; DDP sends as much"
     ratio = f"{ddp / sent:.1f} times as much" if ddp > sent else f"only {ddp / sent:.0%} of that"
-    return f"{text}; DDP sends {format_with_unit(ddp, 'B')}, {ratio}"
+    return f"{text}; DDP sends {ratio}"
 
 
 def _describe_model_averaging_traffic(metrics: Mapping[str, float]) -> str:
@@ -236,60 +266,58 @@ def _describe_model_averaging_traffic(metrics: Mapping[str, float]) -> str:
 
 
 def _describe_transfers(metrics: Mapping[str, float]) -> str:
-    if "transfer_bytes" not in metrics:
+    if metrics.get("transfer_seconds", 0.0) < _LONG_TRANSFER:
         return ""
     size = format_with_unit(metrics["transfer_bytes"], "B")
     return f"{size} in {format_seconds(metrics['transfer_seconds'])}, to give all workers the same state"
 
 
 def _describe_link_bandwidth(link: LinkBandwidth | None) -> str:
-    if link is None:
+    if link is None or read_launch_info().round_trip:  # the launcher's table has shown the links
         return ""
     rate = format_with_unit(link.bits_per_second, "bit/s")
-    if loss := read_launch_info().loss:
-        rate += f" at {100 * loss:.2g}% packet loss"
     return f"{'at least ' * link.is_lower_bound}{rate}, measured before training"
 
 
 def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    if "slowest" not in metrics:
+    if metrics.get("slowest_factor", 1) < NOTICEABLE:
         return ""
-    if metrics["slowest_factor"] < _NOTICEABLE:
-        return f"none: the {summary.unit}s compute equally fast, within {_NOTICEABLE - 1:.0%}"
     name = summary.names[int(metrics["slowest"])]
     work = " for an equal share" if summary.follows_speeds else " for a row" * bool(summary.shares)
     return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{work}"
 
 
-def _describe_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
+def _describe_batch_shares(summary: RunSummary) -> str:
     if not summary.shares:
         return summary.equal_reason and f"equal, because {summary.equal_reason}"
+    if set(summary.loads.values()) == {1}:
+        return ""
     text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
     names = " : ".join(summary.names.get(unit, f"{summary.unit} {unit}") for unit in summary.shares)
-    return f"{text} of the rows, for {names}{_explain_batch_shares(summary, metrics)}"
+    return f"{text} of the rows, for {names}"
 
 
 def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
-    if metrics.get("slowest_factor", 1) < _NOTICEABLE:
+    if not summary.shares or metrics.get("slowest_factor", 1) < NOTICEABLE:
         return ""
     slowest = int(metrics["slowest"])
     if not summary.follows_speeds:
-        return "; the slowest has too many, so try balance=speed" * (summary.loads.get(slowest, 1) > 1)
+        return "it has too many rows, so try balance=speed" * (summary.loads.get(slowest, 1) > 1)
     cure = "try a smaller batch size with more gradient accumulation"
     if full := [summary.names[unit] for unit in summary.memory_full if unit != slowest]:
-        return f"; no memory for a second pass on {', '.join(full)}, so {cure}"
-    return "; no faster split was found" * (set(summary.loads.values()) == {1})
+        return f"no memory for a second pass on {', '.join(full)}, so {cure}"
+    return "no faster split than equal shares was found" * (set(summary.loads.values()) == {1})
 
 
 def _describe_host_failures(faults: HostFaultCounts | None) -> str:
     if faults is None:
         return ""
     events = {
-        "host loss": faults.lost_hosts,
+        "lost machine": faults.lost_hosts,
         "join": faults.joined_hosts,
         "reconnection": faults.reconnections,
     }
-    named = [f"{n} {name}{('es' if name[-1] == 's' else 's') * (n > 1)}" for name, n in events.items() if n]
+    named = [f"{n} {name}{'s' * (n > 1)}" for name, n in events.items() if n]
     return (
         f"survived {', '.join(named)}; paused for {format_seconds(faults.paused_seconds)}"
         if named
@@ -297,11 +325,15 @@ def _describe_host_failures(faults: HostFaultCounts | None) -> str:
     )
 
 
-def _describe_ddp_comparison(metrics: Mapping[str, float]) -> str:
+def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
+    """Return a clause on DDP's step, unless its range includes this run's step and so tells nothing."""
     if "ddp_step_seconds_min" not in metrics:
         return ""
-    low, high = (format_seconds(metrics[f"ddp_step_seconds_{end}"]) for end in ("min", "max"))
-    return f"a step of DDP would take {low if low == high else f'{low} to {high}'} on this link"
+    shortest, longest = metrics["ddp_step_seconds_min"], metrics["ddp_step_seconds_max"]
+    if shortest / NOTICEABLE <= metrics["step_seconds"] <= longest * NOTICEABLE:
+        return ""
+    low, high = format_seconds(shortest), format_seconds(longest)
+    return f", and would take {low if low == high else f'{low} to {high}'} a step"
 
 
 def _describe_smaller_format(summary: RunSummary) -> str:

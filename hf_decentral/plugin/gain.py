@@ -1,12 +1,12 @@
-"""Say how many times as fast as this machine alone a run is, and what to change if it gains little."""
+"""Say how many times as fast as one machine alone a run is, and what to change if it gains little."""
 
 from __future__ import annotations
 
 from hf_decentral.handlers.job_clock import JobTimes
+from hf_decentral.plugin.fastest import WORTHWHILE, Baselines
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_seconds
 
-_WORTHWHILE = 1.2
 _ACCUMULATE = "try more gradient accumulation"
 # Each part's name in the report, and what to do if it costs the most.
 _PARTS = {
@@ -20,17 +20,21 @@ _PARTS = {
 }
 
 
-def describe_gain(times: JobTimes, steps: int = 1, step_ratio: float = 1.0) -> str:
-    """Compare ``times`` with this machine alone, in seconds for one of ``steps``.
+def describe_gain(times: JobTimes, baselines: Baselines, steps: int = 1, step_ratio: float = 1.0) -> str:
+    """Return the seconds for one of ``steps``, and the gains over the reporting and the fastest machine.
 
     Args:
         step_ratio: how many times as many steps the run's format needs for the same loss.
     """
-    spent, alone = (format_seconds(sum(parts.values()) / steps) for parts in times)
-    gain = f"{times.speedup:.2f} times as fast as this machine alone ({spent} against about {alone})"
+    gains = [(baselines.own_name, times.speedup)]
+    if baselines.faster_name:
+        gains.append((baselines.faster_name, baselines.compute_gain_over_fastest(times)))
+    compared = " and ".join(f"{gain:.2f} times as fast as {name} alone" for name, gain in gains)
+    text = f"{format_seconds(sum(times.spent.values()) / steps)}, about {compared}"
     if step_ratio == 1:
-        return gain
-    return f"{gain}, or {times.speedup / step_ratio:.2f} to the same loss with {step_ratio:g} times the steps"
+        return text
+    adjusted = " and ".join(f"{gain / step_ratio:.2f}" for _, gain in gains)
+    return f"{text}, or {adjusted} to the same loss with {step_ratio:g} times the steps"
 
 
 def describe_parts(times: JobTimes) -> str:
@@ -46,9 +50,9 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
         waits: the known causes of waiting, each as the seconds that it explains and the advice. The
             first is the slowest host, for which the script's collectives wait too.
     """
-    if round(times.speedup, 2) >= _WORTHWHILE:
+    if round(times.speedup, 2) >= WORTHWHILE:
         return ""
-    shortfall = {part: _WORTHWHILE * times.spent[part] - times.alone[part] for part in _PARTS}
+    shortfall = {part: WORTHWHILE * times.spent[part] - times.alone[part] for part in _PARTS}
     part = max(shortfall, key=shortfall.__getitem__)
     if part == "computing":
         return f"the other machines take over little of a step's work; {_ACCUMULATE}, or a faster machine"

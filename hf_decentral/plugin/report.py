@@ -14,10 +14,12 @@ import sys
 import time
 import uuid
 import weakref
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
+from statistics import median
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -25,7 +27,6 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from torch import Tensor, nn
 from torch._C._distributed_c10d import PrefixStore
-from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
 from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN
@@ -34,17 +35,17 @@ from hf_decentral.config.values import EQUAL
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.plugin.data_check import DataCheck
+from hf_decentral.plugin.fastest import compute_pass_share
 from hf_decentral.plugin.global_batch import describe_loop_batch, refuse_same_batch_in_loop
 from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
-from hf_decentral.plugin.start_line import describe_run
+from hf_decentral.plugin.start_line import describe_run, warn_if_ddp_sends_large_buffers
 from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
 from hf_decentral.transport.places import assign_host_numbers
 from hf_decentral.transport.processes import get_comm_device
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
-from hf_decentral.utils.log import PREFIX, format_with_unit, print_status
-from hf_decentral.utils.wrappers import unwrap_compiled
+from hf_decentral.utils.log import PREFIX, print_status
 from hf_decentral.workers.configs import Description, describe_models
 from hf_decentral.workers.hyperparameters import describe_loop
 from hf_decentral.workers.machines import get_machine
@@ -62,7 +63,6 @@ Figures = dict[str, float]
 _PATIENCE_SECONDS = 5.0
 _EARLY_STEP, _EARLY_SAMPLES = 15, 6  # by that step the format is chosen, and the shares have settled
 _LOW_LATENCY_SECONDS = 0.005  # of a small All-Reduce
-_LARGE_BUFFER_BYTES = 4_000_000
 _unfinished: dict[RunReport, None] = {}
 
 
@@ -92,7 +92,7 @@ class RunReport:
         self._replicas_differ = handler.replicas_differ
         self._pid, self._rank, self._round = os.getpid(), 0, 0
         self._units: list[int] = []  # of each process: its host, or its worker if there is one host
-        self._unit = "host"
+        self._unit = "machine"
         self._names: dict[int, str] = {}
         self._store: Any = None
         self._equal_reason = ""
@@ -101,6 +101,7 @@ class RunReport:
         self._result: tuple[Figures, str] | None = None
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
+        self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
         self._code: CodeCheck | None = None
         self._smaller: SmallerFormat | None = None
         self._bits: FormatBits | None = None
@@ -118,7 +119,7 @@ class RunReport:
         if self._tally.remote is not None:
             atexit.unregister(_finish_reports_at_exit)
             atexit.register(_finish_reports_at_exit)
-            if self not in _unfinished and self._spans_machines():
+            if self not in _unfinished and self.spans_machines:
                 self._start_comparison(began, device)
             _unfinished[self] = None
         if self._tally.clock is not None and not self._steps:
@@ -135,7 +136,9 @@ class RunReport:
         if self.data.follows_loaders and not self._batch:
             self.state_batch(describe_loop_batch(accelerator, self._settings, prepared))
 
-    def _spans_machines(self) -> bool:
+    @property
+    def spans_machines(self) -> bool:
+        """Whether the run has several machines, and so is compared with one; known once it has started."""
         return self.num_hosts > 1
 
     def _start_comparison(self, began: float, device: torch.device) -> None:
@@ -179,7 +182,10 @@ class RunReport:
         (own, workers), sizes = self._count_workers(handler), tally.pass_sizes if tally.is_balanced else ()
         before, self._format = self._format, "".join(tally.chosen_formats)
         has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
-        clock.end_step((1 / sum(sizes) if any(sizes) else workers) / own, sizes, has_chosen)
+        scale = (1 / sum(sizes) if any(sizes) else workers) / own
+        clock.end_step(scale, sizes, has_chosen)
+        if clock.recent and scale > 1:
+            self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
         if has_chosen and self._settings.strategy.uses_gossip:
             with _suppress_errors():
                 from hf_decentral.plugin.gossip_advice import find_smaller_format
@@ -253,22 +259,22 @@ class RunReport:
     ) -> None:
         places, sizes, _ = zip(*rank_infos, strict=True)
         workers, devices = len(hosts), len(places) // len(hosts)
-        self._unit, units = ("host", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
+        self._unit, units = ("machine", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
         self._units = [unit for unit in units for _ in range(devices)]
         if not count_traffic:
             return
         names = {unit: name for unit, (name, _) in zip(self._units, places, strict=True)}
         are_distinct = len(set(names.values())) == len(names)
         for unit, name in names.items():
-            host = name if are_distinct else f"host {unit} ({name})"
-            self._names[unit] = host if self._unit == "host" else f"worker {unit}"
+            host = name if are_distinct else f"machine {unit} ({name})"
+            self._names[unit] = host if self._unit == "machine" else f"worker {unit}"
         self._store = PrefixStore(
             f"hf_decentral/report/{self._token}", dist.distributed_c10d._get_default_store()
         )
         self._tally.remote = frozenset(k for k, unit in enumerate(units) if unit != self._units[self._rank])
         self._tally.ring_leaves = (self._rank // devices + 1) % workers in self._tally.remote
         handler.stopwatch.on_gpu = device.type == "cuda"
-        if self._unit == "host":
+        if self._unit == "machine":
             with handler.translate_errors():
                 self._measure_link(len(places), max(sizes), get_comm_device(device))
 
@@ -309,16 +315,8 @@ class RunReport:
 
     def warn_of_large_buffers(self, model: nn.Module) -> None:
         """Warn if DDP sends large buffers between hosts in every step, such as GPTQ's frozen weights."""
-        ddp = unwrap_compiled(model)
-        if self._rank or self.num_hosts == 1 or not isinstance(ddp, DistributedDataParallel):
-            return
-        size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))
-        if size >= _LARGE_BUFFER_BYTES and ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
-            logger.warning(
-                "DDP sends the model's buffers, %s, to all machines in every step. If they are constant, "
-                "pass --ddp_broadcast_buffers false to a Trainer, or broadcast_buffers=False to DDP.",
-                format_with_unit(size, "B"),
-            )
+        if not self._rank and self.num_hosts != 1:
+            warn_if_ddp_sends_large_buffers(model)
 
     def warn_of_balancing_fallback(self, reason: str) -> None:
         """Say once, and again in the final report, why the workers keep equal shares despite ``balance``."""
@@ -340,13 +338,13 @@ class RunReport:
         from hf_decentral.plugin.balance import add_row_shares
         from hf_decentral.plugin.figures import add_measured_speeds
 
-        units = self._tally.worker_hosts if run.unit == "host" else self._units
+        units = self._tally.worker_hosts if run.unit == "machine" else self._units
         return add_measured_speeds(add_row_shares(run, self._tally.rows, units), self._tally, units)
 
     @property
     def num_hosts(self) -> int:
         """The number of hosts, once the report has started."""
-        return len(set(self._units)) if self._unit == "host" else 1
+        return len(set(self._units)) if self._unit == "machine" else 1
 
     def discard_statistics(self) -> None:
         """Drop the steps counted so far without reporting them, as after an error."""
@@ -402,6 +400,8 @@ class RunReport:
         is_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and is_timed else None
         run = replace(self._collect_summary(stage), times=times, smaller_format=self._smaller)
+        run = replace(run, pass_share=median(self._pass_shares or [1.0]))
+        run = replace(run, is_trainer=not self.data.follows_loaders)
         run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
         run = replace(run, file_differences=self._code.differences if self._code else ())
         run = replace(run, setting_differences=self.hyperparameters.differences)
@@ -431,6 +431,7 @@ class RunReport:
         if link and self._settings.strategy.uses_one_connection:
             link = get_one_connection_bandwidth(link)
         run = RunSummary(self._unit, list(by_unit.values()), seconds, self._names, link, is_ddp=self._is_ddp)
+        run = replace(run, own=self._units[0], processes=Counter(self._units))
         if not missing:
             return run
         note = f"; no figures came from {', '.join(self._names[unit] for unit in missing)}"

@@ -1,13 +1,21 @@
-"""Write the sentence with which a run says how its workers synchronize."""
+"""Write the sentence with which a run says how its workers synchronize, and warn of costly buffers."""
 
 from __future__ import annotations
+
+import logging
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.handlers.base import describe_workers
-from hf_decentral.utils.log import PREFIX
+from hf_decentral.utils.log import PREFIX, format_with_unit
+from hf_decentral.utils.wrappers import unwrap_compiled
 
+logger = logging.getLogger(__name__)
+_LARGE_BUFFER_BYTES = 4_000_000
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
@@ -24,7 +32,7 @@ def describe_run(settings: Settings, workers: int, processes: int, hosts: int, s
     if sharding:
         how = f"are synchronized by {sharding} alone, with no quantization or gossip"
     return format_start_line(
-        f"{who} on {hosts} host{'s' * (hosts != 1)} {how}", settings, hosts > 1 and not sharding
+        f"{who} on {hosts} machine{'s' * (hosts != 1)} {how}", settings, hosts > 1 and not sharding
     )
 
 
@@ -57,9 +65,9 @@ def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
         chosen = f"average gradients by All-Reduce, in the format that {name} chooses"
         return chosen if several_hosts else plain
     if strategy.quantizes_gradients and several_hosts:
-        return f"average gradients by All-Reduce, in {name} between hosts"
+        return f"average gradients by All-Reduce, in {name} between machines"
     if strategy.quantizes_gradients:
-        return f"{plain}; nothing is quantized, since {name} applies between hosts"
+        return f"{plain}; nothing is quantized, since {name} applies between machines"
     return plain if name == PLAIN else f"average gradients by All-Reduce in {name}"
 
 
@@ -73,3 +81,16 @@ def _list_non_default_settings(settings: Settings) -> list[str]:
             text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
             changes.append(f"{name}={text.removesuffix('.0') if isinstance(value, float) else text}")
     return changes
+
+
+def warn_if_ddp_sends_large_buffers(model: nn.Module) -> None:
+    """Warn if DDP sends large buffers in every step, such as GPTQ's frozen weights."""
+    if not isinstance(ddp := unwrap_compiled(model), DistributedDataParallel):
+        return
+    size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))
+    if size >= _LARGE_BUFFER_BYTES and ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+        logger.warning(
+            "DDP sends the model's buffers, %s, to all machines in every step. If they are constant, "
+            "pass --ddp_broadcast_buffers false to a Trainer, or broadcast_buffers=False to DDP.",
+            format_with_unit(size, "B"),
+        )

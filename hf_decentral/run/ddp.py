@@ -51,8 +51,8 @@ def _warn_if_no_shared_filesystem() -> None:
     # A read-only folder looks separate to every process, and holds no checkpoint.
     if disks > 1 and rank == 0 and os.access(folder, os.W_OK):
         warn_once(
-            f"The hosts do not share {str(folder)!r}. Before you resume, copy the script's checkpoint to "
-            "every host: one that finds none may start over, and its model would drift from the others."
+            f"The machines do not share {str(folder)!r}. Before you resume, copy the script's checkpoint to "
+            "every machine: one that finds none may start over, and its model would drift from the others."
         )
 
 

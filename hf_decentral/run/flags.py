@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from hf_decentral.config import settings
 from hf_decentral.config.sources import check_setting_values, read_raw_settings_with_sources
 from hf_decentral.errors import DecentralizedError, unknown_name_error
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import warn_for_all_machines
 
 NAMES = ("optim", *settings.NAMES)
 GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
@@ -62,7 +62,9 @@ class DecentralFlagExtractor:
         self._ignore_script_declared_flags()
         flags = {name: value for name, value in self._unclaimed.items() if _is_valid(name, value)}
         if _has_unambiguous_decentral_flag(flags):
-            warn_once(f"The script does not declare {_format_flags(flags)}; hf_decentral takes it.")
+            warn_for_all_machines(
+                f"The script does not declare {_format_flags(flags)}; hf_decentral takes it."
+            )
             self.applied = flags | self.applied
             self._unclaimed = {name: value for name, value in self._unclaimed.items() if name not in flags}
             self._export_to_environment()
@@ -73,9 +75,11 @@ class DecentralFlagExtractor:
         """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
         self._ignore_script_declared_flags()
         if invalid := {name: value for name, value in self._unclaimed.items() if not _is_valid(name, value)}:
-            warn_once(f"{_format_flags(invalid)} is left to the script: hf_decentral has no such value.")
+            warn_for_all_machines(
+                f"{_format_flags(invalid)} is left to the script: hf_decentral has no such value."
+            )
         if unused := {name: value for name, value in self._unclaimed.items() if name not in invalid}:
-            warn_once(
+            warn_for_all_machines(
                 f"{_format_flags(unused)} has no effect unless the script reads it. To pass it to "
                 "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
             )

@@ -35,7 +35,7 @@ from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.own_code import name_own_callback
 from hf_decentral.trainer.same_batch import check_step_can_be_shared, warn_of_communication
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
@@ -144,7 +144,9 @@ class BalancedTrainerPatches:
         if not self._is_same_batch:
             fall_back_unless_elastic(self._membership, reason)
         flag = SAME_BATCH if self._is_same_batch else ELASTIC
-        warn_once(f"balance: {callback} sees no gradients with {flag}. If it reads them, {advice}.")
+        warn_for_all_machines(
+            f"balance: {callback} sees no gradients with {flag}. If it reads them, {advice}."
+        )
 
     def _get_batch_samples(
         self, original: Callable[..., _Samples], iterator: Iterator[object], number: int, device: torch.device

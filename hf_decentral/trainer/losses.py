@@ -14,7 +14,7 @@ from transformers import Trainer
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -73,7 +73,7 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     model = model.get_base_model() if hasattr(model, "get_base_model") else model
     if ignores_num_items_in_batch(model):
         here = "This run logs the true mean" if gossips else "That holds for this run"
-        warn_once(
+        warn_for_all_machines(
             f"{type(model).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
             f"its training loss and gradients by the {plugin.processes} processes. {here}. To compare "
             "losses, run All-Reduce with --average_tokens_across_devices false."

@@ -27,7 +27,7 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import wrap_instance_method
 from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
-from hf_decentral.utils.log import PREFIX, print_status, warn_once
+from hf_decentral.utils.log import PREFIX, print_status, warn_for_all_machines
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _WRAPPED = ("get_train_dataloader", "_get_train_sampler", "get_total_train_batch_size")
@@ -95,14 +95,14 @@ def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object],
         warn_of_communication(rule.reason)
     elif rule.reason:
         warn_of_whole_micro_batches(rule)
-    elif accumulation % workers and size > 1 and plugin.publishes:
+    elif accumulation % workers and size > 1 and plugin.publishes and plugin.report.spans_machines:
         print_status(
             f"{PREFIX} {workers} workers do not divide gradient_accumulation_steps={accumulation}, so they "
             "split micro-batches. Half of one may take more than half the time, so the reported speed-up "
             "over one machine is an upper bound."
         )
     if parts < workers:
-        warn_once(
+        warn_for_all_machines(
             f"{SAME_BATCH}: a step has {parts} parts to share out, so {workers - parts} of the {workers} "
             "workers add nothing to it. Use fewer workers, or a larger batch."
         )
@@ -111,7 +111,7 @@ def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object],
 
 def warn_of_communication(reason: str) -> None:
     """Warn that the passes see the other workers, which one worker alone does not have."""
-    warn_once(
+    warn_for_all_machines(
         f"{SAME_BATCH}: {reason}. If that brings other workers' rows into the loss, it is not the loss of "
         "one worker alone. If it needs equally many rows on all workers, give dataloader_drop_last=True."
     )
@@ -125,7 +125,7 @@ def _warn_of_global_random_state(loader: DataLoader[object]) -> None:
     rows = getattr(batches, "sampler", batches)
     if not isinstance(rows, SeedableRandomSampler | SequentialSampler):
         cure = " use_seedable_sampler avoids that." if isinstance(rows, RandomSampler) else ""
-        warn_once(
+        warn_for_all_machines(
             f"{SAME_BATCH}: if {type(rows).__name__} shuffles with the global random state, the rows may "
             f"come in another order than on one worker alone.{cure}"
         )

@@ -8,6 +8,8 @@ import sys
 from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 
+from hf_decentral.utils.launched import read_launch_info
+
 logger = logging.getLogger(__name__)
 PREFIX = "hf-decentral:"
 
@@ -34,6 +36,12 @@ def warn_once(message: str) -> None:
     """Log a warning once per host."""
     if os.environ.get("LOCAL_RANK", "0") in ("0", "-1"):
         logger.warning(message)
+
+
+def warn_for_all_machines(message: str) -> None:
+    """Log a warning that holds on all machines alike, once in each terminal of the run."""
+    if not read_launch_info().attached:
+        warn_once(message)
 
 
 def format_seconds(value: float) -> str:

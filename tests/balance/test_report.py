@@ -10,7 +10,7 @@ def test_hosts_are_compared_at_equal_shares():
     tally.equal_share_seconds = {0: 0.8, 1: 1.2}
     for rows, full in (([9, 7], []), ([7, 9], []), ([8, 8], [0]), ([8, 8], [1])):
         tally.single_pass_workers = full
-        run = RunSummary("host", [[totals]] * 2, {0: 1.6, 1: 1.2}, {0: "fast", 1: "slow"})
+        run = RunSummary("machine", [[totals]] * 2, {0: 1.6, 1: 1.2}, {0: "fast", 1: "slow"})
         run = add_measured_speeds(add_row_shares(run, [dict(enumerate(rows))], [0, 1]), tally, [0, 1])
         text = format_report(run, compute_run_metrics(run))
         assert "slow computes 1.5" in text and "balance=speed" not in text

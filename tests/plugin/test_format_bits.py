@@ -3,6 +3,7 @@
 import pytest
 
 from hf_decentral.handlers.job_clock import JobTimes
+from hf_decentral.plugin.fastest import Baselines
 from hf_decentral.plugin.format_bits import FormatBits
 from hf_decentral.plugin.gain import describe_gain
 
@@ -37,7 +38,8 @@ def test_a_smaller_format_exists_only_where_it_sends_less():
 def test_the_gain_counts_an_adapters_further_steps():
     assert adapter(8).get_step_ratio("subbit") > adapter(16).get_step_ratio("subbit") > 1
     assert adapter(16).get_step_ratio("int4") == FULL.get_step_ratio("subbit") == 1
-    gain = describe_gain(JobTimes({"computing": 5.0}, {"computing": 10.0}), step_ratio=1.25)
-    assert gain.startswith("2.00 times") and gain.endswith(
+    times = JobTimes({"computing": 5.0}, {"computing": 10.0})
+    gain = describe_gain(times, Baselines({}, {}), step_ratio=1.25)
+    assert gain.startswith("5 s, about 2.00 times") and gain.endswith(
         "or 1.60 to the same loss with 1.25 times the steps"
     )

@@ -9,7 +9,7 @@ import torch
 from transformers import TrainerCallback
 
 from hf_decentral.config.sources import resolve_settings
-from hf_decentral.handlers import job_clock
+from hf_decentral.handlers import job_clock, tally
 from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from hf_decentral.plugin.elastic import ElasticRunReport, make_elastic_handler
@@ -80,6 +80,27 @@ def test_only_the_passes_grow_on_a_machine_alone(tmp_path):
     ]
 
 
+def _train_beside_a_larger_machine(rank, folder):
+    os.environ.update(GROUP_RANK=str(min(rank, 1)), LOCAL_RANK=str(rank // 2))
+    log, work = listen(), Work()
+    job_clock.read_clock_after_device_sync = work.read
+    tally.time = type("Time", (), {"perf_counter": lambda: work.read(None)})
+    trainer = runs.shallow_trainer(
+        folder, topology="allreduce", max_steps=16, logging_steps=1, callbacks=[work]
+    )
+    trainer.model.lm_head.register_forward_pre_hook(work.on_forward)
+    return trainer.train().metrics, "\n".join(record.getMessage() for record in log.buffer)
+
+
+@pytest.mark.processes
+def test_a_run_is_compared_with_its_machine_of_two_workers_too(tmp_path):
+    metrics, said = run(3, _train_beside_a_larger_machine, str(tmp_path))[0]
+    # Each worker takes 2 rows. Alone the first machine's takes 6, and the other's 3 each.
+    both = r"about (\S+) times as fast as this machine alone and (\S+) times as fast as machine 1"
+    assert re.findall(both, said) == [("2.00", "1.25")] * 2, said
+    assert metrics["sync_speedup_over_fastest"] == pytest.approx((3 + 2) / (2 + 2), rel=1e-3)
+
+
 def _train_with_a_lighthouse(rank, store):
     log, work = listen(), Work()
     job_clock.read_clock_after_device_sync = work.read
@@ -142,6 +163,6 @@ def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
     for handler.slots in ([0], [0, 1]):
         for _ in range(20):
             optimizer.step()
-        counts.append(sum("a step is" in line for line in lines))
+        counts.append(sum("a step takes" in line for line in lines))
     report.discard_statistics()
     assert counts == [0, 1]

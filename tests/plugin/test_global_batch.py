@@ -35,7 +35,7 @@ def start_trainers(rank, folder):
 
 def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
     ((grown,), (kept,), (changed,)), others = processes.run(2, start_trainers, str(tmp_path))
-    assert grown.startswith("hf-decentral: 2 workers on 1 host") and not any(others)
+    assert grown.startswith("hf-decentral: 2 workers on 1 machine") and not any(others)
     assert grown.endswith(". Global batch: 16 rows, 2 times that of one worker alone; --same-batch keeps 8.")
     assert kept.endswith("Settings: same_batch=True. Global batch: 8 rows, as on one worker alone.")
     assert changed == "hf-decentral: Global batch: 4 rows, as on one worker alone."
@@ -76,7 +76,7 @@ def test_an_elastic_run_counts_all_machines(tmp_path):
 
 def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):
     lines = processes.run(2, start_loops, str(tmp_path))[0]
-    start = "hf-decentral: 2 workers on 1 host average gradients by plain All-Reduce."
+    start = "hf-decentral: 2 workers on 1 machine average gradients by plain All-Reduce."
     grown = "Global batch of the first loader: 24 rows, 2 times that of one worker alone."
     assert lines == {
         "plugin": [f"{start} {grown}"],

@@ -24,7 +24,9 @@ def suggest(transfer, waited, smaller=INT4, slowest=1.0):
     times.alone["computing"] = 44.0
     totals = [[TrainingTotals(11, 10 + 10 * waited, 10 * waited, 8e7, 8e7, 1.0)]] * 2
     link, names = LinkBandwidth(64e6 / transfer, False), {0: "a", 1: "b"}
-    run = RunSummary("host", totals, {0: 1.0, 1: slowest}, names, link, times=times, smaller_format=smaller)
+    run = RunSummary(
+        "machine", totals, {0: 1.0, 1: slowest}, names, link, times=times, smaller_format=smaller
+    )
     report = format_report(run, compute_run_metrics(run))
     text = report.partition("  faster")[2].strip()
     assert format_early_line(run, [times] * 2).partition("waits for the link: ")[2][:-1] == text

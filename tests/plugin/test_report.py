@@ -51,23 +51,27 @@ GRADIENT_BYTES = 4 * 256 * 256
 @pytest.mark.parametrize(
     ("settings", "sizes", "sentence"),
     [
-        (INT4, (3, 3, 2), "3 workers on 2 hosts average gradients by All-Reduce, in int4 between hosts."),
+        (
+            INT4,
+            (3, 3, 2),
+            "3 workers on 2 machines average gradients by All-Reduce, in int4 between machines.",
+        ),
         (
             INT4,
             (2, 4, 1),
-            "2 workers of 2 processes on 1 host average gradients by plain All-Reduce; nothing is quantized, "
-            "since int4 applies between hosts.",
+            "2 workers of 2 processes on 1 machine average gradients by plain All-Reduce; nothing is "
+            "quantized, since int4 applies between machines.",
         ),
         (
             {"topology": "then(ring, 5, allreduce)", "averaging": "int2", "accum": 4, "hosts": "1,1"},
             (2, 2, 2),
-            "2 workers on 2 hosts gossip on ring with int4 averaging for 5 steps, then average gradients by "
-            "All-Reduce, in int2 between hosts. Settings: hosts=1,1.",
+            "2 workers on 2 machines gossip on ring with int4 averaging for 5 steps, then average gradients "
+            "by All-Reduce, in int2 between machines. Settings: hosts=1,1.",
         ),
         (
             {"topology": "allreduce"},
             (4, 4, 2, "FSDP"),
-            "4 workers on 2 hosts are synchronized by FSDP alone, with no quantization or gossip.",
+            "4 workers on 2 machines are synchronized by FSDP alone, with no quantization or gossip.",
         ),
     ],
 )
@@ -78,43 +82,53 @@ def test_the_start_line(settings, sizes, sentence):
 def test_the_start_line_with_a_lighthouse():
     settings = resolve_settings({**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3}, {})
     assert ElasticRunReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
-        "hf-decentral: up to 3 hosts with 1 worker each average gradients by All-Reduce, in int4 between "
-        "hosts. This is slot 1 of the lighthouse at 192.0.2.1:1."
+        "hf-decentral: up to 3 machines with 1 worker each average gradients by All-Reduce, in int4 between "
+        "machines. This is slot 1 of the lighthouse at 192.0.2.1:1."
     )
 
 
-def lines(waited, link, sent=1.25e6, averaged=0.0, **more):
+def summarize(waited, link, sent=1.25e6, averaged=0.0, **more):
     """Steps of 1 s on two hosts, where DDP would send 8 Mbit."""
     totals = TrainingTotals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)
-    measured = RunSummary("host", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
+    return RunSummary("machine", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
+
+
+def lines(*args, **more):
+    measured = summarize(*args, **more)
     return format_report(measured, compute_run_metrics(measured))
 
 
+def estimate_ddp(link):
+    metrics = compute_run_metrics(summarize(4.0, link))
+    return [round(metrics[f"sync_ddp_step_seconds_{end}"], 2) for end in ("min", "max")]
+
+
 def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
-    assert "3.2 s to 3.62 s on this link" in lines(4.0, LinkBandwidth(8e6 / 3, False))
-    assert "600 ms to 3.62 s on this link" in lines(4.0, LinkBandwidth(8e6 / 3, True))
+    assert "would take 3.2 s to 3.62 s a step" in lines(4.0, LinkBandwidth(8e6 / 3, False))
+    assert estimate_ddp(LinkBandwidth(8e6 / 3, True)) == pytest.approx([0.6, 3.625], abs=0.006)
+    assert "would take" not in lines(4.0, LinkBandwidth(8e6 / 3, True))  # that range includes our own step
     # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
-    assert "600 ms to 1.01 s on this link" in lines(4.0, LinkBandwidth(1e9, False))
+    assert estimate_ddp(LinkBandwidth(1e9, False)) == [0.6, 1.01]
     text = lines(4.0, LinkBandwidth(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
     for part in (
-        "125 kB per host",
+        "125 kB per machine",
         "8.0 times as much",
         "40% of",
         "at least 1 Gbit/s",
         "b computes 2.0 times",
     ):
         assert part in text
-    assert "survived 2 host losses, 1 join; paused for 12 s" in text
+    assert "survived 2 lost machines, 1 join; paused for 12 s" in text
 
 
 def test_the_estimate_of_ddp_takes_the_rate_of_one_connection(monkeypatch):
     def estimate(**measured):
         monkeypatch.setenv(VARIABLE, LaunchInfo(**measured).to_environment()[VARIABLE])
-        return lines(4.0, LinkBandwidth(1e9, False))
+        return estimate_ddp(LinkBandwidth(1e9, False))
 
-    assert "3.2 s to 4 s on this link" in estimate(one_connection=8e6 / 3)
+    assert estimate(one_connection=8e6 / 3) == [3.2, 4]
     # The launcher's test of one connection ended before it lost a packet. TCP keeps 9 Mbit/s there.
-    assert "600 ms to 1.89 s on this link" in estimate(one_connection=1e9, round_trip=0.05, loss=0.001)
+    assert estimate(one_connection=1e9, round_trip=0.05, loss=0.001) == [0.6, 1.89]
 
 
 def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
@@ -124,7 +138,7 @@ def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
         times.spent[part] += 5.0
         totals = [[TrainingTotals(11, 10.0, 5.0, sent, 1e7, own)] for own in seconds]
         link, names = LinkBandwidth(rate, False), {0: "a", 1: "b"}
-        run = RunSummary("host", totals, dict(enumerate(seconds)), names, link, times=times, **more)
+        run = RunSummary("machine", totals, dict(enumerate(seconds)), names, link, times=times, **more)
         text = format_report(run, compute_run_metrics(run))
         assert f"{alone / 10:.2f} times as fast as this machine alone" in text.splitlines()[0]
         return text.partition("advice")[2]
@@ -144,14 +158,17 @@ def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
     assert "packet loss of 0.1%" in advice(rate=2e6) and "packet loss" not in advice(seconds=(0.5, 1.0))
 
 
-def test_workers_of_one_machine_are_not_compared_with_it():
+def test_workers_of_one_machine_are_not_compared_with_it(monkeypatch):
     run = RunSummary("worker", [[TrainingTotals(11, 10.0)]], {}, {})
     text = format_report(run, compute_run_metrics(run))
     assert "one machine has no slow link" in text and "as fast as" not in text
+    monkeypatch.setenv(*LaunchInfo(names=["rented"]).to_environment().popitem())
+    text = format_report(run, compute_run_metrics(run))
+    assert "link" not in text and "machine" not in text
 
 
 def test_shares_say_whose_they_are():
-    assert "75% : 25% of the rows, for b : host 2" in lines(1.0, None, shares={1: 0.75, 2: 0.25})
+    assert "75% : 25% of the rows, for b : machine 2" in lines(1.0, None, shares={1: 0.75, 2: 0.25})
 
 
 def test_the_bytes_of_evaluations_and_checkpoints_are_named():
@@ -169,7 +186,7 @@ def test_what_is_not_known_is_left_out():
 
 def test_the_final_model_is_announced_where_it_goes(caplog):
     warn_if_disks_not_shared("each", 2, on_each_host=True)
-    assert "The final model is saved on every host." in caplog.text
+    assert "The final model is saved on every machine." in caplog.text
 
 
 def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
@@ -263,8 +280,8 @@ def _three_workers_on_two_hosts(rank, folder):
 def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
     (seen, said), *others = run(3, _three_workers_on_two_hosts, str(tmp_path))
     assert not [line for _, lines in others for line in lines if "hf-decentral" in line]
-    assert sum("3 workers on 2 hosts" in line for line in said) == 5
-    assert sum("the whole job was" in line for line in said) == 6
+    assert sum("3 workers on 2 machines" in line for line in said) == 5
+    assert sum(" alone" in line and "\n  time " in line for line in said) == 6
     ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
     # In gossip on three workers, one worker of each host sends to the other host.
     for name, sent in {"plain": ddp, "int4": ddp / 8, "gossip": GRADIENT_BYTES}.items():
@@ -273,7 +290,7 @@ def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
         assert seen[name]["sync_slowest"] == 1 and seen[name]["sync_wait_share"] > 0
         assert ("sync_ddp_step_seconds_min" in seen[name]) == (name != "plain")
     assert seen["trainer"]["sync_bytes_per_step"] == seen["again"]["sync_bytes_per_step"] > 0
-    assert "no figures came from host 1" in said[-1] and "sync_bytes_per_step" not in seen["alone"][0]
+    assert "no figures came from machine 1" in said[-1] and "sync_bytes_per_step" not in seen["alone"][0]
 
 
 class Saves(TrainerCallback):
@@ -361,7 +378,7 @@ def test_loops_resume_exactly_without_a_shared_disk(tmp_path):
 @pytest.mark.parametrize(("rows", "is_reversed"), [([6, 2], False), ([2, 6], True), ([6, 3, 3, 3], False)])
 def test_shares_that_favour_the_slowest_host_are_pointed_out(rows, is_reversed):
     totals = TrainingTotals(11, 10.0, 4.0, 1e6, 1e7)
-    measured = RunSummary("host", [[totals]] * 2, {0: rows[0], 1: 3 * rows[1]}, {0: "fast", 1: "slow"})
+    measured = RunSummary("machine", [[totals]] * 2, {0: rows[0], 1: 3 * rows[1]}, {0: "fast", 1: "slow"})
     measured = add_row_shares(measured, [dict(enumerate(rows))], [0, 1, 1, 1][: len(rows)])
     assert ("balance=speed" in format_report(measured, compute_run_metrics(measured))) == is_reversed
 

@@ -101,7 +101,7 @@ def test_training_alone_and_separate_disks_are_pointed_out(tmp_path):
     ended = launch(tmp_path, WARNED, DECENTRAL_AVERAGING="int4")
     assert ended.returncode == 0, ended.stderr
     assert ended.stderr.count("The 2 workers do not train together") == 1
-    assert ended.stderr.count("copy the script's checkpoint to every host") == 1
+    assert ended.stderr.count("copy the script's checkpoint to every machine") == 1
     assert not list(tmp_path.glob("[01]/*"))
 
 

@@ -30,7 +30,7 @@ def test_two_hosts_with_their_own_addresses_and_disks(tmp_path):
             for host, first in enumerate(["alpha", machines.address(0)])
         ]
         assert [host.end() for host in hosts] == [0, 0], hosts[0].output + hosts[1].output
-    assert "2 workers on 2 hosts" in hosts[0].output and "int4" in hosts[0].output
+    assert "2 workers on 2 machines" in hosts[0].output and "int4" in hosts[0].output
     first, second = (load_file(folder / "out/checkpoint-4/model.safetensors") for folder in machines.folders)
     assert all(first[name].equal(second[name]) for name in first)
 

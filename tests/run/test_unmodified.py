@@ -83,7 +83,9 @@ record("after fold")
 """
     seen, log = launched(tmp_path, accelerate("decentralized_aer.yaml"), LOOP.format(attach="", body=body))
     assert log.count("  waiting ") == 3  # one report for each model, without end_training()
-    assert "4 workers on 1 host gossip on aer." in log and "one worker's" not in log and "not used" not in log
+    assert (
+        "4 workers on 1 machine gossip on aer." in log and "one worker's" not in log and "not used" not in log
+    )
     for worker in seen:
         assert worker["model"] == "Linear" and torch.equal(worker["resumed"], worker["last"])
         torch.testing.assert_close(worker["evaluated"], mean(seen, "early"))
@@ -125,7 +127,7 @@ train("last", 1)
 def test_the_baseline_stays_ddp(tmp_path, launcher):
     seen, log = launched(tmp_path, launcher, LOOP.format(attach="", body="train('last')"))
     assert seen[0]["model"] == "DistributedDataParallel" and torch.equal(seen[0]["last"], seen[1]["last"])
-    assert "2 workers on 1 host average gradients by plain All-Reduce." in log and "not used" not in log
+    assert "2 workers on 1 machine average gradients by plain All-Reduce." in log and "not used" not in log
     assert log.count("this run is plain DDP") == 1
 
 
@@ -133,7 +135,7 @@ def test_a_script_keeps_its_own_plugin(tmp_path):
     attach = "from hf_decentral import DecentralizedPlugin; DecentralizedPlugin('ring').attach(accelerator)"
     source = LOOP.format(attach=attach, body="train('last'); record('end')")
     seen, log = launched(tmp_path, accelerate("cpu_one_host.yaml"), source)
-    assert log.count("workers on 1 host") == log.count("  waiting ") == 1 and "gossip on ring" in log
+    assert log.count("workers on 1 machine") == log.count("  waiting ") == 1 and "gossip on ring" in log
     assert not torch.equal(seen[0]["end"], seen[1]["end"])
 
 

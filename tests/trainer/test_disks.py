@@ -129,4 +129,4 @@ def _scenarios(rank, root):
 def test_each_disk_gets_what_its_workers_need(tmp_path):
     first, *others = run(4, _scenarios, str(tmp_path), timeout=280)
     assert not any(others) and len(first) == len(set(first))
-    assert "'plain'" in first[0] and "2 disks" in first[0] and "final model" in first[0]
+    assert "'plain'" in first[0] and "each gets" in first[0] and "final model" in first[0]

@@ -436,7 +436,7 @@ class TrainerCheckpoints:
             disks.warn_if_disks_not_shared(folder, len(writers), args.save_on_each_node, one_suffices)
         elif args.process_index == 0 and len(writers) > 1:
             logger.warning(
-                "The hosts do not share %r. %s writes its own checkpoints, which may not resume without a "
+                "The machines do not share %r. %s writes its own checkpoints, which may not resume without a "
                 "shared folder.",
                 *(folder, library),
             )

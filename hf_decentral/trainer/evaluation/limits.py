@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import name_own_callback, name_own_layer
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
@@ -43,7 +43,7 @@ class Limit(NamedTuple):
         if self.reason:
             is_stock = self.freedom is Freedom.NONE
             effect = "workers exchange each batch's results" if is_stock else "batches stay on their worker"
-            warn_once(f"evaluation: {effect}, because {self.reason}.")
+            warn_for_all_machines(f"evaluation: {effect}, because {self.reason}.")
 
 
 def keeps_labels(trainer: PluginTrainer) -> bool:

@@ -1,0 +1,123 @@
+"""The comparison with the fastest machine alone, and the few lines of an ordinary run."""
+
+import re
+from dataclasses import replace
+
+import pytest
+from typer.testing import CliRunner
+
+from hf_decentral.cli.app import build_app
+from hf_decentral.handlers.job_clock import JobTimes
+from hf_decentral.handlers.tally import StepStatistics, TrainingTotals
+from hf_decentral.plugin.balance import add_row_shares
+from hf_decentral.plugin.fastest import compute_pass_share
+from hf_decentral.plugin.figures import (
+    RunSummary,
+    add_measured_speeds,
+    compute_run_metrics,
+    format_early_line,
+    format_report,
+)
+from hf_decentral.trainer.evaluation.limits import Freedom, Limit
+from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.utils.launched import DETACHED_VARIABLE, LaunchInfo
+from hf_decentral.utils.log import warn_once
+
+LEAVE_OUT = "so leave it out: hf-decentral launch --setup --processes 0 --ssh HOST ..."
+
+
+def make_run(speeds, seconds, **more):
+    """Return a job of ``seconds`` whose passes take a machine of speed 1 alone 100 s."""
+    times, computing = JobTimes.add_up(), 100 / sum(speeds)
+    times.spent.update(computing=computing, waiting=seconds - computing)
+    times.alone["computing"] = 100 / speeds[0]
+    totals = [[TrainingTotals(11, seconds, seconds - computing, 1e6, 8e6, computing / 10)]] * len(speeds)
+    names, link = dict(enumerate(["home", "rented", "second"])), LinkBandwidth(2e7, False)
+    each = {unit: 1 / speed for unit, speed in enumerate(speeds)}
+    return RunSummary("machine", totals, each, names, link, times=times, is_trainer=True, **more)
+
+
+def describe(run):
+    return format_report(run, compute_run_metrics(run))
+
+
+@pytest.mark.parametrize(
+    ("speeds", "seconds", "gains", "advice"),
+    [
+        ((1, 4), 30, [3.33, 0.83], f"this machine slows the job, {LEAVE_OUT}"),
+        ((1, 4), 22, [4.55, 1.14], f"this machine adds little, {LEAVE_OUT}"),
+        ((1, 2), 40, [2.5, 1.25], ""),
+        ((1, 1.05), 90, [1.11], ""),
+        ((4, 1), 24, [1.04], ""),
+        ((1, 4, 4), 12.5, [8, 2], f"this machine adds little, {LEAVE_OUT}"),
+        ((1, 1.5, 1.5), 40, [2.5, 1.67], ""),
+        ((1, 4, 2), 30, [3.33, 0.83], "the machines beside rented slow the job, so leave them out"),
+    ],
+)
+def test_both_lines_compare_with_a_faster_machine(speeds, seconds, gains, advice):
+    run = make_run(speeds, seconds)
+    for text in (describe(run), format_early_line(run, [run.times] * 2)):
+        found = re.findall(r"([\d.]+) times as fast as (.+?) alone", text)
+        assert [(float(x), name) for x, name in found] == list(
+            zip(gains, ["this machine", "rented"], strict=False)
+        )
+        assert advice in text and ("leave" in text) == bool(advice)
+    assert compute_run_metrics(run)["sync_speedup_over_fastest"] == pytest.approx(gains[-1], abs=0.006)
+
+
+def test_the_fastest_machine_alone_takes_as_long_as_the_planner_says():
+    flags = "plan --params 1M --hosts 2 --link 1gbit --step-seconds 12.5 --speeds 1,4"
+    output = " ".join(CliRunner().invoke(build_app("plan"), flags.split()).output.split())
+    planned = re.search(r"the fastest machine alone, which takes ([\d,]+) ms", output)[1].replace(",", "")
+    gain = compute_run_metrics(make_run((1, 4), 30))["sync_speedup_over_fastest"]
+    assert 30 * gain == pytest.approx(int(planned) / 1000, rel=0.01)
+
+
+def test_only_passes_and_evaluations_shrink_on_the_fastest_machine():
+    step = JobTimes({"computing": 2 + 1}, {"computing": 8 + 1})
+    run = make_run((1, 4), 50, pass_share=compute_pass_share(step, 4))
+    run.times.alone.update(computing=90, evaluation=20, checkpoints=5)
+    assert run.baselines.compute_gain_over_fastest(run.times) == pytest.approx(
+        (80 / 4 + 10 + 20 / 4 + 5) / 50
+    )
+
+
+def test_a_machine_is_as_fast_as_all_its_workers():
+    run = make_run((1, 1), 50, processes={0: 1, 1: 2})
+    assert "1.00 times as fast as rented alone" in describe(run)
+    tally = StepStatistics()
+    tally.equal_share_seconds = {0: 1.0, 1: 2.0, 2: 0.5}
+    assert "0.80 times as fast as rented alone" in describe(add_measured_speeds(run, tally, [0, 1, 1]))
+
+
+def test_further_steps_count_against_the_first_machine():
+    text = describe(make_run((1, 2), 40, step_ratio=1.3))
+    assert "or 1.92 and 0.96 to the same loss" in text and "this machine slows the job" in text
+
+
+def test_a_detached_run_names_its_first_machine(monkeypatch):
+    monkeypatch.setenv(DETACHED_VARIABLE, "1")
+    run = replace(make_run((1, 4), 30), names={0: "alpha", 1: "beta"})
+    for text in (describe(run), format_early_line(run, [run.times] * 2)):
+        assert "3.33 times as fast as alpha alone" in text and "this machine" not in text
+        assert "alpha slows the job, so leave it out of --ssh" in text
+
+
+def test_an_ordinary_report_has_few_rows(monkeypatch):
+    monkeypatch.setenv(*LaunchInfo(names=["home", "rented"], round_trip=0.05).to_environment().popitem())
+    equal = add_row_shares(make_run((1, 1), 60, chosen_format="int4"), [{0: 4, 1: 4}], [0, 1])
+    assert describe(equal).splitlines() == [
+        "hf-decentral: train() took 60 s, about 1.67 times as fast as this machine alone.",
+        "  time      11 steps, 6 s each; computing 83%, waiting 17%",
+        "  sent      100 kB per machine and step in int4; DDP sends 8.0 times as much",
+    ]
+    unequal = replace(make_run((1, 2), 40), shares={0: 1 / 3, 1: 2 / 3}, follows_speeds=True)
+    assert [row.split()[0] for row in describe(unequal).splitlines()[1:]] == ["time", "sent", "shares"]
+
+
+@pytest.mark.parametrize("attached", [False, True])
+def test_a_warning_of_all_machines_appears_once_in_the_terminal(monkeypatch, caplog, attached):
+    warn_once.cache_clear()
+    monkeypatch.setenv(*LaunchInfo(attached=attached).to_environment().popitem())
+    Limit(Freedom.AHEAD, "a layer may keep state").announce()
+    assert ("batches stay on their worker" in caplog.text) != attached
