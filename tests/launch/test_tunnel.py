@@ -61,7 +61,7 @@ def test_three_machines_of_two_workers_train_in_every_mode_and_listen_only_on_lo
         assert_private(machines)
         machines.write("finish", "")
         assert first.end() == 0, first.output
-        assert first.output.count("goes through ssh") == 1 and "6 workers on 3 hosts" in first.output
+        assert first.output.count("goes through ssh") == 1 and "6 workers on 3 machines" in first.output
         left = [[], *([server.process.pid] for server in servers)]
         wait_until(lambda: [machines.processes(host) for host in range(3)] == left)
 
