@@ -7,7 +7,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from itertools import combinations, pairwise
-from operator import index
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -16,6 +15,7 @@ import numpy as np
 
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.timing.cluster import Cluster
+from hf_decentral.timing.cluster_json import convert_value
 from hf_decentral.timing.links import NetworkCostModel
 from hf_decentral.timing.units import parse_bit_rate, serialize_rate
 from hf_decentral.utils.files import read_config_dict, write_json
@@ -33,7 +33,8 @@ EQUAL_LAYERS: tuple[Piece, ...] = tuple(((k + 1) / 16, 1 / 16) for k in range(16
 
 _RATE_SIZES = 4  # this many of the largest message sizes determine the rate
 _MIN_FACTOR = 0.01
-_REQUIRED = ("compute", "link")  # with defaults for these, the plan would be for an invented cluster
+# With defaults for these, the plan would be for an invented cluster.
+_REQUIRED = {"cluster": ("compute", "link"), "work": ("pieces", "codings")}
 
 
 @dataclass(frozen=True)
@@ -300,13 +301,9 @@ def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
     if not isinstance(content, dict) or content.get("version") != VERSION:
         raise _make_invalid_cluster_file_error(path, f"it has no version {VERSION}")
     try:
-        measured = _build_cluster_from_json(
-            **{name: value for name, value in content.items() if name != "version"}
-        )
-    except SettingsError as error:
+        measured: ClusterProfile = convert_value(_normalize_keys(content), ClusterProfile)
+    except ValueError as error:
         raise _make_invalid_cluster_file_error(path, str(error)) from error
-    except (TypeError, ValueError, KeyError, AttributeError) as error:
-        raise _make_invalid_cluster_file_error(path, f"{type(error).__name__}: {error}") from error
     _check_missing_fields(content, measured, path)
     return measured
 
@@ -314,10 +311,11 @@ def deserialize_cluster(content: Any, path: str) -> ClusterProfile:
 def _check_missing_fields(content: dict[str, Any], profile: ClusterProfile, path: str) -> None:
     """Raise if a cluster file lacks the compute time or link rate, and warn of other missing fields."""
     given = {RENAMED_KEYS.get(name, name) for name in (*content["cluster"], *content["work"])}
-    if required := [name for name in _REQUIRED if name not in given]:
-        raise _make_invalid_cluster_file_error(
-            path, f'"cluster" has no {" and no ".join(map(repr, required))}'
-        )
+    for section, names in _REQUIRED.items():
+        if missing := [name for name in names if name not in given]:
+            raise _make_invalid_cluster_file_error(
+                path, f'"{section}" has no {" and no ".join(map(repr, missing))}'
+            )
     assumed = [
         f"{name}={value}"
         for part in (profile.cluster, profile.work)
@@ -338,29 +336,14 @@ RENAMED_KEYS = {
 """The current name of each key that files of version 0.1 spell differently."""
 
 
-def _build_cluster_from_json(
-    workers: int, cluster: dict[str, Any], work: dict[str, Any], **others: Any
-) -> ClusterProfile:
-    """Build a :class:`ClusterProfile` from the sections of a parsed cluster file, translating the keys of
-    older files.
-    """
-    cluster, work = (
-        {RENAMED_KEYS.get(name, name): value for name, value in fields.items()} for fields in (cluster, work)
-    )
-    slow = {int(worker): factor for worker, factor in cluster.get("slow", {}).items()}
-    hosts = cluster.get("hosts")
-    pieces = tuple((time, share) for time, share in work["pieces"])
-    codings = {name: CompressionCost(**coding) for name, coding in work["codings"].items()}
-    work["gradient_codings"] = {
-        name: CompressionCost(**c) for name, c in work.get("gradient_codings", {}).items()
-    }
-    work["shapes"] = tuple(tuple(map(index, shape)) for shape in work.get("shapes", ()))
-    return ClusterProfile(
-        index(workers),
-        Cluster(**{**cluster, "slow": slow, "hosts": None if hosts is None else tuple(hosts)}),
-        ModelWorkload(**{**work, "pieces": pieces, "codings": codings}),
-        **others,
-    )
+def _normalize_keys(content: dict[str, Any]) -> dict[str, Any]:
+    """Return a parsed cluster file without its version, and with today's names for older files' keys."""
+    sections = {name: value for name, value in content.items() if name != "version"}
+    sections["model"] = sections.get("model") or ""
+    for section in _REQUIRED:
+        if isinstance(values := sections.get(section), dict):
+            sections[section] = {RENAMED_KEYS.get(name, name): value for name, value in values.items()}
+    return sections
 
 
 def _make_invalid_cluster_file_error(path: str, problem: str) -> SettingsError:

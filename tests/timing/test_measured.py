@@ -151,6 +151,42 @@ def test_a_broken_file_is_refused_by_its_name(broken: str, content: dict[str, An
     assert "calibrate" in str(error.value)
 
 
+def test_whole_numbers_may_end_in_a_zero_decimal(content: dict[str, Any], tmp_path: Path):
+    content["work"]["shapes"] = [[2, 3]]
+    (tmp_path / "a.json").write_text(json.dumps(json.loads(json.dumps(content), parse_int=float)))
+    read = read_cluster_file(tmp_path / "a.json")
+    assert repr((read.workers, read.hosts, read.work.shapes)) == "(4, (0, 0, 1, 1), ((2, 3),))"
+    assert read.cluster == KNOWN.cluster
+
+
+@pytest.mark.parametrize(
+    ("section", "key", "value", "problem"),
+    [
+        (None, "workers", 4.5, "workers is 4.5, but must be a whole number"),
+        (None, "work", None, "work is null, but must be an object"),
+        (None, "about", [], "about is [], but must be an object"),
+        (None, "uncertainty", {"link": "5%"}, 'uncertainty.link is "5%", but must be a number'),
+        ("cluster", "latency", None, "cluster.latency is null, but must be a number"),
+        ("cluster", "link", None, "cluster.link is null, but must be text"),
+        ("cluster", "half_duplex", "false", 'cluster.half_duplex is "false", but must be true or false'),
+        ("cluster", "hosts", [0, 0, 1, 1.5], "cluster.hosts[3] is 1.5, but must be a whole number"),
+        ("cluster", "slow", {"first": 2}, 'a key of cluster.slow is "first", but must be a whole number'),
+        ("cluster", "latncy", 0, "cluster.latncy is not one of the keys compute, slow, link, latency"),
+        ("work", "pieces", [[1]], "work.pieces[0] is [1], but must be a list of 2 values"),
+        ("work", "codings", {"int8": {}}, "work.codings.int8.payload is missing"),
+        ("work", "codings", {"int8": {"payload": -1}}, "in work.codings.int8, payload=-1 was given"),
+    ],
+)
+def test_a_wrong_value_is_named_by_its_key(
+    content: dict[str, Any], tmp_path: Path, section, key, value, problem
+):
+    (content[section] if section else content)[key] = value
+    (tmp_path / "a.json").write_text(json.dumps(content))
+    with pytest.raises(SettingsError) as error:
+        read_cluster_file(tmp_path / "a.json")
+    assert problem in str(error.value)
+
+
 @pytest.mark.parametrize("name", ["compute", "link"])
 def test_a_missing_measurement_is_refused_by_name(name: str, content: dict[str, Any], tmp_path: Path):
     remove(content, "cluster", name)
