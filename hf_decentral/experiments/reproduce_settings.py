@@ -55,7 +55,7 @@ class ReproduceSettings:
     output_dir: Path | None = option("Output folder; default: runs/TASK-SIZE.", metavar="FOLDER")
     json: Path | None = option("Where to write the JSON; default: report.json in the output folder.")
     overwrite: bool = option("Replace runs that were made with other settings, and their checkpoints.", False)
-    dry_run: bool = option("Print the commands, and neither train nor write.", False)
+    dry_run: bool = option("Print the commands and any problems of the data; neither train nor write.", False)
 
     def build_experiment(self) -> Experiment:
         """Check the flags and return the experiment, with the size's defaults for flags not given."""

@@ -100,6 +100,32 @@ def load_pairs(
     return datasets.DatasetDict(splits)
 
 
+def open_local_pairs(
+    languages: tuple[str, str],
+    column_names: tuple[str | None, str | None],
+    dataset_name: str | None,
+    dataset_config: str | None,
+    **files: str | None,
+) -> dict[str, Iterator[list[str]]]:
+    """Return lazy readers of the splits that :func:`load_pairs` would read from files, without its cache.
+
+    Splits that only `datasets` can load are left out.
+
+    Raises:
+        DataError, SettingsError: as :func:`load_pairs`.
+    """
+    columns = _choose_source_target_columns(*languages, *column_names)
+    splits = {split: [path] for split, path in _validate_split_paths(dataset_name, columns, **files).items()}
+    if dataset_name is not None:
+        splits = _find_dataset_files(dataset_name, dataset_config, columns)
+    return {
+        split: _read_sentence_pairs(
+            [parallel.find_source_and_target_files(p, columns) for p in paths], columns, []
+        )
+        for split, paths in splits.items()
+    }
+
+
 def _validate_split_paths(
     dataset_name: str | None, columns: ColumnSelection, **files: str | Path | None
 ) -> dict[str, Path]:
@@ -219,23 +245,29 @@ def _normalize_pair_texts(pairs: list[list[str]]) -> dict[str, list[str]]:
 def _load_pairs_from_dataset(
     name: str, config: str | None, columns: ColumnSelection, limit: int | None
 ) -> dict[str, Any]:
+    if files := _find_dataset_files(name, config, columns):
+        return {split: _load_pairs_from_files(paths, columns, limit) for split, paths in files.items()}
+    if config is None and not Path(name).expanduser().is_dir():
+        name, _, suffix = name.partition(":")
+        config = suffix or _infer_wmt_config_name(name, columns)
+    return _load_hub_pairs(name, config, columns, limit)
+
+
+def _find_dataset_files(name: str, config: str | None, columns: ColumnSelection) -> dict[str, list[Path]]:
+    """Return the files of a dataset by split; an empty dict if `datasets` must load it instead."""
     path = Path(name).expanduser()
     if path.is_file():
         _check_file_is_supported(path, columns)
-        return {"train": _load_pairs_from_files([path], columns, limit)}
+        return {"train": [path]}
     if path.is_dir():
-        if files := _find_split_files(path, config, columns):
-            return {split: _load_pairs_from_files(paths, columns, limit) for split, paths in files.items()}
-    elif hub.looks_like_path(name):
+        return _find_split_files(path, config, columns)
+    if hub.looks_like_path(name):
         raise DataError(
             f"there is no file or folder {name!r}",
             "--dataset_name is a folder of pairs, or the id of a dataset on the Hub",
             "check the path",
         )
-    elif config is None:
-        name, _, suffix = name.partition(":")
-        config = suffix or _infer_wmt_config_name(name, columns)
-    return _load_hub_pairs(name, config, columns, limit)
+    return {}
 
 
 def _infer_wmt_config_name(name: str, columns: ColumnSelection) -> str | None:

@@ -46,6 +46,37 @@ def test_dry_runs_of_every_size_write_nothing():
     assert not os.listdir()
 
 
+PAIR = '{"en": "a house", "de": "ein Haus"}\n'
+
+
+@pytest.mark.parametrize(
+    ("flags", "files", "note"),
+    [
+        ("gpt2 --data my/texts", {}, "no file or folder 'my/texts' here, so the runs look for it on the Hub"),
+        ("gpt2 --data texts.txt --hosts 2", {}, "would fail here: There is no file or folder 'texts.txt'"),
+        ("gpt2 --data my", {"a.txt": "word " * 200}, "24,576,000 tokens, and would read its 1 kB"),
+        ("gpt2 --data my --steps 1", {"a.txt": "word " * 200}, ""),
+        ("gpt2 --data my", {"a.txt": " "}, "holds no text"),
+        ("gpt2 --size paper", {}, ""),
+        ("translation --data ./pairs", {}, "would fail here: There is no file or folder './pairs'"),
+        ("translation --data my", {"train.jsonl": PAIR * 2000}, "'my' has no validation pairs"),
+        ("translation --data my -- --paper_protocol", {"train.jsonl": PAIR * 2000}, ""),
+        ("translation --data my", {"train.jsonl": PAIR * 2000, "valid.jsonl": PAIR}, ""),
+        ("translation --data my", {"train.jsonl": PAIR, "valid.jsonl": PAIR}, "at least 12,800 times"),
+        ("translation --data my", {"valid.jsonl": PAIR}, "has no training pairs"),
+        ("translation --data my/a.jsonl -- --validation_file v.jsonl", {"a.jsonl": PAIR}, "v.jsonl"),
+    ],
+)
+def test_a_dry_run_notes_problems_of_the_data_and_still_prints_its_commands(flags, files, note):
+    for name, text in files.items():
+        Path("my").mkdir(exist_ok=True)
+        Path("my", name).write_text(text)
+    output = reproduce(f"--dry-run --size small {flags}")
+    notes = re.findall(r"^# ('my|The runs would|There is no file)(.*)", output, flags=re.M)
+    assert [note in "".join(found) for found in notes] == [True] * bool(note), output
+    assert "--output_dir" in output and os.listdir() == ["my"] * bool(files)
+
+
 def test_documented_commands_are_accepted():
     examples = re.findall(r"^hf-decentral reproduce (.*)", PAGE.read_text().replace("\\\n", ""), flags=re.M)
     assert examples and all(map(commands, examples))
