@@ -12,7 +12,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.utils import send_to_device
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers import PreTrainedModel
@@ -107,19 +107,9 @@ def create_batch_balancer(
         SettingsError: fixed shares that fit neither the hosts nor the workers.
     """
     settings, accelerator, handler = plugin.settings, plugin.accelerator, plugin.handler
+    check_run_can_share_rows(plugin, list(handler.models), settings.same_batch)
     is_sharded = bool(launch.get_sharding_backend_name(accelerator))
-    if is_sharded and not (settings.same_batch and _shards_only_by_fsdp2(accelerator)):
-        raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
     membership = Membership.from_settings(settings)
-    if membership.can_change and plugin.gossips:
-        raise CannotBalanceError(FALLS_BACK[BALANCE]["elastic gossip"])
-    if settings.strategy.has_auto_topology:
-        raise CannotBalanceError(FALLS_BACK[BALANCE]["topology=auto"])
-    modules = (module for model in handler.models for module in model.modules())
-    if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
-        raise CannotBalanceError(FALLS_BACK[BALANCE]["static_graph"])
-    if uses_cuda_graphs(accelerator, handler.models):
-        raise CannotBalanceError(FALLS_BACK[BALANCE]["CUDA graphs"])
     plugin.report.data.compare_loaders(accelerator._dataloaders, gather)
     if plugin.report.data.differences:
         raise CannotBalanceError("the machines have different data")
@@ -142,6 +132,23 @@ def create_batch_balancer(
             plugin.report.warn_of_balancing_fallback(FALLS_BACK[BALANCE]["sharding"])
     handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
+
+
+def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_batch: bool) -> None:
+    """Raise CannotBalanceError if the run's sharding, topology or compilation needs equal shares."""
+    settings, accelerator = plugin.settings, plugin.accelerator
+    is_sharded = bool(launch.get_sharding_backend_name(accelerator))
+    if is_sharded and not (same_batch and _shards_only_by_fsdp2(accelerator)):
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
+    if Membership.from_settings(settings).can_change and plugin.gossips:
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["elastic gossip"])
+    if settings.strategy.has_auto_topology:
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["topology=auto"])
+    modules = (module for model in models for module in model.modules())
+    if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["static_graph"])
+    if uses_cuda_graphs(accelerator, models):
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["CUDA graphs"])
 
 
 def count_processes_of_worker(plugin: Plugin) -> int:

@@ -33,7 +33,11 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.own_code import name_own_callback
-from hf_decentral.trainer.same_batch import check_step_can_be_shared, warn_of_communication
+from hf_decentral.trainer.same_batch import (
+    check_step_can_be_shared,
+    count_weights_outside_model,
+    warn_of_communication,
+)
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -91,6 +95,9 @@ class BalancedTrainerPatches:
         if is_training_alone(trainer.plugin):
             return None
         try:
+            metrics = getattr(trainer, "_deferred_metrics", None)
+            if metrics is not None and (cause := metrics.explain_equal_shares()):
+                raise CannotBalanceError(cause)
             self._loss = loss = TrainerLoss(trainer, trainer.model, trainer.plugin.settings.balance_loss)
             rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
             if accumulation > 1:
@@ -123,9 +130,7 @@ class BalancedTrainerPatches:
             self._membership.can_change and not self._is_same_batch
         ):
             return
-        groups = trainer.optimizer.param_groups if trainer.optimizer else []
-        outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
-        count = sum(weight.numel() for weight in outside if weight.requires_grad)
+        count = count_weights_outside_model(trainer)
         if count := max(trainer._make_desync_detecting_gather("the next batches of the data")(count)):
             raise CannotBalanceError(
                 f"the optimizer has {count:,} parameters outside the model, which each worker trains on its "

@@ -84,8 +84,13 @@ def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
         return
     accumulation = args.gradient_accumulation_steps
     readers = trainer.get_total_train_batch_size(args) // (trainer._train_batch_size * accumulation)
+    can_keep = plugin.settings.same_batch
+    if not can_keep and not plugin.settings.has_one_worker(plugin.processes):
+        from hf_decentral.trainer.same_batch import would_accept_same_batch  # it loads balance/
+
+        can_keep = would_accept_same_batch(trainer, loader)
     batch = describe_global_batch(
-        trainer.accelerator, plugin.settings, size * accumulation, readers, plugin.workers, is_trainer=True
+        trainer.accelerator, plugin.settings, size * accumulation, readers, plugin.workers, can_keep
     )
     plugin.report.state_batch(f"Global batch: {batch}.")
 

@@ -31,7 +31,7 @@ class TrainerLoss:
         self._own_count: losses.LabelCounter | None = getattr(trainer, "balance_count_labels", None)
         self._shifts_labels = losses.has_causal_lm_loss(model)
         metrics = getattr(trainer, "_deferred_metrics", None)
-        if metrics is not None and (reason := metrics.explain_equal_shares()):
+        if metrics is not None and (reason := metrics.explain_untested_pairs()):
             raise CannotBalanceError(reason)
         has_pairs = metrics is not None and metrics.is_tested and metrics.row.is_mean_over_rows
         self._trl: trl_table.KnownTrainer = metrics.row if metrics and has_pairs else trl_table.SFT

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import cast
 
 from accelerate.data_loader import (
     BatchSamplerShard,
@@ -16,15 +17,21 @@ from accelerate.data_loader import (
     SeedableRandomSampler,
 )
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
-from transformers import TrainingArguments
+from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from hf_decentral.balance.losses import SplitRule
+from hf_decentral.balance.reader import GlobalBatchReader
 from hf_decentral.balance.shares import count_units
-from hf_decentral.plugin.balance import count_processes_of_worker, warn_of_whole_micro_batches
+from hf_decentral.plugin.balance import (
+    check_run_can_share_rows,
+    count_processes_of_worker,
+    warn_of_whole_micro_batches,
+)
 from hf_decentral.plugin.global_batch import get_batch_size
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.upstream import wrap_instance_method
 from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
 from hf_decentral.utils.log import PREFIX, print_status, warn_for_all_machines
@@ -78,6 +85,31 @@ class SameBatchPatches:
 def _count_batches_for(loader: DataLoaderDispatcher, processes: int) -> None:
     """Make a dispatcher divide its length by these processes, and not by all."""
     loader.state = Overlay(loader.state, num_processes=processes)
+
+
+def would_accept_same_batch(trainer: PluginTrainer, loader: object) -> bool:
+    """Return whether this worker knows of no cause to refuse ``same_batch``. It does not communicate."""
+    plugin, args = trainer.plugin, trainer.args
+    readers = plugin.processes * Membership.from_settings(plugin.settings).launches
+    try:
+        check_run_can_share_rows(plugin, [trainer.model], same_batch=True)
+        rule = TrainerLoss(cast(Trainer, trainer), trainer.model, plugin.settings.balance_loss).rule
+        GlobalBatchReader(loader, readers, plugin.handler.gather)
+    except Exception:  # usually CannotBalanceError; but a suggestion must never end a run
+        return False
+    if getattr(args, "ddp_static_graph", None):  # the model is not wrapped yet
+        return False
+    if not plugin.handler.replicas_differ and count_weights_outside_model(trainer):
+        return False
+    size = get_batch_size(loader) or trainer._train_batch_size
+    return sum(count_units([size] * args.gradient_accumulation_steps, rule.limits)) > 1
+
+
+def count_weights_outside_model(trainer: PluginTrainer) -> int:
+    """Return how many of the optimizer's trained parameters the model does not hold."""
+    groups = trainer.optimizer.param_groups if trainer.optimizer else []
+    outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
+    return sum(weight.numel() for weight in outside if weight.requires_grad)
 
 
 def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:

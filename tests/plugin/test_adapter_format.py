@@ -149,6 +149,18 @@ def choose_and_resume(rank, folder):
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
 
 
+def report_with_each_optimizer(rank, folder):
+    how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
+    return [train(folder, SLOW, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
+
+
+@pytest.mark.processes
+def test_the_report_has_a_step_ratio_only_for_a_measured_optimizer(tmp_path):
+    measured, unmeasured = run(2, report_with_each_optimizer, str(tmp_path))[0]
+    assert "alone, or " in measured and "to the same loss with" in measured
+    assert "times as fast as this machine alone" in unmeasured and "same loss" not in unmeasured
+
+
 @pytest.mark.processes
 def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_path):
     run(2, choose_and_resume, str(tmp_path))

@@ -1,6 +1,8 @@
 """With ``same_batch``, any number of workers take the steps of the stock Trainer in one process."""
 
+import logging
 import os
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -317,6 +319,21 @@ def test_trl_learns_and_logs_what_it_does_alone(tmp_path):
     assert all("--same-batch was given, but" in error for error in found["GRPO"])
 
 
+def start_with_trl(rank, folder):
+    from tests.trainer import test_trl
+
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)
+    take_lines = record_fallback_warnings("Global batch")
+    for name in ("DPO", "GRPO"):
+        test_trl.make_trainer(folder, name, "equal", max_steps=1, hosts="1,1").train()
+    return ["--same-batch keeps" in line for line in take_lines()]
+
+
+def test_the_flag_is_suggested_for_dpo_and_not_for_grpo(tmp_path):
+    pytest.importorskip("trl")
+    assert processes.run(2, start_with_trl, str(tmp_path))[0] == [True, False]
+
+
 class OwnStep:
     def training_step(self, *args, **kwargs):
         return super().training_step(*args, **kwargs)
@@ -342,6 +359,67 @@ def check_refusals(rank, folder):
             trainer.train()
         assert error.type is (MismatchError if reason == "same_batch" else SettingsError), error.value
         assert reason in str(error.value) and not trainer.model.batches, error.value
+
+
+def check_suggestions(rank, folder):
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)
+    take_lines = record_fallback_warnings("Global batch")
+    accepted = [
+        (cases.SumOverLabels, ROWS, NO_ACCUMULATION, {}),
+        (cases.InBatchNegatives, ROWS, {}, {}),
+        (cases.SumOverLabels, partial(cases.Stream, 23), {}, {"balance": "speed"}),
+    ]
+    refused = [
+        (cases.SumOverLabels, ROWS, {"auto_find_batch_size": True}, {}),
+        (cases.InBatchNegatives, ROWS, {"mixin": OwnStep}, {}),
+        (cases.SumOverLabels, ROWS, {"mixin": OwnLoader}, {}),
+        (cases.InBatchNegatives, ROWS, NO_ACCUMULATION, {}),
+        (cases.SumOverLabels, ROWS, NO_ACCUMULATION | {"per_device_train_batch_size": 1}, {}),
+    ]
+    for case in accepted + refused:
+        model, data, script, ours = case
+        make_trainer(folder, model, data, script | {"max_steps": 1}, ours | {"same_batch": False}).train()
+        assert ["--same-batch keeps" in line for line in take_lines()] == [case in accepted] * (not rank), (
+            case
+        )
+        with nullcontext() if case in accepted else pytest.raises(SettingsError):
+            make_trainer(folder, model, data, script | {"max_steps": 1}, ours).train()
+        take_lines()
+
+
+def test_the_start_line_suggests_the_flag_only_where_it_is_accepted(tmp_path):
+    processes.run(2, check_suggestions, str(tmp_path))
+
+
+class BatchesByLength(torch.utils.data.BatchSampler):
+    """Has a batch size for each length of a row."""
+
+    def __init__(self):
+        self.batch_size, self.drop_last, self.sampler = {"short": 3, "long": 1}, False, range(16)
+
+    def __iter__(self):
+        return iter([rows for k in range(0, 16, 4) for rows in ([k, k + 1, k + 2], [k + 3])])
+
+    def __len__(self):
+        return 8
+
+
+class LoaderByLength:
+    def get_train_dataloader(self):
+        loader = torch.utils.data.DataLoader(
+            self.train_dataset, batch_sampler=BatchesByLength(), collate_fn=self.data_collator
+        )
+        return self.accelerator.prepare(loader)
+
+
+def train_by_length(rank, folder, ours):
+    return train(make_trainer(folder, cases.SumOverLabels, ROWS, {"mixin": LoaderByLength}, ours))
+
+
+def test_a_sampler_may_have_a_batch_size_that_is_no_integer(tmp_path):
+    (expected,) = processes.run(1, train_by_length, str(tmp_path), None)
+    for found in processes.run(2, train_by_length, str(tmp_path), {}):
+        assert_same_run(found, expected)
 
 
 def check_warnings(rank, folder):

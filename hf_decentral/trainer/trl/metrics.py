@@ -148,11 +148,16 @@ class DeferredMetrics:
             return ""
         return self._plan.obstacle if self.is_tested else causes.explain_version(self._untested_versions)
 
+    def explain_untested_pairs(self) -> str:
+        """Return why this version of a trainer of pairs cannot be balanced, or an empty string."""
+        is_untested = not self.is_tested and self.row.is_mean_over_rows is not None
+        return causes.explain_version(self._untested_versions) if is_untested else ""
+
     def explain_equal_shares(self) -> str:
         """Return why the metrics keep this training from being balanced, or an empty string. Collective."""
         plan = self._plan_training()
-        if not self.is_tested and self.row.is_mean_over_rows is not None:
-            return causes.explain_version(self._untested_versions)
+        if reason := self.explain_untested_pairs():
+            return reason
         # Without DDP's passes there are no values of DDP between them. The other cases have their own causes.
         is_cause = not plan.obstacle and not self.row.needs_peers(self._trainer)
         return (
