@@ -38,7 +38,7 @@ def _modules(rank, folder):
         with observe() as seen:
             train_loop(model, settings)
         del sys.modules["my_late"]
-        assert seen.text.count("--setup") == (0 if rank or allowed else 2), seen.text
+        assert seen.text.count("copies the working folder") == (0 if rank or allowed else 2), seen.text
         named = "rented differs from home in the module"
         assert rank or f"  files     {named} my_edited; {named} my_late" in seen.text.splitlines(), seen.text
 
