@@ -291,7 +291,7 @@ def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _Sync
                 or (
                     alive.quantizes_gradients_of(optimizer)
                     and _has_format_with_default(optimizer, alive)
-                    and _looks_ahead_by_default(optimizer)
+                    and _looks_ahead_by_default(optimizer, alive.models)
                     and not _is_stepping_in_no_sync(optimizer, alive.models)
                 )
             )
@@ -315,11 +315,20 @@ def _has_format_with_default(optimizer: Optimizer, handler: _SyncHandlerProtocol
     return has_default or (not optimizer.state and is_dummy_step())
 
 
-def _looks_ahead_by_default(optimizer: Optimizer) -> bool:
+def _looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
     """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
-    if type(optimizer) in _AHEAD_BY_DEFAULT:
+    if type(optimizer) in _AHEAD_BY_DEFAULT or _list_states_with_offsets(optimizer):
         return True
-    return bool(_list_states_with_offsets(optimizer)) if optimizer.state else is_dummy_step()
+    # For all weights, the offsets would take the memory that an 8-bit optimizer is chosen to save.
+    if _is_measured_adam(optimizer) and _trains_adapter(optimizer, models):
+        return True
+    return not optimizer.state and is_dummy_step()
+
+
+def _is_measured_adam(optimizer: Optimizer) -> bool:
+    from hf_decentral.allreduce.choice import are_known_optimizers  # only quantized runs load it
+
+    return are_known_optimizers([type(optimizer)])
 
 
 def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
@@ -365,7 +374,7 @@ def _print_look_ahead_notice(step_fraction: float) -> None:
 
 
 def _warn_if_step_unknown(optimizer: Optimizer) -> None:
-    if not type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES):
+    if not (type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES) or _is_measured_adam(optimizer)):
         warn_once(
             f"look_ahead moves the weights after {type(optimizer).__name__}.step(). If that method clamps or "
             "normalizes them, do so after the step instead, or set look_ahead to 0."

@@ -93,6 +93,26 @@ def test_all_kinds_of_adapters_learn_and_replicas_stay_equal(hosts, variants):
     assert all(torch.equal(first, own) for own in others)
 
 
+def train_in_eight_bits(rank, folder):
+    def train(model, name, resume=None):
+        how = {"topology": "allreduce", "averaging": "subbit", "hosts": "1,1", "optim": "adamw_bnb_8bit"}
+        how |= {"max_steps": 4, "save_strategy": "steps", "save_steps": 2}
+        args = DecentralizedTrainingArguments(**runs.settings(f"{folder}/{name}", **how))
+        trainer = DecentralizedTrainer(model, args, train_dataset=runs.Rows())
+        trainer.train(resume_from_checkpoint=resume)
+        return join_trained(model), {OFFSET in state for state in trainer.optimizer.state.values()}
+
+    whole, looks_ahead = train(make_model(), "whole")
+    resumed, _ = train(make_model(), "resumed", f"{folder}/whole/checkpoint-2")
+    assert looks_ahead == {True} and torch.equal(whole, resumed)
+    assert train(runs.model(), "all weights")[1] == {False}
+
+
+@pytest.mark.processes
+def test_an_adapter_looks_ahead_under_8_bit_adamw_and_resumes_exactly(tmp_path):
+    run(2, train_in_eight_bits, tmp_path)
+
+
 def train_sharded(rank):
     model, mesh = make_model(), init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
     fully_shard(model.transformer.h[0], mesh=mesh["shard"])
