@@ -15,7 +15,7 @@ from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
 
 
 def describe_global_batch(
-    accelerator: Accelerator, settings: Settings, rows: int, readers: int, workers: int, is_trainer: bool
+    accelerator: Accelerator, settings: Settings, rows: int, readers: int, workers: int, can_keep: bool
 ) -> str:
     """Return a phrase for the rows of a step on all machines, compared with those of one worker alone.
 
@@ -23,9 +23,9 @@ def describe_global_batch(
         rows: the loader's batch size times the accumulation steps.
         readers: how many of this launch's processes read different rows.
         workers: those of this launch.
-        is_trainer: whether a Trainer takes the steps, without which there is no ``same_batch``.
+        can_keep: whether ``same_batch`` would be accepted, which needs a Trainer.
     """
-    launches, is_kept = Membership.from_settings(settings).launches, is_trainer and settings.same_batch
+    launches, is_kept = Membership.from_settings(settings).launches, can_keep and settings.same_batch
     if accelerator.split_batches:
         readers = 1
     elif not is_kept:
@@ -34,7 +34,7 @@ def describe_global_batch(
     growth = 1 if is_kept else min(readers, workers)  # tensor parallelism has fewer readers
     size = f"{rows:,} row{'s' * (rows != 1)}"
     if growth > 1:
-        advice = f"; {SAME_BATCH} keeps {rows // growth:,}" if is_trainer else ""
+        advice = f"; {SAME_BATCH} keeps {rows // growth:,}" if can_keep else ""
         return f"{size}, {growth} times that of one worker alone{advice}"
     return f"{size}, as on one worker alone" if workers > 1 else size
 
@@ -63,7 +63,7 @@ def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: 
     readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
     workers = readers if axis is None else int(axis.size())
     rows = size * accelerator.gradient_accumulation_steps
-    batch = describe_global_batch(accelerator, settings, rows, readers, workers, is_trainer=False)
+    batch = describe_global_batch(accelerator, settings, rows, readers, workers, can_keep=False)
     return f"Global batch of the first loader: {batch}."
 
 

@@ -51,7 +51,7 @@ def _convert_scalar(value: object, kind: type, key: str) -> object:
         return int(value)
     if kind is int and isinstance(value, str) and value.isdecimal():  # JSON's keys are text
         return int(value)
-    if (kind is str and is_number) or (kind is bool and value in (0, 1)):
+    if (kind is str and is_number) or (kind is bool and value in (0, 1, None)):
         return kind(value)
     raise _make_type_error(key, value, _SCALARS[kind])
 
