@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
-from hf_decentral.utils.launched import FOLDER_VARIABLE
+from hf_decentral.utils.launched import FOLDER_VARIABLE, declare_output_folder
 
 RESUME_VARIABLE = "HF_DECENTRAL_RESUME"
 """On any one machine, replaces ``resume_from_checkpoint`` of the script's first ``train()``."""
@@ -119,6 +119,7 @@ def is_running(pid: int) -> bool:
 
 def report_loop_checkpoint(path: Path) -> None:
     """Tell the launcher of a checkpoint that a script's own loop has saved."""
+    declare_output_folder(path)
     folder = RescueFolder.find()
     if folder and not folder.read_statuses().get(os.getpid(), WorkerSaveStatus()).is_ready:
         folder.write_status(WorkerSaveStatus(str(path), problem=FALLS_BACK[SAVE_ON_LOSS]["a loop"]))

@@ -29,6 +29,7 @@ errors = Console(stderr=True, highlight=False)
 
 _HELP_PANELS = {
     "Start here": ("demo", "launch", "doctor", "init"),
+    "Before you stop renting a machine": ("fetch", "clean"),
     "Choose a method for your machines": ("plan", "calibrate", "bench"),
     "Compare methods": ("reproduce", "report", "simulate", "algorithms", "topology"),
     "Survive lost machines without `launch --elastic`": ("lighthouse",),

@@ -149,7 +149,8 @@ class MachineAdmitter:
         for join in join_requests:
             if join.sender not in self._waiting:
                 self._waiting[join.sender] = join.machine, time.monotonic()
-                print_message(f"Machine {join.machine} has joined.{waiting_note}")
+                if waiting_note or not join.machine.ssh_index:  # the table of machines follows
+                    print_message(f"Machine {join.machine} has joined.{waiting_note}")
         if waiting_note and time.monotonic() > self._remind_at:
             self._remind_at += 5 * _REMIND_SECONDS
             print_message(

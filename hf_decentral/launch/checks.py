@@ -109,7 +109,7 @@ def describe_tolerated_differences(
     ]
     kinds = (
         ("versions", versions, "installs the same versions"),
-        ("data", list_other_files(first, other), "copies the working folder"),
+        ("data", list_other_files(first, other), "copies it"),
     )
     return "\n".join(
         f"Warning: machine {other} has {escape_control_characters(', '.join(found))}. With --ssh, --setup "
@@ -151,7 +151,9 @@ def _find_device_mismatches(
             f"machine {has} has {format_count(len(has.gpus), 'GPU')} and {lacks} has none",
             "all machines train on GPUs, or all on CPUs",
             f"check the driver and torch's CUDA build on {lacks}, or train on CPUs: put "
-            f"CUDA_VISIBLE_DEVICES= before the command on {has}",
+            f"CUDA_VISIBLE_DEVICES= before the command on {has}"
+            + "; with --setup --processes 0 the others train without this one"
+            * (lacks is first_machine),
         )
     elif announcement.elastic and first_machine.processes != other_machine.processes:
         yield LaunchError(

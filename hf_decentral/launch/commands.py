@@ -48,15 +48,36 @@ def make_join_args(
     words = ["--join", format_endpoints(endpoints)]
     if options.processes and (options.elastic or options.ssh):
         words += ["--processes", str(options.processes)]
+    files = {name: settings[name] for name in FILES if name in settings}
+    return [*words, *_make_common_args(options, files)]
+
+
+def make_detached_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
+    """Return the arguments of a detached run's first launcher, except those that name the machines."""
+    words = ["--elastic"] * options.elastic
+    if options.ssh[1:]:
+        words += ["--tunnel"] * options.tunnel + ["--no-tunnel"] * options.no_tunnel
+        values = {
+            name: getattr(options, name) for name in ("address", "port", "connections", "remote_python")
+        }
+        values["allow_different"] = ",".join(options.allow_different)
+        words += [
+            f"--{name.replace('_', '-')}={own}" for name, own in values.items() if own not in (None, "")
+        ]
+    return [*words, *_make_common_args(options, settings)]
+
+
+def _make_common_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
+    """Return the flags that any machine takes, and the script with its arguments."""
+    words = []
     defaults = {"max_restarts": RESTARTS, "join_timeout": JOIN_SECONDS, "save_timeout": SAVE_SECONDS}
     for name, default in defaults.items():
         if getattr(options, name) != default:
             words += [f"--{name.replace('_', '-')}", f"{getattr(options, name):.12g}"]
     if options.config_file:
         words += ["--config_file", options.config_file]
-    for name in FILES:
-        if name in settings:
-            words += ["--set", f"{name}={settings[name]}"]
+    for name, value in sorted(settings.items()):
+        words += ["--set", f"{name}={value}"]
     before = ["-m"] if options.module else ["--"] * options.command[0].startswith("-")
     return [*words, *before, *options.command]
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
@@ -15,10 +17,14 @@ from hf_decentral.launch import addresses, checks, commands, rendezvous, route
 from hf_decentral.launch.admission import MachineAdmitter
 from hf_decentral.launch.bandwidth import BandwidthTest
 from hf_decentral.launch.machine import MachineLauncher
+from hf_decentral.launch.master import SharedLogins
 from hf_decentral.launch.messages import MachineInfo, RunAnnouncement
 from hf_decentral.launch.options import JOIN_SECONDS, LaunchOptions
-from hf_decentral.launch.output import format_count, print_message
+from hf_decentral.launch.output import format_count, print_message, print_progress
+from hf_decentral.launch.record import LaunchRecord
+from hf_decentral.launch.relay import OutputRelay
 from hf_decentral.launch.remotes import RemoteLauncher
+from hf_decentral.launch.results.ending import RunEnding, run_on_finish
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.settings import stays_on_one_connection
 from hf_decentral.launch.setup.machines import describe_what_is_missing
@@ -27,6 +33,7 @@ from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.tunnel import Tunnel
+from hf_decentral.utils.launched import DETACHED_VARIABLE
 from hf_decentral.utils.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
 
 _LEAST_SILENCE_SECONDS = 3.0
@@ -45,10 +52,13 @@ class FirstLauncher(MachineLauncher):
         options: LaunchOptions,
         machine: MachineInfo,
         signals: StopSignalRecorder,
+        logins: SharedLogins,
         standbys: Sequence[Standby],
+        record: LaunchRecord,
     ) -> None:
         super().__init__(options, machine, signals)
-        self._standbys = standbys
+        self._logins, self._standbys, self._record = logins, standbys, record
+        self._relay, self._began = OutputRelay(), time.time()
         self._settings = dict(machine.program.settings)
         if options.elastic and options.join_timeout != JOIN_SECONDS:
             self._settings.setdefault("join_timeout", f"{options.join_timeout:.12g}")
@@ -61,46 +71,57 @@ class FirstLauncher(MachineLauncher):
 
     def run(self, reason_to_tunnel: Future[str]) -> int:
         """Wait for the other machines, train, and return the exit status."""
-        options = self._options
-        if options.elastic:
+        if self._options.elastic:
             lighthouse.require_torchft()
-        with self._offer_setup_after_errors(), self._resources as resources:
-            with self._signals.exit_at_once():
-                targets = self._choose_route(reason_to_tunnel)
-                listener, training = map(resources.enter_context, self._open_listeners())
-            local, port = (
-                (LOOPBACK if self._tunnel else options.address or LOOPBACK),
-                listener.getsockname()[1],
-            )
-            self._invite_machines(targets, port)
-            resources.enter_context(serve_tcp_store(listener, local))
-            if self._tunnel:
-                self._tunnel.serve(port)
-            terms = (options.num_machines, options.elastic, self._settings, options.allow_different)
-            offer = RunAnnouncement(self._me.id, *terms, training.getsockname()[1], self._silence)
-            with self._open_session(local, port) as session:
-                self._admit_machines(session, offer)
-                self._serve_workers(training, session.state.machines[session.me].address)
-                for remote in self._remotes.values():
-                    remote.watch(session, redial=options.elastic)
-                if options.elastic:  # such a run goes on after a failure
-                    session.callbacks.append(lambda: self._offer_setup_after_failures(session))
-                status = self._run_workers(session, offer)
-                self._offer_setup_after_failures(session)
-                return status
+        # The machine that has started a detached launcher fetches the results itself.
+        fetches = bool(self._standbys) and not os.environ.get(DETACHED_VARIABLE)
+        with self._offer_setup_after_errors(), self._resources:
+            status, unasked = self._train(reason_to_tunnel)
+            ending = RunEnding(self._options, self._record, self._began)
+            if fetches:  # while the other launchers exit
+                with self._signals.exit_at_once():
+                    ending.fetch(self._logins.targets, unasked)
+        if fetches:
+            run_on_finish(self._options.on_finish, status, ending.print_verdict())
+        return status
+
+    def _train(self, reason_to_tunnel: Future[str]) -> tuple[int, dict[int, str]]:
+        """Return the exit status, and why not to ask a machine of ``--ssh`` for its files, by position."""
+        options, resources = self._options, self._resources
+        with self._signals.exit_at_once():
+            targets = self._choose_route(reason_to_tunnel)
+            listener, training = map(resources.enter_context, self._open_listeners())
+        local, port = (LOOPBACK if self._tunnel else options.address or LOOPBACK), listener.getsockname()[1]
+        self._invite_machines(targets, port)
+        resources.enter_context(serve_tcp_store(listener, local))
+        if self._tunnel:
+            self._tunnel.serve(port)
+        terms = (options.num_machines, options.elastic, self._settings, options.allow_different)
+        offer = RunAnnouncement(self._me.id, *terms, training.getsockname()[1], self._silence)
+        with self._open_session(local, port) as session:
+            self._admit_machines(session, offer)
+            self._serve_workers(training, session.state.machines[session.me].address)
+            for remote in self._remotes.values():
+                remote.watch(session, redial=options.elastic)
+            if options.elastic:  # such a run goes on after a failure
+                session.callbacks.append(lambda: self._offer_setup_after_failures(session))
+            status = self._run_workers(session, offer)
+            self._offer_setup_after_failures(session)
+            for remote in self._remotes.values():
+                remote.stop_watching()
+        if self._signals.kill_requested:
+            return status, dict.fromkeys(self._remotes, "a second Ctrl-C has ended the launcher")
+        return status, {index: "it was lost" for index, own in self._remotes.items() if own.was_lost(session)}
 
     def _choose_route(self, reason_to_tunnel: Future[str]) -> list[SshTarget]:
         """Open the tunnel if the run needs it, and return the machines of ``--ssh``."""
-        options = self._options
         direct = [replace(standby.target, silence_seconds=self._silence) for standby in self._standbys]
         if direct:
-            print_message(f"Starting {', '.join(map(str, direct))} through ssh.")
-        if options.secret:
-            print_message(f"Passing on {', '.join(options.secret)}, which each machine's owner can read.")
+            print_progress(f"Starting {', '.join(map(str, direct))} through ssh")
         if not (reason := reason_to_tunnel.result()):
             return direct
         tunnelled = [replace(target, role=replace(target.role, tunnelled=True)) for target in direct]
-        tunnel = self._resources.enter_context(closing(Tunnel()))
+        tunnel = self._resources.enter_context(closing(Tunnel(self._logins)))
         try:
             tunnel.connect(tunnelled)
         except LaunchError as error:
@@ -118,7 +139,9 @@ class FirstLauncher(MachineLauncher):
         options = self._options
         if self._tunnel:
             return self._tunnel.open_listener(options.port or 0), self._tunnel.open_listener()
-        return addresses.open_listener(options.address, options.listen_port), addresses.open_listener("", 0)
+        everywhere = LOOPBACK if options.machines == 1 else ""
+        launchers = addresses.open_listener(options.address or everywhere, options.listen_port)
+        return launchers, addresses.open_listener(everywhere, 0)
 
     def _invite_machines(self, targets: Sequence[SshTarget], port: int) -> None:
         options = self._options
@@ -129,9 +152,10 @@ class FirstLauncher(MachineLauncher):
             where = "it" if missing == 1 else "each"
             print_message(f"Waiting for {format_count(missing, 'more machine')}. Run this on {where}:")
             print_message(f"\n    {self._join_line}\n")
+        self._resources.callback(self._relay.close)
         for target, standby in zip(targets, self._standbys, strict=True):
             with self._signals.exit_at_once():  # its login may still take long
-                remote = RemoteLauncher(target, words, self._tunnel, options.secret, standby)
+                remote = RemoteLauncher(target, words, self._tunnel, self._logins, standby, self._relay)
             self._remotes[target.role.index] = remote
             self._resources.callback(remote.close)
 
@@ -183,7 +207,9 @@ class FirstLauncher(MachineLauncher):
             remotes = self._remotes.values()
             if any(remote.may_lack_something for remote in remotes):
                 with self._signals.exit_at_once():
-                    missing = describe_what_is_missing(self._options, [remote.target for remote in remotes])
+                    missing = describe_what_is_missing(
+                        self._options, self._me.program, [own.target for own in remotes]
+                    )
                 error.args = (f"{error}\n{missing}".rstrip(),)
             raise
 
@@ -191,7 +217,7 @@ class FirstLauncher(MachineLauncher):
         """Say once what a machine with a failed worker lacks. A thread asks it, as the run may continue."""
 
         def offer(target: SshTarget) -> None:
-            if missing := describe_what_is_missing(self._options, [target]):
+            if missing := describe_what_is_missing(self._options, self._me.program, [target]):
                 print_message(missing)
 
         for failure in session.state.failures:

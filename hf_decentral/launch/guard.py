@@ -1,6 +1,6 @@
 """The parent of one worker: ``python -I -S guard.py FOLDER COMMAND...``.
 
-It relays the worker's output, and communicates with the launcher through files in FOLDER:
+It relays the worker's output, also to the log, and communicates with the launcher through files in FOLDER:
 
 - it writes the worker's exit status and last output to ``LOCAL_RANK.json``;
 - it sends the worker the signal whose number appears in ``signal``, once;
@@ -27,8 +27,15 @@ import tty
 from contextlib import suppress
 
 SIGNAL_FILE, SUCCESSOR_FILE = "signal", "successor"
+LOG_VARIABLE = "HF_DECENTRAL_LOG"
 _TAIL_BYTES = 16_384
 _POLL_SECONDS = 0.1
+
+
+def append_to_log(data: bytes) -> None:
+    """Append to the launch's log, if it has one. A full disk must not end the run."""
+    with suppress(KeyError, OSError), open(os.environ[LOG_VARIABLE], "ab") as log:
+        log.write(data)
 
 
 class _OutputRelay:
@@ -58,6 +65,7 @@ class _OutputRelay:
             with self._busy:
                 data = os.read(self._reader, 1 << 16)
                 self.tail = (self.tail + data)[-_TAIL_BYTES:]
+                append_to_log(data)
                 with suppress(OSError):  # Ctrl-C also ends a `tee`, and the worker still has to save
                     while data:
                         data = data[os.write(self._stream, data) :]

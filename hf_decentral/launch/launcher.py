@@ -3,29 +3,37 @@
 from __future__ import annotations
 
 import gc
+import math
 import os
 import platform
 import socket
 import sys
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, nullcontext
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch import addresses, config_file, devices, nccl, route, settings
+from hf_decentral.launch.detached.launcher import launch_detached
 from hf_decentral.launch.dry_run import format_torchrun_commands
 from hf_decentral.launch.elastic import FirstMachineLost
 from hf_decentral.launch.first import FirstLauncher
 from hf_decentral.launch.machine import JoiningLauncher
+from hf_decentral.launch.master import SharedLogins
 from hf_decentral.launch.messages import MachineInfo, ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
+from hf_decentral.launch.record import LaunchRecord
 from hf_decentral.launch.script import build_script_description
+from hf_decentral.launch.setup import inputs
 from hf_decentral.launch.setup.machines import MachineSetup
+from hf_decentral.launch.shell import IMPORT_PATH_VARIABLE
 from hf_decentral.launch.signals import StopSignalRecorder
-from hf_decentral.launch.ssh import SshRole
+from hf_decentral.launch.ssh import SshRole, SshTarget
 from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.store import import_torch_quietly
 from hf_decentral.launch.versions import compute_text_checksum
+from hf_decentral.utils.launched import DETACHED_VARIABLE
 
 
 def launch(options: LaunchOptions) -> int:
@@ -41,16 +49,38 @@ def launch(options: LaunchOptions) -> int:
         )
     # Validate the input before importing torch, which takes seconds.
     program = build_script_description(options)
-    endpoints = addresses.parse_endpoints(options.join) if options.join else []
+    if options.join:
+        addresses.parse_endpoints(options.join)
     addresses.get_socket_ifname_address()
     for flag in options.misplaced_launcher_flags:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
         )
+    os.environ.update(entry.partition("=")[::2] for entry in options.env if "=" in entry)
+    inside = inputs.split_python_path()[0] if options.setup else []
+    targets = options.parse_ssh_targets({IMPORT_PATH_VARIABLE: os.pathsep.join(inside)} if inside else {})
+    # A launcher that another machine has started prints to that one's log.
+    keeps_log = not (options.dry_run or options.attached or os.environ.get(DETACHED_VARIABLE))
+    record = LaunchRecord()
+    with record.keep_output(options.command) if keeps_log else nullcontext():
+        if options.secret:
+            print_message(f"Passing on {', '.join(options.secret)}, which each machine's owner can read.")
+        if options.is_detached:
+            return launch_detached(options, program, targets, record)
+        # The run's timeout is not known yet. The launcher ends a connection itself when its machine is lost.
+        needed = targets if options.setup or not options.dry_run else []
+        with closing(SharedLogins(needed, math.inf)) as logins:
+            return _train_here_too(options, program, logins, record)
+
+
+def _train_here_too(
+    options: LaunchOptions, program: ScriptDescription, logins: SharedLogins, record: LaunchRecord
+) -> int:
+    targets = logins.targets
     with ExitStack() as stack:
-        with _start_setup(options) as setup:
-            reason_to_tunnel = route.start_choosing_route(options)
-            standbys = [] if setup or options.dry_run else _start_standbys(options, stack)
+        with closing(MachineSetup(options, program, targets)) if options.setup else nullcontext() as setup:
+            reason_to_tunnel = route.start_choosing_route(options, targets)
+            standbys = [] if setup else _start_standbys(targets, stack)
             import_torch_quietly()
             # A machine that joins takes the file's settings from the first one, whose flags override them.
             named = settings.merge_settings_sources(
@@ -58,7 +88,8 @@ def launch(options: LaunchOptions) -> int:
             )
             variables = _apply_config_file(options, program) if options.config_file else {}
             if setup:
-                setup.print_plans(program)
+                setup.print_plans()
+                _warn_of_unused_gpus(setup)
             if options.dry_run:
                 sys.stdout.write(f"{format_torchrun_commands(options, named, variables)}\n")
                 return 0
@@ -66,13 +97,23 @@ def launch(options: LaunchOptions) -> int:
             machine = _describe_machine(options, replace(program, settings=named))
             if setup:  # only afterwards do the machines have the code that they will run
                 if setup.carry_out(uses_gpus=bool(machine.gpus)):
-                    reason_to_tunnel = route.start_choosing_route(options)
-                standbys = _start_standbys(options, stack)
+                    reason_to_tunnel = route.start_choosing_route(options, targets)
+                standbys = _start_standbys(targets, stack)
         gc.freeze()  # at the exit, collecting torch's objects would take each launcher half a second
         signals = stack.enter_context(StopSignalRecorder())
-        if endpoints:
-            return _join(options, machine, signals, endpoints)
-        return FirstLauncher(options, machine, signals, standbys).run(reason_to_tunnel)
+        if options.join:
+            return _join(options, machine, signals, addresses.parse_endpoints(options.join))
+        return FirstLauncher(options, machine, signals, logins, standbys, record).run(reason_to_tunnel)
+
+
+def _warn_of_unused_gpus(setup: MachineSetup) -> None:
+    if devices.are_cpus_requested(os.environ) or not (having := setup.list_machines_with_gpus()):
+        return
+    if not devices.find_gpus():
+        print_message(
+            f"Warning: this run would not use the GPU of {', '.join(map(str, having))}, since torch finds "
+            "none here. To train only there, press Ctrl-C and add --processes 0."
+        )
 
 
 def _join(
@@ -90,13 +131,8 @@ def _join(
             print_message("Waiting for the first machine. If it has ended, repeat its command there.")
 
 
-def _start_standbys(options: LaunchOptions, stack: ExitStack) -> list[Standby]:
-    targets = options.parse_ssh_targets()
-    return [stack.enter_context(closing(Standby(target, options.secret))) for target in targets]
-
-
-def _start_setup(options: LaunchOptions) -> AbstractContextManager[MachineSetup | None]:
-    return closing(MachineSetup(options, options.parse_ssh_targets())) if options.setup else nullcontext()
+def _start_standbys(targets: Sequence[SshTarget], stack: ExitStack) -> list[Standby]:
+    return [stack.enter_context(closing(Standby(target))) for target in targets]
 
 
 def _apply_config_file(options: LaunchOptions, program: ScriptDescription) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -20,7 +21,7 @@ from hf_decentral.launch.silence import SilenceReporter
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.supervisor import WorkerSupervisor, poll_until
 from hf_decentral.launch.workers import LocalWorkerProcesses
-from hf_decentral.utils.launched import LaunchInfo
+from hf_decentral.utils.launched import DETACHED_VARIABLE, LaunchInfo
 from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host
 
 _SHUTDOWN_SECONDS = 3.0
@@ -36,7 +37,7 @@ class MachineLauncher:
 
     def _open_probe_server(self, store_port: int) -> ProbeServer:
         if not self._me.tunnelled:
-            return ProbeServer(self._me.id)
+            return ProbeServer(self._me.id, LOOPBACK if self._options.machines == 1 else "")
         from hf_decentral.transport.tunnel import open_forwarded  # imports torch
 
         def listen() -> tuple[ProbeServer, int]:
@@ -85,7 +86,8 @@ class MachineLauncher:
             variables |= environment.make_watchdog_variables(offer.silence_seconds + options.save_timeout)
         if not options.attached:
             where = "" if offer.elastic or not options.join else f" The progress is shown on {first}."
-            print_message(f"Starting {format_count(me.processes, 'worker')} here.{where}")
+            if not options.ssh and not os.environ.get(DETACHED_VARIABLE):
+                print_message(f"Starting {format_count(me.processes, 'worker')} here.{where}")
             session.callbacks.append(SilenceReporter(session, offer))
         if not offer.elastic:
             ranks = environment.make_rank_variables(info.workers, me.rank, endpoint)

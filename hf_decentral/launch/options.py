@@ -5,7 +5,9 @@ from __future__ import annotations
 import ipaddress
 import math
 import os
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.launch.addresses import PORT
@@ -55,11 +57,14 @@ class LaunchOptions:
     max_copy_mb: float = MAX_COPY_MB
     remote_python: str = ""
     secret: list[str] = field(default_factory=list)
+    env: list[str] = field(default_factory=list)
+    on_finish: str = ""
 
     def __post_init__(self) -> None:
         self._check_flags_match_machine_role()
         self._check_tunnel()
         self._check_ssh_flags()
+        self._check_detached()
         if self.address and not _is_ip_address(self.address):
             raise out_of_range_error(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
@@ -89,6 +94,23 @@ class LaunchOptions:
         return bool(self.ssh) and self.num_machines == len(self.ssh) + 1
 
     @property
+    def is_detached(self) -> bool:
+        """Whether only the ``--ssh`` machines train."""
+        return self.processes == 0
+
+    @property
+    def output_dir(self) -> str:
+        """The script's argument of that name, or ""."""
+        words = (part for word in self.command[1:] for part in word.split("=", 1))
+        named = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
+        return named.get("--output-dir", "")
+
+    @property
+    def env_names(self) -> list[str]:
+        """The names of the variables of ``--env``."""
+        return [entry.partition("=")[0] for entry in self.env]
+
+    @property
     def listen_port(self) -> int:
         """The first machine's port; 0 takes a free one."""
         return PORT if self.port is None else self.port
@@ -101,9 +123,18 @@ class LaunchOptions:
         given = {word.partition("=")[0] for word in self.command[1:]}
         return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 
-    def parse_ssh_targets(self) -> list[SshTarget]:
-        """Return the machines of ``--ssh``."""
-        return parse_ssh_targets(self.ssh_command, self.ssh, self.remote_python)
+    def parse_ssh_targets(self, variables: Mapping[str, str]) -> list[SshTarget]:
+        """Return the machines of ``--ssh``, which get these variables and those that the flags name."""
+        named = {name: os.environ[name] for name in (*self.secret, *self.env_names)}
+        return parse_ssh_targets(self.ssh_command, self.ssh, self.remote_python, {**variables, **named})
+
+    def _check_detached(self) -> None:
+        if self.is_detached and not (self.setup and self.starts_all_machines):
+            raise SettingsError(
+                "--processes 0 was given without " + ("all machines in --ssh" if self.setup else "--setup"),
+                "this machine then sets the others up, and only they train",
+                "write `hf-decentral launch --setup --processes 0 --ssh HOST SCRIPT`, or give 1 or more",
+            )
 
     def _check_ssh_flags(self) -> None:
         for name, needed in _NEEDED_FLAGS.items():
@@ -119,6 +150,13 @@ class LaunchOptions:
                     f"--secret number {number} is not the name of a variable that is set",
                     "expected only a name, such as HF_TOKEN, without $ or =",
                     "set it first, as with `export HF_TOKEN=$(hf auth token)`",
+                )
+        for entry, name in zip(self.env, self.env_names, strict=True):
+            if not (name.isascii() and name.isidentifier() and (entry != name or name in os.environ)):
+                raise SettingsError(
+                    f"--env {name!r} is not the name of a variable that is set",
+                    "expected NAME, or NAME=VALUE",
+                    "set it first, or give its value",
                 )
 
     def _check_tunnel(self) -> None:
@@ -166,11 +204,14 @@ _LAUNCHER_ONLY_FLAGS = (
     "setup",
     "remote_python",
     "secret",
+    "on_finish",
 )
 _NEEDED_FLAGS = {
     "setup": "ssh",
     "remote_python": "ssh",
     "secret": "ssh",
+    "env": "ssh",
+    "on_finish": "ssh",
     "include": "setup",
     "exclude": "setup",
 }
@@ -179,7 +220,7 @@ _RANGES = {
     "connections": (1, MAX_CONNECTIONS),
     "max_copy_mb": (0, math.inf),
     "port": (0, 65535),
-    "processes": (1, math.inf),
+    "processes": (0, math.inf),
     "max_restarts": (0, math.inf),
     "join_timeout": (1, math.inf),
     "save_timeout": (0, 86_400),

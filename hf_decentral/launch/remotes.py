@@ -9,8 +9,10 @@ from contextlib import suppress
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch import SSH_TASK_FLAG
+from hf_decentral.launch.master import SharedLogins
 from hf_decentral.launch.messages import MachineInfo, MachineLostNotice
-from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.launch.output import print_message
+from hf_decentral.launch.relay import OutputRelay
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.shell import NO_FOLDER, NO_PACKAGE
 from hf_decentral.launch.ssh import DISCONNECTED, SSH_FAILED, SshTarget, end_client
@@ -19,6 +21,7 @@ from hf_decentral.launch.tunnel import Tunnel
 
 _POLL_SECONDS, _LAST_OUTPUT_SECONDS = 0.1, 3.0
 _REDIAL_SECONDS, _REFUSED_SECONDS = 8.0, 60.0  # firewalls commonly allow six logins in 30 s
+_SILENT_SECONDS = 2.0
 _REFUSED = 2  # the exit status after an error of this package
 
 
@@ -27,7 +30,6 @@ class RemoteLauncher:
 
     Args:
         words: the arguments with which it joins.
-        secret_names: the variables that it gets from this process.
         standby: the process there that becomes the first launcher.
     """
 
@@ -36,11 +38,12 @@ class RemoteLauncher:
         target: SshTarget,
         words: Sequence[str],
         tunnel: Tunnel | None,
-        secret_names: Sequence[str],
+        logins: SharedLogins,
         standby: Standby,
+        relay: OutputRelay,
     ) -> None:
         self.target, self.may_lack_something = target, False
-        self._words, self._tunnel, self._secret_names = words, tunnel, secret_names
+        self._words, self._tunnel, self._logins, self._output = words, tunnel, logins, relay
         self._closing = threading.Event()
         self._former: set[str] = set()  # the ids of its earlier launchers
         self._name, self._last_line = str(target), ""
@@ -49,7 +52,7 @@ class RemoteLauncher:
     def _start(self, standby: Standby | None = None) -> None:
         argv = ["launch", "--attached", *self._words]
         started = standby.run(self.target.role, argv) if standby else None
-        self._client, output = started or (self.target.start(argv, self._secret_names), "")
+        self._client, output = started or (self.target.start(argv), "")
         for line in output.split("\n"):
             self._show(line)
         if self._client.stdin:
@@ -64,7 +67,7 @@ class RemoteLauncher:
     def _show(self, line: str) -> None:
         if text := line.rstrip().rpartition("\r")[2]:
             self._last_line = text
-            print_message(escape_control_characters(f"[{self._name}] {text}"))
+            self._output.show(self._name, text)
 
     def raise_if_exited(self) -> None:
         """Raise a LaunchError if the launcher has exited. Call it only before training."""
@@ -99,6 +102,15 @@ class RemoteLauncher:
         own = (m for m in list(session.state.machines.values()) if m.ssh_index == self.target.role.index)
         return next((machine for machine in own if machine.id not in self._former), None)
 
+    def was_lost(self, session: LauncherSession) -> bool:
+        """Return whether the machine had stopped answering when the run ended."""
+        state = session.state
+        *_, last = (
+            machine.id for machine in state.machines.values() if machine.ssh_index == self.target.role.index
+        )
+        is_silent = last not in state.gone and session.log.seconds_since_heartbeat(last) > _SILENT_SECONDS
+        return is_silent or last in state.lost
+
     def _is_cut_off(self, session: LauncherSession) -> bool:
         machine, has_exited = self._find_machine(session), self._client.poll() is not None
         if machine and machine.id in session.state.lost:
@@ -116,11 +128,14 @@ class RemoteLauncher:
                 self._former.add(machine.id)
                 session.log.post(MachineLostNotice(session.me, machine.id, "its ssh connection has ended"))
             end_client(self._client)
-            if self._tunnel:
-                self._tunnel.disconnect(self.target.role.index)
             status = self._client.returncode
             # Any other status means that it has finished, was told to stop, or has used up its restarts.
-            if not redial or not (status < 0 or status in (SSH_FAILED, DISCONNECTED, _REFUSED)):
+            may_return = status < 0 or status in (SSH_FAILED, DISCONNECTED, _REFUSED)
+            if may_return:
+                self._logins.disconnect(self.target)
+            if self._tunnel:
+                self._tunnel.disconnect(self.target.role.index)
+            if not (redial and may_return):
                 return
             if not self._redial(session, _REFUSED_SECONDS if status == _REFUSED else 1.0):
                 return
@@ -150,6 +165,10 @@ class RemoteLauncher:
         if self._tunnel:
             self._tunnel.connect([self.target])
         self._start()
+
+    def stop_watching(self) -> None:
+        """Leave the connection open when the launcher exits, for the results to be fetched."""
+        self._closing.set()
 
     def close(self) -> None:
         """Wait briefly for the launcher's last output, then kill its ssh client."""

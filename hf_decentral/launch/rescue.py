@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,7 +22,10 @@ from hf_decentral.launch.commands import format_shell_command
 from hf_decentral.launch.messages import CheckpointNotice, MachineInfo, RunAnnouncement
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import escape_control_characters, print_message
+from hf_decentral.utils.launched import DETACHED_VARIABLE
 
+HOME_COMMAND = "<the launch command>"
+"""What a detached launcher prints for the user's command, which may hold secrets and so is not sent to it."""
 _POLL_SECONDS, _EXIT_SECONDS = 0.05, 10.0
 _REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
@@ -115,6 +118,8 @@ def describe_checkpoints(
 
 def format_resume_command(path: str, call: int, offer: RunAnnouncement, options: LaunchOptions) -> str:
     """Return this launcher's own command line, made that of a first machine, with the checkpoint."""
+    if os.environ.get(DETACHED_VARIABLE):
+        return f"{format_shell_command([], make_resume_variables(path, call))}{HOME_COMMAND}"
     words = sys.argv[1:]
     if options.join:
         flags = ["--machines", str(offer.machines)]
@@ -122,12 +127,20 @@ def format_resume_command(path: str, call: int, offer: RunAnnouncement, options:
         flags += [word for name, value in offer.settings.items() for word in ("--set", f"{name}={value}")]
         start = next((k for k, word in enumerate(words) if word.partition("=")[0] == "--join"), 0)
         words[start : start + 1 + (words[start : start + 1] == ["--join"])] = flags
-    variables = _make_resume_variables(path, call)
-    variables |= {name: value for name, value in os.environ.items() if name.startswith(_REPEATED_VARIABLES)}
-    return format_shell_command(["hf-decentral", *words], variables)
+    return format_own_command(options, make_resume_variables(path, call), words)
 
 
-def _make_resume_variables(path: str, call: int) -> dict[str, str]:
+def format_own_command(
+    options: LaunchOptions, variables: Mapping[str, str], words: Sequence[str] = ()
+) -> str:
+    """Return this launcher's command line, or ``words``, with these variables and the ones it needs."""
+    names = [name for name in os.environ if name.startswith(_REPEATED_VARIABLES) or name in options.env]
+    repeated = {name: os.environ[name] for name in names}
+    return format_shell_command(["hf-decentral", *(words or sys.argv[1:])], {**variables, **repeated})
+
+
+def make_resume_variables(path: str, call: int) -> dict[str, str]:
+    """Return the variables that make a script's ``call``-th ``train()`` resume from a checkpoint."""
     return {RESUME_VARIABLE: path} | ({CALL_VARIABLE: str(call)} if call > 1 else {})
 
 
@@ -145,7 +158,7 @@ def _finish_for_killed_launcher(folder: str, save_timeout: str) -> None:
     while rescue.is_pending() and time.monotonic() < deadline:
         time.sleep(_POLL_SECONDS)
     if (saved := rescue.kill_workers_and_commit()).path and saved.call:
-        variables = format_shell_command([], _make_resume_variables(saved.path, saved.call)).strip()
+        variables = format_shell_command([], make_resume_variables(saved.path, saved.call)).strip()
         print_message(f"The launcher was killed. To resume, put {variables} before its command.")
 
 

@@ -31,10 +31,9 @@ def crosses_public_network(own: str, other: str) -> bool:
     return there not in here.network and (here.ip.is_global or there.is_global)
 
 
-def start_choosing_route(options: LaunchOptions) -> Future[str]:
+def start_choosing_route(options: LaunchOptions, targets: Sequence[SshTarget]) -> Future[str]:
     """Return the future reason to use the tunnel, or "". The test mostly waits, so it runs in a thread."""
     reason: Future[str] = Future()
-    targets = options.parse_ssh_targets()
 
     def choose() -> None:
         try:

@@ -32,15 +32,19 @@ for line in $variables; do
         PATH) login_path=${line#*=} ;;
         HF_* | HUGGING*_HUB_* | XDG_CACHE_HOME | PIP_* | UV_* | SSL_CERT_* | [a-z]*_proxy | [A-Z]*_PROXY)
             export "$line" ;;
+        CUDA_* | NCCL_* | LD_LIBRARY_PATH) export "$line" ;;
     esac
 done
 set +f; unset IFS
 : "${login_path:=$PATH}"
 """
-READ_SECRETS = 'IFS= read -r line; eval "$(printf "$line")"\n'
+IMPORT_PATH_VARIABLE = "HF_DECENTRAL_PYTHONPATH"
+"""Folders that go before the machine's own PYTHONPATH."""
+READ_VARIABLES = 'IFS= read -r line; eval "$(printf "$line")"\n'
 _FIND_AND_RUN = """
 named={named}; case $named in /*) ;; */*) named=$PWD/$named ;; esac
 cd -- {folder} 2>/dev/null || lacks={no_folder}
+[ "${path}" ] && export PYTHONPATH="${path}${{PYTHONPATH:+:$PYTHONPATH}}"
 run() {{ [ "$lacks" ] && exit "$lacks"; exec "$@"; }}
 try() {{
     p=$1; shift
@@ -66,6 +70,7 @@ def make_start_script(folder: str, python: str, environment_key: str) -> str:
         named=shlex.quote(python),
         folder=shlex.quote(folder),
         key=environment_key,
+        path=IMPORT_PATH_VARIABLE,
         own=shlex.quote(sys.executable),
         images=shlex.join(IMAGE_PYTHONS),
         no_folder=NO_FOLDER,
@@ -78,8 +83,8 @@ def wrap_script(script: str) -> str:
     return f"""sh -c 'eval "$(printf "$0")"' '{_escape_for_printf(script)}'"""
 
 
-def format_secrets(values: Mapping[str, str]) -> str:
-    """Return the line of standard input from which ``READ_SECRETS`` sets variables."""
+def format_variables(values: Mapping[str, str]) -> str:
+    """Return the line of standard input from which ``READ_VARIABLES`` sets these."""
     exports = "".join(f"export {name}={shlex.quote(value)};" for name, value in values.items())
     return _escape_for_printf(exports) + "\n"
 

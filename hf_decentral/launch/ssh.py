@@ -13,26 +13,28 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
-from pathlib import Path
+from dataclasses import asdict, dataclass, field, replace
 
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.launch import shell
 from hf_decentral.launch.output import escape_control_characters
-from hf_decentral.launch.versions import compute_text_checksum
+from hf_decentral.launch.versions import TORCH_FAMILY, compute_text_checksum, find_version
 
 SSH_FAILED, DISCONNECTED = 255, 75  # exit statuses
 KEY_REFUSED = "Permission denied"  # ssh's words
 ROLE_VARIABLE = "HF_DECENTRAL_SSH"
+ENVIRONMENT_VARIABLE = "HF_DECENTRAL_ENVIRONMENT"
+"""For a launcher that another machine has started: the name of the environments that it has set up."""
 _TARGET = re.compile(r"(?P<host>[^\s:\[-][^\s:\[]*|([^\s:\[-][^\s:\[]*@)?\[[^\s\]]+\])(:(?P<folder>.+))?")
 _ALIVE_SECONDS, _SPARE_SECONDS = 15, 60
 _PR_SET_PDEATHSIG = 1
 _OPTIONS = (
     "BatchMode=yes",  # no prompt can be answered
     "ConnectTimeout=10",
-    # A master would impose its keep-alive on later connections. One that the user has opened is still used.
+    # The user's later logins must not depend on ours. A master that the user has opened is still used.
     "ControlMaster=no",
     # These two are meant for the user's terminal, which may also hold the forwarded port.
     "RemoteCommand=none",
@@ -72,6 +74,8 @@ class SshTarget:
         host: ``[USER@]HOST``, with brackets around an IPv6 address.
         silence_seconds: the outage that a connection must outlast.
         python: the interpreter that the user has named, if any.
+        variables: what ``hf-decentral`` gets there. They are sent through standard input, as secrets must be.
+        master_socket: the future path of the shared connection's socket; see ``master.py``.
     """
 
     client: list[str]
@@ -80,9 +84,16 @@ class SshTarget:
     role: SshRole
     silence_seconds: float = 0.0
     python: str = ""
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+    master_socket: Future[str] | None = None
 
     def __str__(self) -> str:
         return self.host.rpartition("@")[2]
+
+    @property
+    def plain_name(self) -> str:
+        """The machine's name in characters that suit a folder, and a host of ssh's configuration."""
+        return re.sub(r"^\W|[^\w.-]", "_", str(self)).lower()
 
     @property
     def destination(self) -> str:
@@ -95,25 +106,52 @@ class SshTarget:
         is_openssh = os.path.basename(program) == "ssh"
         return replace(self, client=[program, "-oBatchMode=yes", *flags]) if is_openssh else self
 
+    def forbid_agent(self) -> SshTarget:
+        """Return this machine without agent forwarding, whatever the user's configuration says."""
+        return replace(self, client=[*self.client, "-a"])
+
     @property
     def environment_key(self) -> str:
-        """The name of the environment that ``--setup`` makes there for this machine's versions."""
-        installed = sorted({found.name for folder in sys.path for found in Path(folder).glob("*.dist-info")})
-        return compute_text_checksum(repr((sys.version_info[:2], self.python, installed)).encode())
+        """The name of the environment that ``--setup`` keeps equal to this one, while its torch stays."""
+        identity = sys.version_info[:2], self.python, sys.prefix, [*map(find_version, TORCH_FAMILY)]
+        return os.environ.get(ENVIRONMENT_VARIABLE) or compute_text_checksum(repr(identity).encode())
 
-    def start(self, argv: Sequence[str], secret_names: Sequence[str] = ()) -> subprocess.Popen[bytes]:
-        """Start ``hf-decentral ARGV`` in the machine's folder, with the named variables of this process."""
-        script = shell.READ_LOGIN_VARIABLES + shell.READ_SECRETS * bool(secret_names)
-        script += shell.make_start_script(self.folder, self.python, self.environment_key)
+    @property
+    def start_script(self) -> str:
+        """The script of ``sh`` that runs ``hf-decentral "$@"`` in the machine's folder."""
+        return shell.make_start_script(self.folder, self.python, self.environment_key)
+
+    def start(self, argv: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Start ``hf-decentral ARGV`` in the machine's folder."""
+        script = shell.READ_LOGIN_VARIABLES + shell.READ_VARIABLES * bool(self.variables) + self.start_script
         client = self.start_shell(script, argv)
-        if secret_names and client.stdin:
-            line = shell.format_secrets({name: os.environ[name] for name in secret_names})
+        if self.variables and client.stdin:
             with suppress(OSError):  # the login has failed, as its status will show
-                os.write(client.stdin.fileno(), os.fsencode(line))
+                os.write(client.stdin.fileno(), os.fsencode(shell.format_variables(self.variables)))
         return client
+
+    def run_client(self, *flags: str) -> subprocess.CompletedProcess[bytes]:
+        """Run ssh with flags that make it answer without a login."""
+        command = [*self.client, *flags, "--", self.destination]
+        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True)
+
+    def has_users_master(self) -> bool:
+        """Return whether the user's configuration leads to a connection that is open already."""
+        return not self.run_client("-O", "check").returncode
+
+    def find_master_socket(self) -> str:
+        """Wait for the shared login, and return its socket, or "" if there is none.
+
+        Raises:
+            LaunchError: the machine has refused the key.
+        """
+        path = self.master_socket.result() if self.master_socket else ""
+        return path if os.path.exists(path) else ""
 
     def make_client_command(self, flags: Sequence[str] = ()) -> list[str]:
         """Return the ssh command up to the host. Its options override the user's configuration file."""
+        if path := self.find_master_socket():
+            flags = [*flags, "-S", path, "-oClearAllForwardings=yes"]
         # A machine that vanishes must not keep its ssh for hours.
         probes = math.ceil(min(self.silence_seconds + _SPARE_SECONDS, 1e6) / _ALIVE_SECONDS)
         options = [*_OPTIONS, f"ServerAliveInterval={_ALIVE_SECONDS}", f"ServerAliveCountMax={probes}"]
@@ -122,21 +160,10 @@ class SshTarget:
     def start_shell(
         self, script: str, argv: Sequence[str] = (), flags: Sequence[str] = ()
     ) -> subprocess.Popen[bytes]:
-        """Start a script of ``sh`` there, with pipes for its input and for both outputs together.
-
-        The terminal's Ctrl-C does not reach the client, which is killed when the calling thread ends.
-        """
+        """Start a script of ``sh`` there, and return its client as :func:`start_client` does."""
         role = shlex.quote(f"{ROLE_VARIABLE}={self.role.to_json()}")
         remote = f"exec env {role} " + shell.wrap_script(f"set -- {shlex.join(argv)}; {script}")
-        prctl = ctypes.CDLL(None).prctl
-        return subprocess.Popen(
-            [*self.make_client_command(flags), "--", self.destination, remote],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),
-        )
+        return start_client([*self.make_client_command(flags), "--", self.destination, remote])
 
     def make_login_error(self, output: str) -> LaunchError:
         """Return the error for an ssh that has failed with this output."""
@@ -158,7 +185,9 @@ class SshTarget:
         )
 
 
-def parse_ssh_targets(ssh: str, targets: Sequence[str], python: str = "") -> list[SshTarget]:
+def parse_ssh_targets(
+    ssh: str, targets: Sequence[str], python: str = "", variables: Mapping[str, str] | None = None
+) -> list[SshTarget]:
     """Parse each ``[USER@]HOST[:FOLDER]``. FOLDER defaults to the path of the working directory."""
     client, parsed = [], []
     with suppress(ValueError):
@@ -178,8 +207,25 @@ def parse_ssh_targets(ssh: str, targets: Sequence[str], python: str = "") -> lis
             )
         folder = re.sub("^~(/|$)", "", parts["folder"] or os.getcwd()) or "."  # ssh starts at home
         role = SshRole(index, token=secrets.token_hex(8))
-        parsed.append(SshTarget(client, parts["host"], folder, role, python=re.sub("^~/", "./", python)))
+        named = re.sub("^~/", "./", python)
+        parsed.append(SshTarget(client, parts["host"], folder, role, python=named, variables=variables or {}))
     return parsed
+
+
+def start_client(command: Sequence[str]) -> subprocess.Popen[bytes]:
+    """Start ssh or rsync, with pipes for its input and for both outputs together.
+
+    The terminal's Ctrl-C does not reach it, and it is killed when the calling thread ends.
+    """
+    prctl = ctypes.CDLL(None).prctl
+    return subprocess.Popen(
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        start_new_session=True,
+        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),
+    )
 
 
 def read_marked_line(client: subprocess.Popen[bytes], mark: str) -> tuple[str | None, str]:

@@ -10,25 +10,23 @@ import json
 import math
 import subprocess
 from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 
 from hf_decentral.launch import SSH_TASK_FLAG, ssh_tasks
-from hf_decentral.launch.ssh import KEY_REFUSED, SSH_FAILED, SshRole, SshTarget, end_client, read_marked_line
+from hf_decentral.launch.ssh import SshRole, SshTarget, end_client, read_marked_line
 
 
 class Standby:
-    """A process on another machine that waits to become its launcher. Always call :meth:`close` at the end.
+    """A process on another machine that waits to become its launcher. Call :meth:`close` at the end."""
 
-    Args:
-        secret_names: the variables that it gets from this process.
-    """
-
-    def __init__(self, target: SshTarget, secret_names: Sequence[str]) -> None:
+    def __init__(self, target: SshTarget) -> None:
         self.target = target
         # The run's timeout is not known yet. The launcher ends this client itself when the machine is lost.
         patient = replace(target, silence_seconds=math.inf)
-        self._client = patient.start([SSH_TASK_FLAG, "standby"], secret_names)
+        self._thread = ThreadPoolExecutor(1)  # waits for the login, and lasts as long as the client must
+        self._client = self._thread.submit(patient.start, [SSH_TASK_FLAG, "standby"])
 
     def run(self, role: SshRole, argv: Sequence[str]) -> tuple[subprocess.Popen[bytes], str] | None:
         """Run ``hf-decentral ARGV``, and return the ssh client and what the login has printed so far.
@@ -38,12 +36,9 @@ class Standby:
         Raises:
             LaunchError: the machine has refused the key.
         """
-        client = self._client
+        client = self._client.result()
         answer, output = read_marked_line(client, ssh_tasks.MARK)
         if answer is None:
-            # A refused key is not tried again, since failed logins can get this machine banned.
-            if client.wait() == SSH_FAILED and KEY_REFUSED in output:
-                raise self.target.make_login_error(output)
             return None
         if client.stdin:
             with suppress(OSError), client.stdin as stream:  # it has just ended, as its status will show
@@ -52,4 +47,10 @@ class Standby:
 
     def close(self) -> None:
         """End the ssh client, if it still runs."""
-        end_client(self._client)
+        self._client.add_done_callback(_end_if_started)
+        self._thread.shutdown(wait=False)
+
+
+def _end_if_started(client: Future[subprocess.Popen[bytes]]) -> None:
+    if not client.exception():
+        end_client(client.result())

@@ -7,8 +7,6 @@ forwarded from the first (``ssh -L``), and that again from the rest. ``transport
 from __future__ import annotations
 
 import socket
-import subprocess
-import tempfile
 import threading
 import time
 from collections.abc import Sequence
@@ -20,133 +18,63 @@ from typing import Any, NamedTuple
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.addresses import list_ports_of_this_launch, open_listener
+from hf_decentral.launch.master import MasterConnection, SharedLogins
 from hf_decentral.launch.output import print_message
-from hf_decentral.launch.ssh import SshTarget, end_client, read_marked_line
+from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.utils.launched import FORWARD_ATTEMPTS, FORWARD_REQUESTS
 from hf_decentral.utils.network import COMM_TIMEOUT, LOOPBACK
 
-_READY = "hf-decentral is connected"
 _POLL_SECONDS = 0.05
 _LOGINS_AT_ONCE = 8  # by default sshd drops some beyond ten (MaxStartups)
 _LOGIN_SECONDS = 15.0
 _FORWARDS_AT_ONCE = 16
-_MASTER_OPTIONS = (
-    "ControlMaster=yes",
-    "ControlPersist=no",
-    "ClearAllForwardings=yes",  # the user's own go with the launcher's connection
-    "Compression=no",
-)
-
-
-class _Connection:
-    """An ssh connection to which forwards are added while it runs."""
-
-    def __init__(self, target: SshTarget) -> None:
-        self.target = target
-        # Not in TMPDIR: a socket's path may have only about 100 characters.
-        self._folder = tempfile.TemporaryDirectory(prefix="hf-decentral-", dir="/tmp")
-        self._socket = f"{self._folder.name}/ssh"
-        flags = ["-S", self._socket, *(f"-o{option}" for option in _MASTER_OPTIONS)]
-        # Without a command (-N), sshd would leave Nagle's algorithm on, which delays small messages.
-        self.client = target.start_shell(f"echo {_READY}; exec cat", flags=flags)
-        self._aliases: dict[int, int] = {}
-
-    def wait_until_ready(self) -> None:
-        answer, output = read_marked_line(self.client, _READY)
-        if answer is None:
-            raise self.target.make_login_error(output)
-        # It reports each refused connection, and would block on a full pipe.
-        threading.Thread(target=read_marked_line, args=(self.client, _READY), daemon=True).start()
-
-    def _run(self, *words: str) -> subprocess.CompletedProcess[bytes]:
-        # With its master gone, ssh would otherwise connect by itself.
-        command = ["ssh", "-F", "/dev/null", "-S", self._socket, "-oProxyCommand=false", *words]
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True)
-
-    def request(self, verb: str, direction: str, port: int, alias: int = 0) -> bool:
-        """Add (``forward``) or remove (``cancel``) a forward, and return whether that has succeeded."""
-        forward = f"{LOOPBACK}:{alias or port}:{LOOPBACK}:{port}"
-        return not self._run("-O", verb, direction, forward, "_").returncode
-
-    def open_alias(self, port: int) -> int:
-        """Return a port here that leads through this connection to ``port`` there; 0 if that fails."""
-        for _ in range(FORWARD_ATTEMPTS):
-            if port in self._aliases:
-                break
-            with open_listener(LOOPBACK, 0) as listener:
-                alias = listener.getsockname()[1]
-            if self.request("forward", "-L", port, alias):
-                self._aliases[port] = alias
-        return self._aliases.get(port, 0)
-
-    def is_answering(self) -> bool:
-        """Wait for a round trip or for the end of the connection, and return whether it is still open."""
-        if self._run("_", "true").returncode:  # sshd may also just limit a connection's commands
-            with suppress(subprocess.TimeoutExpired):
-                self.client.wait(1.0)
-        return self.client.poll() is None
-
-    def listens_beyond_loopback(self, port: int) -> bool:
-        """Return whether sshd has bound a forwarded port to all interfaces, as ``GatewayPorts yes`` does."""
-        sockets = self._run("_", f"grep -s ': 00*:{port:04X} ' /proc/net/tcp /proc/net/tcp6").stdout
-        return f":{port:04X} ".encode() in sockets
-
-    def may_connect(self, listener: socket.socket) -> bool:
-        """Return whether sshd allows ``-L``, by connecting through it to a listener forwarded from here."""
-        closer = threading.Thread(target=_close_next_connection, args=(listener,), daemon=True)
-        closer.start()
-        return not self._run("-W", f"{LOOPBACK}:{listener.getsockname()[1]}", "_").returncode
-
-    def close(self) -> None:
-        end_client(self.client)
-        self._folder.cleanup()
-
-
-def _close_next_connection(listener: socket.socket) -> None:
-    with suppress(OSError):
-        listener.accept()[0].close()
 
 
 class _Link:
-    """The connections to one machine. Heartbeats have their own, so as not to queue behind gradients."""
+    """The connections to one machine. Heartbeats have their own, so as not to queue behind gradients.
 
-    def __init__(self, target: SshTarget) -> None:
-        self.control, self.data = _Connection(target), [_Connection(target)]
+    Args:
+        shared: the launcher's connection, which then carries the heartbeats, and which it closes itself.
+    """
+
+    def __init__(self, target: SshTarget, shared: MasterConnection | None) -> None:
+        self.control, self.data = shared or MasterConnection(target), [MasterConnection(target)]
         self.wanted = 1  # data connections
         self.was_refused = self._is_closed = False
-        self._opened = [self.control, *self.data]  # also those that still log in
+        self._target = target
+        self._opened = [*self.data] if shared else [self.control, *self.data]  # also those that still log in
 
     def is_open(self) -> bool:
         return all(connection.client.poll() is None for connection in (self.control, *self.data))
 
     def grow(self, count: int) -> None:
-        """Log in until there are ``count`` data connections, or one is refused."""
-        self.wanted, target = count, self.control.target.forbid_prompts()
+        """Log in until there are ``count`` data connections, or one is refused when it tries alone."""
+        self.wanted, target = count, self._target.forbid_prompts()
+        size = 1  # the first goes alone, since several failed logins can get this machine banned
         while len(self.data) < count and not (self.was_refused or self._is_closed):
-            # The first goes alone, since several failed logins can get this machine banned.
-            size = 1 if len(self.data) == 1 else min(_LOGINS_AT_ONCE, count - len(self.data))
-            batch = [_Connection(target) for _ in range(size)]
+            batch = [MasterConnection(target) for _ in range(min(size, count - len(self.data)))]
             self._opened += batch
             deadline = time.monotonic() + _LOGIN_SECONDS
-            for connection in batch:
-                self._finish_login(connection, deadline)
+            succeeded = [self._finish_login(connection, deadline) for connection in batch]
+            if not all(succeeded) and not self.control.is_answering():
+                self.close()  # the machine is lost, and may allow all logins once it is back
+            self.was_refused = succeeded == [False] and not self._is_closed
+            size = _LOGINS_AT_ONCE if all(succeeded) else 1  # a busy sshd drops logins at random
         if self._is_closed:
             self.close()
         elif self.was_refused:
             print_message(f"{target} refused a further ssh login: using {len(self.data)} of {count}.")
 
-    def _finish_login(self, connection: _Connection, deadline: float) -> None:
+    def _finish_login(self, connection: MasterConnection, deadline: float) -> bool:
         # A key may wait for a touch, which BatchMode does not prevent.
         timer = threading.Timer(max(1.0, deadline - time.monotonic()), connection.close)
         timer.start()
         try:
-            connection.wait_until_ready()
+            connection.login.result()
             self.data.append(connection)
+            return True
         except LaunchError:
-            if self.was_refused or self.control.is_answering():
-                self.was_refused = True
-            else:  # the machine is lost, and may allow all logins once it is back
-                self.close()
+            return False
         finally:
             timer.cancel()
 
@@ -166,7 +94,8 @@ class _Port(NamedTuple):
 class Tunnel:
     """The forwards between this machine and those of ``--ssh``. Always call :meth:`close` at the end."""
 
-    def __init__(self) -> None:
+    def __init__(self, logins: SharedLogins) -> None:
+        self._shared = logins
         self._links: dict[int, _Link] = {}
         self._ports: list[_Port] = []
         self._lock, self._closed = threading.Lock(), threading.Event()
@@ -182,12 +111,12 @@ class Tunnel:
         Raises:
             LaunchError: the login fails, sshd does not forward as needed, or a port is taken there.
         """
-        links = {target.role.index: _Link(target) for target in targets}
+        links = {target.role.index: _Link(target, self._shared.find_master(target)) for target in targets}
         try:
             for index, link in links.items():
-                for connection in (link.control, *link.data):
-                    connection.wait_until_ready()
+                link.control.login.result()
                 _check_sshd(link.control)
+                link.data[0].login.result()
                 # Where logins are limited, the launcher's own, which comes next, must not be refused.
                 if (former := self._links.get(index)) and not former.was_refused:
                     link.grow(former.wanted)
@@ -316,7 +245,7 @@ def _make_taken_error(problem: str) -> LaunchError:
     )
 
 
-def _check_sshd(connection: _Connection) -> None:
+def _check_sshd(connection: MasterConnection) -> None:
     """Raise a LaunchError unless sshd forwards in both directions, and only on loopback."""
     target = connection.target
     reload = "in its /etc/ssh/sshd_config, and reload sshd (`service ssh reload`)"
@@ -326,6 +255,7 @@ def _check_sshd(connection: _Connection) -> None:
             if not connection.request("forward", "-R", port):
                 continue
             if connection.listens_beyond_loopback(port):
+                connection.request("cancel", "-R", port)
                 raise LaunchError(
                     f"the sshd of {target} opens forwarded ports to its whole network",
                     "expected them on 127.0.0.1 only, since the run itself authenticates nobody",

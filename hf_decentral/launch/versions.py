@@ -9,6 +9,8 @@ from pathlib import Path
 from hf_decentral import __version__
 
 PACKAGE = "hf-decentral"
+TORCH_FAMILY = ("torch", "torchvision", "torchaudio")
+"""The packages that must be of one build."""
 _LIBRARIES = ("peft", "trl", "datasets", "tokenizers", "bitsandbytes", "torchft")
 _PACKAGE = Path(__file__).resolve().parents[1]
 
@@ -28,7 +30,7 @@ def get_package_versions() -> dict[str, str]:
 
     hf-decentral's includes a checksum of its code, since commits can share a version number.
     """
-    versions = {name: _find_version(name) for name in ("torch", "transformers", "accelerate")}
+    versions = {name: find_version(name) for name in ("torch", "transformers", "accelerate")}
     bundled = (_PACKAGE / "_scripts", _PACKAGE / "_docs")  # only a wheel has these
     sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]
     # Not the installed metadata's version, which an editable install does not update.
@@ -37,10 +39,11 @@ def get_package_versions() -> dict[str, str]:
 
 def get_library_versions() -> dict[str, str]:
     """Return the versions of the installed packages that only some runs need."""
-    return {name: version for name in _LIBRARIES if (version := _find_version(name)) != "unknown"}
+    return {name: version for name in _LIBRARIES if (version := find_version(name)) != "unknown"}
 
 
-def _find_version(package: str) -> str:
+def find_version(package: str) -> str:
+    """Return an installed package's version without its build, or ``unknown``."""
     try:
         return metadata.version(package).partition("+")[0]  # +cu128 and the like name a build
     except metadata.PackageNotFoundError:

@@ -35,6 +35,7 @@ from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
+from hf_decentral.utils.launched import declare_output_folder
 
 if TYPE_CHECKING:
     from hf_decentral.trainer.trl.interface import TrlTrainer
@@ -377,6 +378,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             else self._make_desync_detecting_gather("train()")
         )
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
+        declare_output_folder(str(self.args.output_dir))
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         try:

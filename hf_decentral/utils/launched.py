@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 
 VARIABLE = "HF_DECENTRAL_LAUNCH"
@@ -12,6 +13,8 @@ FOLDER_VARIABLE = "HF_DECENTRAL_LAUNCH_FOLDER"
 """Names a temporary folder that a machine's launcher and workers share."""
 DETACHED_VARIABLE = "HF_DECENTRAL_DETACHED"
 """Is not empty if the first machine's output is read elsewhere, so that "this machine" would mislead."""
+OUTPUTS_VARIABLE = "HF_DECENTRAL_OUTPUTS"
+"""Names the file in which the workers list their output folders, for the launcher to fetch."""
 FORWARD_ATTEMPTS = 8
 FORWARD_REQUESTS = "hf_decentral/launch/forwards"
 """The store's key for lines of ``SSH_INDEX PORT ID STRIPE``. ``KEY/LINE`` gets a problem, or nothing."""
@@ -70,3 +73,10 @@ class LaunchInfo:
 def read_launch_info() -> LaunchInfo:
     """Return the launcher's description of this worker's run."""
     return LaunchInfo(**json.loads(os.environ.get(VARIABLE) or "{}"))
+
+
+def declare_output_folder(folder: str | os.PathLike[str]) -> None:
+    """Tell the launcher, if there is one, that the script writes its results to a folder."""
+    entry = {"path": os.path.abspath(folder), "is_relative": not os.path.isabs(folder)}
+    with suppress(KeyError, OSError), open(os.environ[OUTPUTS_VARIABLE], "a", encoding="utf-8") as file:
+        file.write(f"{json.dumps(entry)}\n")

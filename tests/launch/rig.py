@@ -124,7 +124,7 @@ class Machines:
             (folder / name).write_text(text)
 
     def start(self, host: int, words: list[str], **variables: str) -> Started:
-        """Start a command on a machine, in its folder."""
+        """Start a command on a machine, in its folder. A variable that is None is not set."""
         setup = (
             f"hostname {NAMES[host]} && mount --bind {self._root}/hosts{host} /etc/hosts && "
             f"mount --bind {self._root}/resolv.conf /etc/resolv.conf && "
@@ -134,7 +134,7 @@ class Machines:
             host, ["unshare", "--uts", "--mount", "sh", "-c", setup, "sh", *words]
         )
         environment = {k: v for k, v in os.environ.items() if not k.endswith("_SOCKET_IFNAME")}
-        environment |= VARIABLES | variables
+        environment = {k: v for k, v in (environment | VARIABLES | variables).items() if v is not None}
         log = self._root / f"{len(self._started)}-{NAMES[host]}.log"
         with log.open("w") as file:
             process = subprocess.Popen(
@@ -149,10 +149,10 @@ class Machines:
         self._started.append(Started(process, log))
         return self._started[-1]
 
-    def launch(self, host: int, line: str, **variables: str) -> Started:
+    def launch(self, host: int, line: str, verb: str = "launch", **variables: str) -> Started:
         """Type ``hf-decentral launch LINE`` into a shell on a machine."""
         return self.start(
-            host, ["sh", "-c", f"exec {self.python} -m hf_decentral.cli launch {line}"], **variables
+            host, ["sh", "-c", f"exec {self.python} -m hf_decentral.cli {verb} {line}"], **variables
         )
 
     def launch_all(self, line: str) -> list[Started]:
@@ -182,15 +182,34 @@ class Machines:
             self.allow_only_ssh(host)
         return [self.start_sshd(host, *options, **variables) for host in range(1, len(self.folders))]
 
+    def rent_with_own_homes(self, **variables: str) -> list[Started]:
+        """Rent the machines as ``rent`` does, each with a home folder in which keys can be authorized."""
+        servers = []
+        for host in range(len(self.folders)):
+            self.allow_only_ssh(host)
+            if host:
+                (home := self.home(host)).mkdir(exist_ok=True)
+                keys = f'AuthorizedKeysFile "{self._root}/user.pub" "{home}/.ssh/authorized_keys"'
+                servers.append(self.start_sshd(host, keys, HOME=str(home), **variables))
+        return servers
+
+    def home(self, host: int) -> Path:
+        return self._root / f"home of {NAMES[host]}"
+
+    def read_log(self) -> str:
+        """Return the log of the first machine's latest launch."""
+        logs = self.folders[0].glob(".hf-decentral/*/launch.log")
+        return max(logs, key=lambda path: path.stat().st_mtime).read_text()
+
     def cut(self, host: int) -> None:
         """Drop all packets that reach a machine from the others."""
         self.firewall(host, *sshd.FIREWALL[:1], "ct state established drop", "drop")
 
-    def launch_by_ssh(self, line: str, **variables: str) -> Started:
-        """Start all machines from the first."""
+    def launch_by_ssh(self, line: str, verb: str = "launch", **variables: str) -> Started:
+        """Start all machines from the first, or run another command that takes ``--ssh``."""
         targets = ",".join(f"{self.address(k)}:{folder}" for k, folder in enumerate(self.folders) if k)
         flags = shlex.join(["--ssh", targets, "--ssh-command", sshd.make_client_command(self._root)])
-        return self.launch(0, f"{flags} {line}", **variables)
+        return self.launch(0, f"{flags} {line}", verb, **variables)
 
     def listeners(self, host: int) -> list[str]:
         """Return the ``ADDRESS:PORT`` of all TCP and UDP listeners of a machine."""

@@ -107,7 +107,17 @@ def test_logins_stop_when_the_machine_refuses_one(tmp_path):
         limit = f"tcp dport {sshd.PORT} limit rate 1/hour burst 6 packets accept"  # as `ufw limit` does
         machines.firewall(1, *sshd.FIREWALL, limit, "reject")
         seen, output = exchange(machines, "--tunnel --connections 12")
-    assert seen["used"] == 4 and re.findall(r"refused a further ssh login: using (\d+)", output) == ["4"]
+    assert seen["used"] == 5 and re.findall(r"refused a further ssh login: using (\d+)", output) == ["5"]
+
+
+@on_machines
+def test_a_login_that_is_dropped_among_many_is_tried_again_alone(tmp_path):
+    with Machines(tmp_path, 2, "20mbit") as machines:
+        machines.rent()
+        fifth = f"tcp dport {sshd.PORT} numgen inc mod 100 == 4 reject with tcp reset"  # as MaxStartups does
+        machines.firewall(1, *sshd.FIREWALL, fifth, f"tcp dport {sshd.PORT} accept", "reject")
+        seen, output = exchange(machines, "--tunnel --connections 6")
+    assert seen["used"] == 6 and "refused" not in output, output
 
 
 @on_machines
@@ -125,4 +135,6 @@ def test_further_logins_never_prompt(tmp_path):
     assert seen["sparse_bytes"] < 400_000 and seen["used"] == 1 and server.output.count("[preauth]") == 1, (
         server.output
     )
-    assert (tmp_path / "prompts").read_text().count("asked") == 3  # the launcher, heartbeats and data
+    assert (tmp_path / "prompts").read_text().count(
+        "asked"
+    ) == 2  # the launcher with its heartbeats, and data

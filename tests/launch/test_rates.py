@@ -98,4 +98,4 @@ def test_workers_learn_each_direction_and_ddp_gets_no_further_login(tmp_path):
     assert 0 < home["link"] == home["one_connection"] == home["upload"] < 12e6 < home["download"] < 48e6
     assert "Mbit/s to it, " in first.output and "uses one connection" in first.output
     assert home["connections"] == 1
-    assert server.output.count("Accepted publickey") == 3  # the launcher, heartbeats and data
+    assert server.output.count("Accepted publickey") == 2  # the launcher with its heartbeats, and data

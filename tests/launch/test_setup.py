@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from importlib.metadata import version
 
 import psutil
@@ -151,15 +152,33 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
     image.rent(two, PIP_FIND_LINKS=str(tmp_path / "fewer"))
     (two.folders[0] / "train.py").write_text(RECORDS)
     first = two.launch_by_ssh("--setup --tunnel train.py")
-    first.expect("Checking the environment")
+    first.expect("Setting up")
+    wait_until(lambda: "Checking the environment" in two.read_log())
     first.process.kill()
     wait_until(lambda: len(two.processes(1)) == 1)
     assert not image.environments and not list(image.home.glob(".cache/hf-decentral/*/*/venv"))
 
-    output = launch(two, "--setup --tunnel train.py")
+    site = tmp_path / "site-packages"
+    wheels = [
+        images.write_wheel(tmp_path / "fewer", name, "1", {f"{name}.py": ""}) for name in ("old", "new")
+    ]
+    shutil.unpack_archive(wheels[0], site, "zip")
+    output = launch(two, "--setup --tunnel train.py", PYTHONPATH=str(site))
     assert f"on top of {conda.parent}" in output and "could not install loguru," in output
     assert json.loads((two.folders[1] / ".seen").read_text())["HF_HOME"] == f"{image.home}/workspace"
-    assert "is up to date" in launch(two, "--setup --dry-run train.py")
+
+    # As after `pip uninstall old` and `pip install new` at home.
+    shutil.rmtree(site)
+    shutil.unpack_archive(wheels[1], site, "zip")
+    output = launch(two, "--setup --tunnel train.py", PYTHONPATH=str(site))
+    assert "install 1 package: new\n  uninstall old\n" in output, output
+    (environment,) = image.environments
+    assert [path.name for path in environment.glob("venv/lib/*/*/[no][el][wd].py")] == ["new.py"]
+    assert "is up to date" in launch(two, "--setup --dry-run train.py", PYTHONPATH=str(site))
+
+    cleaner = two.launch_by_ssh("--yes", "clean")
+    assert cleaner.end() == 0 and "remove the environments" in cleaner.output, cleaner.output
+    assert not list(image.home.glob(".cache/*"))
 
 
 def test_each_failure_names_its_cause_and_leaves_nothing(two, index, tmp_path):

@@ -9,17 +9,18 @@ import subprocess
 import zipfile
 
 import pytest
+from uv import find_uv_bin
 
 from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.launch import shell
 from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.output import confirm
 from hf_decentral.launch.script import find_script
-from hf_decentral.launch.setup.copying import _confirm
 from hf_decentral.launch.setup.folder import WorkingFolder
 from hf_decentral.launch.setup.packages import InstalledPackages
 from hf_decentral.launch.setup.plan import SetupPlan
 from hf_decentral.launch.setup.torch_builds import choose_builds
-from tests.launch.images import write_wheel
+from tests.launch.images import PYTHON, write_wheel
 
 HEADER = "-----BEGIN PRIVATE KEY-----"
 KEY = f"{HEADER}\n{'A' * 64}\n"
@@ -46,7 +47,7 @@ def test_what_stays_here_is_named_with_its_reason(project):
     assert sorted(folder.stamps) == ["data/a.txt", "in/a.txt", "train.py"]
     assert folder.left_out == {
         "dot files": [".git", "data/.env", "hidden", "in/.env"],
-        "private keys": ["account.json", "deploy"],
+        "credentials": ["account.json", "deploy"],
         "environments": ["env"],
         "earlier runs": ["runs/checkpoint-5", "runs/last"],
         "links that leave the folder": ["out"],
@@ -59,9 +60,67 @@ def test_what_stays_here_is_named_with_its_reason(project):
 def test_flags_add_and_exclude_paths(project):
     folder = WorkingFolder(["./runs/check*/", "out", ".git/config", "data"], ["*.txt"])
     assert sorted(folder.stamps) == [".git/config", "out", "runs/checkpoint-5/a", "train.py"]
-    for path in ("absent", "../large", "."):
-        with pytest.raises(SettingsError, match="nothing inside"):
+    assert "../large" in WorkingFolder(["../large"]).stamps
+    for path, words in (("absent", "names nothing"), (".", "working or home folder"), ("..", "or one above")):
+        with pytest.raises(SettingsError, match=words):
             WorkingFolder([path])
+
+
+def test_a_named_file_beside_the_folder_is_offered_unless_it_is_a_credential(project, tmp_path):
+    (tmp_path / "hf_token").write_text("secret")
+    folder = WorkingFolder(named=["../large", "../hf_token", "..", "train.py", os.path.abspath("data/a.txt")])
+    assert folder.offered == ["../large"] and "../hf_token" in folder.left_out["credentials"]
+
+
+def test_a_launchs_log_is_never_copied(project):
+    os.makedirs(".hf-decentral/1")
+    open(".hf-decentral/1/launch.log", "w").close()
+    folder = WorkingFolder([".h*", ".h*/*", ".h*/*/*"])
+    assert not [name for name in folder.stamps if ".hf-decentral" in name]
+
+
+TOKEN = "hf_" + "aBcDeFgH" * 4 + "iJ"
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        *((name, "x") for name in ("kaggle.json", "hf_token.txt", "prod.env", "secrets.yaml", "Token")),
+        *((name, "x") for name in ("credentials.json", "client_secret_1.json", "wandb-api-key.txt", "a.p12")),
+        ("notes.txt", f"mine: {TOKEN}\r\n".encode("utf-16")),
+        ("login.py", f"login({TOKEN!r})" + "\n" * 100_000),
+        ("job.yaml", "key: sk-proj-" + "aB3dE6gH" * 6),
+        ("aws", "AKIA" + "ABCDEFGH23456777"),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_a_credential_stays_until_it_is_included(project, name, content):
+    with open(f"data/{name}", "wb") as file:
+        file.write(content if isinstance(content, bytes) else content.encode())
+    assert f"data/{name}" in WorkingFolder(["data"]).left_out["credentials"]
+    assert f"data/{name}" in WorkingFolder([f"data/{name}"]).stamps
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        *((name, "{}") for name in ("tokenizer.json", "special_tokens_map.json", "tokens.txt", "secrets.py")),
+        ("id_to_token.json", "{}"),
+        ("passwords.txt", "123456\n" * 1000),
+        ("train.jsonl", json.dumps({"text": TOKEN})),
+        ("corpus.txt", f"{TOKEN}\n" + "text " * 1000),
+        ("README.md", "export HF_TOKEN=hf_" + "x" * 34 + " AKIAIOSFODNN7EXAMPLE"),
+        (
+            "load.py",
+            "hf_hub_download_with_retries_and_more(hf_AutoModelForCausalLM, 'sk-learn-is-a-long-name')",
+        ),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_vocabularies_data_and_code_are_no_credentials(project, name, content):
+    with open(name, "w") as file:
+        file.write(content)
+    assert name in WorkingFolder().stamps
 
 
 @pytest.mark.parametrize("rule", ["data/a.txt", "./data/", "**/data"])
@@ -122,9 +181,78 @@ def test_a_local_package_is_sent_as_it_is_installed(tmp_path, monkeypatch, edita
     assert wheel.read("mine/__init__.py") == (b"edited" if editable else b"installed")
 
 
+def install_editable(tmp_path, monkeypatch, clone, files):
+    for name, text in files.items():
+        (clone / name).parent.mkdir(parents=True, exist_ok=True)
+        (clone / name).write_text(text)
+    origin = json.dumps({"url": clone.as_uri(), "dir_info": {"editable": True}})
+    wheel = write_wheel(
+        tmp_path, "mine", "1", {"mine.pth": str(clone), "mine-1.dist-info/direct_url.json": origin}
+    )
+    shutil.unpack_archive(wheel, tmp_path / "site", "zip")
+    monkeypatch.syspath_prepend(tmp_path / "site")
+    monkeypatch.syspath_prepend(clone)
+
+
+def list_code(packages):
+    wheel = zipfile.ZipFile(io.BytesIO(packages.wheels["mine"][1]))
+    return sorted(name for name in wheel.namelist() if "dist-info" not in name)
+
+
+def test_an_editable_package_is_sent_whole_but_for_its_credentials(project, tmp_path, monkeypatch):
+    files = dict.fromkeys(["mine/__init__.py", "mine/secrets.yaml", "second/__init__.py"], "")
+    install_editable(tmp_path, monkeypatch, tmp_path / "clone", files)
+    packages, secret = InstalledPackages(folder=WorkingFolder()), str(tmp_path / "clone/mine/secrets.yaml")
+    assert list_code(packages) == ["mine/__init__.py", "second/__init__.py"] and packages.held_back == [
+        secret
+    ]
+    assert list_code(InstalledPackages(folder=WorkingFolder([secret]))) == sorted(files)
+
+
+def test_an_editable_working_folder_is_imported_from_its_copy(project, tmp_path, monkeypatch):
+    install_editable(tmp_path, monkeypatch, tmp_path / "project/src", {"mine/__init__.py": "print(__file__)"})
+    wheel = InstalledPackages(folder=WorkingFolder()).wheels["mine"][1]
+    zipfile.ZipFile(io.BytesIO(wheel)).extractall(tmp_path / "far site")
+    far = shutil.copytree("src", tmp_path / "far/src").parent
+    script = f"import site; site.addsitedir({str(tmp_path / 'far site')!r}); import mine"
+    found = subprocess.check_output([PYTHON, "-I", "-c", script], cwd=far, text=True)
+    assert found == f"{far}/src/mine/__init__.py\n"
+
+
+def test_a_package_without_a_recorded_origin_is_not_taken_from_the_index(tmp_path, monkeypatch):
+    (info := tmp_path / "mine.egg-info").mkdir()
+    (info / "PKG-INFO").write_text("Metadata-Version: 2.1\nName: mine\nVersion: 1\n")
+    (info / "top_level.txt").write_text("mine_module\n")
+    (tmp_path / "mine_module.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    packages = InstalledPackages()
+    assert [own.requirement for own in packages.packages if own.name == "mine"] == [""]
+    name, content = packages.wheels["mine"]
+    (tmp_path / name).write_bytes(content)
+    flags = ["--offline", "--no-cache", "--python", PYTHON, "--target", tmp_path / "far"]
+    subprocess.run([find_uv_bin(), "pip", "install", *flags, tmp_path / name], check=True)
+    assert (tmp_path / "far/mine_module.py").exists()
+
+
+def test_cuda_libraries_of_an_earlier_torch_are_not_mirrored(tmp_path, monkeypatch):
+    for name in ("nvidia-nccl-cu12", "nvidia-cuda-runtime-cu12", "nvidia-ml-py"):
+        shutil.unpack_archive(write_wheel(tmp_path, name, "1", {}), tmp_path / "site", "zip")
+    monkeypatch.syspath_prepend(tmp_path / "site")
+    assert [own.name for own in InstalledPackages().packages if "nvidia" in own.name] == ["nvidia-ml-py"]
+
+
+def test_a_terminals_gpu_settings_are_adopted(tmp_path):
+    names = ["CUDA_VISIBLE_DEVICES", "CUDA_HOME", "LD_LIBRARY_PATH", "NCCL_DEBUG", "UNRELATED"]
+    (tmp_path / ".bashrc").write_text("".join(f"export {name}=3\n" for name in names))
+    variables = {"HOME": tmp_path, "SHELL": shutil.which("bash"), "PATH": os.defpath}
+    script = f"{shell.READ_LOGIN_VARIABLES}env"
+    found = subprocess.check_output(["sh", "-c", script], env=variables, start_new_session=True, text=True)
+    assert [name for name in names if f"{name}=3" in found.splitlines()] == names[:-1]
+
+
 def test_an_environment_is_checked_again_on_other_gpus():
     def needs_check(checked, uses_gpus):
-        survey = {"chosen": {}, "gpus": "550.1, 8.6", "checked": {"gpus": checked}}
+        survey = {"chosen": {}, "gpus": "550.1, 8.6", "checked": {"gpus": checked}, "surplus": []}
         return SetupPlan(None, {}, {}, survey, survey["chosen"], []).needs_environment(uses_gpus)
 
     assert needs_check(None, True) and needs_check("580.1, 8.6", True)
@@ -160,6 +288,12 @@ def test_words_pass_any_login_shell(login):
         ({"ssh": ["a"], "max_copy_mb": -1}, "0 or more"),
         ({"ssh": ["a"], "secret": ["hf_value"]}, "only a name"),
         ({"ssh": ["a"], "secret": ["HF_TOKEN=hf_value"]}, "only a name"),
+        ({"ssh": ["a"], "env": ["NOT_SET_ANYWHERE"]}, "'NOT_SET_ANYWHERE' is not the name"),
+        ({"ssh": ["a"], "env": ["1=hf_value"]}, "NAME=VALUE"),
+        ({"machines": 2, "on_finish": "stop hf_value"}, "without --ssh"),
+        ({"ssh": ["a"], "processes": 0}, "without --setup"),
+        ({"ssh": ["a"], "processes": 0, "setup": True, "machines": 3}, "all machines in --ssh"),
+        ({"ssh": ["a"], "processes": -1}, "0 or more"),
     ],
 )
 def test_bad_flags_are_refused_without_printing_a_secret(flags, words):
@@ -179,4 +313,4 @@ def test_a_large_copy_needs_a_yes_on_the_terminal(monkeypatch, typed, agrees):
     with open(keys, "w") as keyboard, open(terminal) as stdin:
         print(typed, file=keyboard, flush=True)
         monkeypatch.setattr("sys.stdin", stdin)
-        assert _confirm("Copy?") is agrees
+        assert confirm("Copy?") is agrees

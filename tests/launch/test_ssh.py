@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import signal
+import tempfile
 
 import pytest
 
@@ -72,8 +73,8 @@ def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
         assert first.end() == 2 and "accept its host key" in first.output, first.output
 
 
-@pytest.mark.parametrize(("refusal", "logins"), [("", 2), ("exit 1", 3)])
-def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, refusal, logins):
+@pytest.mark.parametrize(("refusal", "commands"), [("", 3), ("exit 1", 4)])
+def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, refusal, commands):
     # An earlier release fails on that task.
     (tmp_path / "login.sh").write_text(
         f'echo Welcome; case "$SSH_ORIGINAL_COMMAND" in *"task standby"*) {refusal};; esac\n'
@@ -81,7 +82,21 @@ def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, 
     )
     with Machines(tmp_path) as machines:
         machines.write("records.py", RECORDS)
-        server = machines.start_sshd(1, f"ForceCommand sh {tmp_path}/login.sh")
+        server = machines.start_sshd(1, f"ForceCommand sh {tmp_path}/login.sh", "LogLevel VERBOSE")
         first = machines.launch_by_ssh("records.py")
         assert first.end() == 0 and first.output.count("] Welcome") == 1, first.output
-        assert server.output.count("Accepted publickey") == logins  # with the test of the route
+        assert server.output.count("Accepted publickey") == 1
+        assert server.output.count("Starting session") == commands  # with the master and the route's test
+
+
+def test_a_connection_that_the_user_has_opened_is_used_in_place_of_a_login(tmp_path):
+    with Machines(tmp_path) as machines, tempfile.TemporaryDirectory() as short:
+        machines.write("records.py", RECORDS)
+        server = machines.start_sshd(1)
+        with (tmp_path / "ssh_config").open("a") as file:
+            file.write(f"ControlPath {short}/master\n")
+        machines.start(0, [*shlex.split(make_client_command(tmp_path)), "-MN", machines.address(1)])
+        wait_until(lambda: os.listdir(short))
+        (tmp_path / "user").unlink()  # as if the login had needed a password
+        first = machines.launch_by_ssh("records.py")
+        assert first.end() == 0 and server.output.count("Accepted publickey") == 1, first.output

@@ -2,14 +2,18 @@
 
 import json
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from tests import warm
+from tests.launch.images import TOOLS
 from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
+from tests.launch.test_tutorial import save_base_model
 from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK
 
@@ -146,3 +150,29 @@ def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path
     assert (whole["steps"], resumed["steps"], resumed["checksum"]) == (12, 6, whole["checksum"])
     assert "nccl" in whole["backend"] and "staged_gloo" in resumed["backend"]
     assert whole["distance"] > 0 and whole["peak_mib"] > 1.2  # 16 bytes for each of 80,000 parameters
+
+
+@needs_namespaces
+@needs_sshd
+def test_a_laptop_without_a_gpu_gets_the_adapter_of_two_rented_gpus(tmp_path, python):
+    (tools := tmp_path / "tools").mkdir()
+    for name in [*TOOLS, "ssh", "ssh-keygen", "rm"]:  # and no compiler
+        (tools / name).symlink_to(shutil.which(name))
+    (tools / "nvidia-smi").write_text(
+        "#!/bin/sh\ncase $1 in *driver*) echo 580.65, 8.0;; *) echo 1, A100;; esac\n"
+    )
+    (tools / "nvidia-smi").chmod(0o755)
+    with Machines(tmp_path, 3, "50mbit") as machines:
+        home = machines.folders[0]
+        save_base_model(home / "base")
+        shutil.copy(HERE.parents[1] / "scripts/examples/lora.py", home)
+        (home / "text.txt").write_text(" ".join(str(k * k % 13) for k in range(1024)))
+        machines.rent_with_own_homes(CUDA_VISIBLE_DEVICES="0", PATH=str(tools))
+        for host in (1, 2):
+            (machines.home(host) / ".profile").write_text(f"PATH={tools}\n")
+        flags = f"--setup --processes 0 --remote-python {python} --same-batch"
+        script = "lora.py --train_file text.txt --model base --block_size 8 --max_steps 4"
+        first = machines.launch_by_ssh(f"{flags} {script}", CUDA_VISIBLE_DEVICES=None)
+        assert first.end() == 0 and MARK not in first.output, first.output
+    assert first.output.count("1 x ") == 2 and first.output.count("Install gcc") == 2, first.output
+    assert all(tensor.any() for tensor in load_file(home / "runs/lora/adapter_model.safetensors").values())

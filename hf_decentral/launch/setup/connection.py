@@ -4,18 +4,30 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Callable
+import subprocess
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch import shell
-from hf_decentral.launch.output import escape_control_characters, print_message
-from hf_decentral.launch.setup.remote import environment, files, installer, protocol
-from hf_decentral.launch.ssh import SSH_FAILED, SshTarget, end_client
+from hf_decentral.launch.output import escape_control_characters, print_message, print_progress, write_to_log
+from hf_decentral.launch.setup.remote import (
+    environment,
+    files,
+    installer,
+    keys,
+    protocol,
+    removal,
+    results,
+    runs,
+)
+from hf_decentral.launch.ssh import SSH_FAILED, SshTarget, end_client, start_client
 
-_MODULES = protocol, files, installer, environment  # each after those that it imports
+# Each after those that it imports.
+_MODULES = protocol, installer, files, environment, results, runs, keys, removal
 _BOOTSTRAP = """
 import json, sys, types
 names = {}
@@ -44,6 +56,23 @@ class SetupConnection:
         self._client = target.start_shell(script, [_BOOTSTRAP], ["-C"])
         sources = [(own.__name__, Path(str(own.__file__)).read_text(encoding="utf-8")) for own in _MODULES]
         self._unsent = f"{json.dumps(sources)}\n"
+        self._beside: subprocess.Popen[bytes] | None = None
+
+    @cached_property
+    def rsync(self) -> dict[str, Any]:
+        """The path and version of the machine's rsync; nothing if it has none."""
+        return dict(self.call(files.find_rsync))
+
+    def is_open(self) -> bool:
+        """Return whether the connection still exists."""
+        return self._client.poll() is None
+
+    def start_beside(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Start a further client of this machine, which :meth:`close` ends too."""
+        self._beside = start_client(command)
+        if not self.is_open():
+            end_client(self._beside)
+        return self._beside
 
     def call(self, function: Callable[..., object], **arguments: object) -> Any:
         """Run a function there, print its progress, and return its result.
@@ -59,13 +88,21 @@ class SetupConnection:
                 stream.flush()
         for raw in self._client.stdout or ():
             line = raw.decode(errors="replace")
-            if answer := line.partition(protocol.ANSWER)[2]:
+            if not line.endswith("\n"):  # the connection has ended inside it
+                output += line
+            elif answer := line.partition(protocol.ANSWER)[2]:
                 return self._read_answer(json.loads(answer))
-            if progress := line.partition(protocol.PROGRESS)[2]:
-                print_message(escape_control_characters(f"[{self.target}] {json.loads(progress)}"))
+            elif progress := line.partition(protocol.PROGRESS)[2]:
+                write_to_log(f"{self._format(progress)}\n")
+                print_progress(self._format(progress))
+            elif notice := line.partition(protocol.NOTICE)[2]:
+                print_message(self._format(notice))
             else:
                 output += line
         raise self._explain_end(output)
+
+    def _format(self, text: str) -> str:
+        return escape_control_characters(f"[{self.target}] {json.loads(text)}")
 
     def _read_answer(self, answer: dict[str, Any]) -> Any:
         if "result" in answer:
@@ -91,4 +128,5 @@ class SetupConnection:
 
     def close(self) -> None:
         """End the connection, and with it whatever runs there."""
-        end_client(self._client)
+        for client in filter(None, (self._client, self._beside)):
+            end_client(client)

@@ -1,37 +1,32 @@
-"""Copy a plan's files with rsync."""
+"""Copy a plan's files."""
 
 from __future__ import annotations
 
 import os
 import secrets
-import shlex
-import shutil
-import subprocess
-import sys
 import time
+from collections import defaultdict
+from pathlib import PurePath
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.launch import shell
-from hf_decentral.launch.output import escape_control_characters, print_message
-from hf_decentral.launch.setup.plan import SetupPlan, format_names
-from hf_decentral.launch.setup.remote.files import finish_copy
+from hf_decentral.launch.output import confirm, format_names, print_message
+from hf_decentral.launch.setup.plan import SetupPlan
+from hf_decentral.launch.setup.remote.files import REPLACED, finish_copy, move_aside
+from hf_decentral.launch.setup.rsync import Folders, describe_missing_rsync, run_rsync
 from hf_decentral.utils.log import format_with_unit
 
-_REPLACED = ".hf-decentral-replaced"
 _FLAGS = (
-    *("--files-from=-", "--from0", "--ignore-times"),  # the plan has chosen the files
-    *("--times", "--executability", "--copy-links", "--compress", "--backup"),
-    "--no-implied-dirs",  # keeps a link to a larger disk there
-    "--partial-dir=.hf-decentral-partial",
+    "--ignore-times",  # the plan has chosen the files
+    *("--copy-links", "--no-implied-dirs", "--backup"),
 )
 
 
 def check_copy(plan: SetupPlan, most_megabytes: float) -> None:
     """Raise a LaunchError if the copy cannot succeed, or is large and not confirmed."""
     target, size = plan.connection.target, format_with_unit(plan.copied_bytes, "B")
-    if not plan.disk["rsync"] or not shutil.which("rsync"):
+    if problem := describe_missing_rsync(plan.connection):
         raise LaunchError(
-            f"the program rsync is not installed on {'this machine' if plan.disk['rsync'] else target}",
+            problem,
             "--setup needs it on both machines",
             "install it, as with `apt update && apt install rsync`",
         )
@@ -48,7 +43,7 @@ def check_copy(plan: SetupPlan, most_megabytes: float) -> None:
             f"the files need {size}; {largest}",
             "leave some out with --exclude PATH, or name a larger disk with --ssh HOST:FOLDER",
         )
-    if plan.copied_bytes > most_megabytes * 1e6 and not _confirm(f"{target} gets {size}; {largest}. Copy?"):
+    if plan.copied_bytes > most_megabytes * 1e6 and not confirm(f"{target} gets {size}; {largest}. Copy?"):
         raise LaunchError(
             f"--setup would copy {size} to {target}; {largest}",
             f"more than {most_megabytes:g} MB needs your consent",
@@ -56,35 +51,34 @@ def check_copy(plan: SetupPlan, most_megabytes: float) -> None:
         )
 
 
-def _confirm(question: str) -> bool:
-    if not (sys.stdin and sys.stdin.isatty()):
-        return False
-    print_message(f"{question} [y/N]")
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
 def copy_files(plan: SetupPlan) -> None:
-    """Copy the files, and say which replaced ones were edited there and are kept."""
-    target = plan.connection.target
-    folder = shlex.quote(target.folder)
-    replaced = f"{_REPLACED}/{time.strftime('%F-%H%M')}-{secrets.token_hex(2)}"
-    # Older versions of rsync neither create nor quote the folder.
-    server = f'mkdir -p -- {folder} && cd -- {folder} && exec {shlex.quote(plan.disk["rsync"])} "$@"'
-    client = " ".join("'" + word.replace("'", "''") + "'" for word in target.make_client_command())
-    flags = [*_FLAGS, f"--backup-dir={replaced}", *["--info=progress2"] * sys.stdout.isatty()]
-    done = subprocess.run(
-        ["rsync", *flags, "-e", client, "--rsync-path", shell.wrap_script(server), ".", f"{target.host}:."],
-        input=b"".join(b"./%b\0" % os.fsencode(name) for name in plan.files),  # or "#a" would be a comment
-        stderr=subprocess.PIPE,
-    )
-    if done.returncode:
-        cause = escape_control_characters(" ".join(done.stderr.decode(errors="replace").splitlines()[-4:]))
+    """Move outdated output aside, and copy the files."""
+    replaced = f"{REPLACED}/{time.strftime('%F-%H%M')}-{secrets.token_hex(2)}"
+    if outdated := plan.disk["outdated"]:
+        plan.connection.call(move_aside, folder=plan.connection.target.folder, names=outdated, to=replaced)
+    by_root: defaultdict[str, list[str]] = defaultdict(list, {os.curdir: []})
+    for name in plan.files:
+        root = plan.disk["roots"].get(name, os.curdir)
+        by_root[root if PurePath(root) in PurePath(name).parents else os.curdir].append(name)
+    for root, names in by_root.items():
+        if names or not plan.disk["has_folder"]:
+            _copy_below(plan, root, names, replaced)
+
+
+def _copy_below(plan: SetupPlan, root: str, names: list[str], replaced: str) -> None:
+    """Copy the files below one folder, and say which replaced ones were edited there and are kept."""
+    connection, target = plan.connection, plan.connection.target
+    folders = Folders(root, os.path.join(target.folder, root), is_upload=True)
+    relative = [str(PurePath(name).relative_to(root)) for name in names]
+    if problem := run_rsync(connection, folders, relative, [*_FLAGS, f"--backup-dir={replaced}"]):
         raise LaunchError(
-            f"not all files could be copied to {target} ({cause})",
+            f"not all files could be copied to {target} ({problem})",
             f"each file there is whole, and the replaced ones are in {replaced}",
             "remove the cause and launch again, which copies the rest",
         )
-    if kept := plan.connection.call(finish_copy, folder=target.folder, stamps=plan.files, replaced=replaced):
-        print_message(
-            f"{target} had its own version of {format_names(kept)}, now in {target.folder}/{replaced}."
-        )
+    stamps = {name: plan.files[name] for name in names}
+    if kept := connection.call(
+        finish_copy, folder=target.folder, stamps=stamps, root=root, replaced=replaced
+    ):
+        where = os.path.normpath(os.path.join(folders.there, replaced))
+        print_message(f"{target} had its own version of {format_names(kept)}, now in {where}.")

@@ -5,39 +5,45 @@ from __future__ import annotations
 import fnmatch
 import glob
 import os
-import re
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.launch.setup.remote.files import read_stamp
+from hf_decentral.launch.record import LOG_NAME, RECORDS
+from hf_decentral.launch.setup.credentials import is_credential
+from hf_decentral.launch.setup.remote.files import is_outside, read_stamp
+from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME, ENVIRONMENT_FILES, make_relative
 
-# With the key's first characters, so that code which only names the header is no key.
-_KEY = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+([\w+/]{20}|[\w-]+: )|^PuTTY-User-Key-File")
-_KEY_SUFFIXES, _LARGEST_KEY = (".p12", ".pfx", ".jks"), 1 << 15
-_CHECKPOINT = re.compile(r"checkpoint[-_]\d+")
+CREDENTIALS, EARLIER_RUNS = "credentials", "earlier runs"
+USUAL_REASONS = ("dot files", "environments", EARLIER_RUNS, "--exclude", "this launch's output")
+"""The reasons to leave out a path that nearly every launch has."""
 _RUN_FILES = {"trainer_state.json", "training_args.bin", "decentral.json", "random_states_0.pkl"}
-_ENVIRONMENT_FILES = {"pyvenv.cfg", "conda-meta"}
 
 
 class WorkingFolder:
     """The working folder's content. Links that stay inside it are copied as what they point to.
 
     Args:
-        include: paths or patterns to copy although a rule leaves them out. The rules apply again inside.
+        include: paths or patterns to copy although a rule leaves them out, or they lie outside. The rules
+            apply again inside.
         exclude: paths or patterns to leave out; one without a slash matches at any depth. They win.
+        named: the paths in the command. Files outside the folder among them are offered too.
 
     Attributes:
-        stamps: the size and time of each file and empty folder, by relative path.
+        stamps: the size and time of each file and empty folder, by path.
+        offered: the paths among them that a machine gets only if it has none of its own.
         left_out: the other paths, by reason.
         unused_excludes: the patterns that have matched nothing.
 
     Raises:
-        SettingsError: it is a home folder, or ``include`` names nothing in it.
+        SettingsError: it is a home folder, or ``include`` names nothing.
     """
 
-    def __init__(self, include: Sequence[str] = (), exclude: Sequence[str] = ()) -> None:
+    def __init__(
+        self, include: Sequence[str] = (), exclude: Sequence[str] = (), named: Sequence[str] = ()
+    ) -> None:
         self._root = Path.cwd()
         if Path.home().resolve().is_relative_to(self._root):
             raise SettingsError(
@@ -50,16 +56,32 @@ class WorkingFolder:
         self.unused_excludes = set(exclude)
         self.stamps: dict[str, list[int]] = {}
         self.left_out: defaultdict[str, list[str]] = defaultdict(list)
-        for path in sorted({*os.listdir(), *self._included}):
+        outside = {make_relative(os.curdir, path) for path in named if os.path.isfile(path)}
+        outside = set(filter(is_outside, outside)) - self._included
+        for path in sorted({*os.listdir(), *self._included, *outside}):
             self._visit(path, (self._root,))
+        self.offered = sorted(outside & self.stamps.keys())
 
-    def leaves_out(self, path: str) -> bool:
+    def includes(self, path: str | Path) -> bool:
+        """Return whether ``--include`` names a path."""
+        return any(os.path.abspath(own) == os.path.abspath(path) for own in self._included)
+
+    def leaves_out(self, path: str | Path) -> bool:
         """Return whether nothing of a file or folder is copied."""
-        name = os.path.relpath(path)
+        name = make_relative(os.curdir, str(path))
         return name not in self.stamps and not any(own.startswith(f"{name}/") for own in self.stamps)
 
+    def add(self, path: str) -> dict[str, list[int]]:
+        """Return the stamps that including a further path would add."""
+        common, name = self.stamps, make_relative(os.curdir, path)
+        self.stamps = {}
+        self._included.add(name)
+        self._visit(name, (self._root,))
+        added, self.stamps = self.stamps, common
+        return added
+
     def _visit(self, path: str, parents: tuple[Path, ...]) -> None:
-        if os.path.basename(path) == "__pycache__":
+        if os.path.basename(path) in ("__pycache__", RECORDS) or Path(path).match(f"{RECORDS}/*/{LOG_NAME}"):
             return
         try:
             if self._is_excluded(path):
@@ -99,6 +121,8 @@ class WorkingFolder:
             return "dot files"
         if os.path.islink(path):
             target = Path(os.path.realpath(path, strict=True))
+            if is_outside(path) and target.is_file():
+                return CREDENTIALS if is_credential(path) or is_credential(target) else ""
             if not target.is_relative_to(self._root):
                 return "links that leave the folder"
             inside = target.relative_to(self._root)
@@ -108,32 +132,35 @@ class WorkingFolder:
             return _classify_folder(name, set(os.listdir(path)))
         if not os.path.isfile(path):
             return "pipes, sockets and devices"
-        return "private keys" if is_private_key(path) else ""
+        if any(_is_open_as(path, stream) for stream in (1, 2)):  # as in `nohup ... >train.log`
+            return "this launch's output"
+        return CREDENTIALS if is_credential(path) else ""
 
 
-def is_private_key(path: str | Path) -> bool:
-    """Return whether a file holds a private key, whatever its name."""
-    with open(path, "rb") as file:
-        content = file.read() if os.path.getsize(path) <= _LARGEST_KEY else b""
-    return str(path).endswith(_KEY_SUFFIXES) or bool(_KEY.search(content))
+def _is_open_as(path: str, stream: int) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(os.stat(path), os.fstat(stream))
+    return False
 
 
 def _classify_folder(name: str, content: set[str]) -> str:
-    if content & _ENVIRONMENT_FILES:
+    if content & ENVIRONMENT_FILES:
         return "environments"
     has_code = any(own.endswith(".py") for own in content)  # a script may have saved beside itself
-    return "earlier runs" if _CHECKPOINT.fullmatch(name) or (content & _RUN_FILES and not has_code) else ""
+    return EARLIER_RUNS if CHECKPOINT_NAME.fullmatch(name) or (content & _RUN_FILES and not has_code) else ""
 
 
 def _expand(pattern: str) -> list[str]:
     found = (
         [pattern] if os.path.exists(pattern) else filter(os.path.exists, glob.glob(pattern, recursive=True))
     )
-    paths = [os.path.relpath(path) for path in found]
-    if not paths or any(path.partition("/")[0] in (os.curdir, os.pardir) for path in paths):
+    paths = [make_relative(os.curdir, path) for path in found]
+    holders = Path.cwd(), Path.home().resolve()
+    if not paths or any(own.is_relative_to(Path(path).resolve()) for path in paths for own in holders):
         raise SettingsError(
-            f"--include {pattern!r} names nothing inside the working folder",
-            "expected a file or folder in it",
-            "correct it; for a path elsewhere, make a link to it here and include that link",
+            f"--include {pattern!r} names "
+            + ("the working or home folder, or one above" if paths else "nothing"),
+            "expected a file or folder that the script reads",
+            "correct it",
         )
     return paths

@@ -8,60 +8,113 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing
 from importlib import metadata
-from itertools import pairwise
 from pathlib import Path
 
 from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.output import escape_control_characters, print_message
-from hf_decentral.launch.setup import copying, torch_builds
+from hf_decentral.launch.output import escape_control_characters, format_names, print_message, print_progress
+from hf_decentral.launch.setup import copying, inputs, torch_builds
 from hf_decentral.launch.setup.connection import SetupConnection
-from hf_decentral.launch.setup.folder import WorkingFolder
-from hf_decentral.launch.setup.packages import TORCH_FAMILY, InstalledPackages
-from hf_decentral.launch.setup.plan import PYTHON_VERSION, SetupPlan, format_names, make_plan
-from hf_decentral.launch.setup.remote.environment import Order, prepare_environment
+from hf_decentral.launch.setup.folder import CREDENTIALS, EARLIER_RUNS, USUAL_REASONS, WorkingFolder
+from hf_decentral.launch.setup.packages import InstalledPackages
+from hf_decentral.launch.setup.plan import PYTHON_VERSION, Offer, SetupPlan, make_plan
+from hf_decentral.launch.setup.remote.environment import Order, list_missing_build_tools, prepare_environment
+from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME
 from hf_decentral.launch.ssh import SshTarget
+from hf_decentral.launch.versions import TORCH_FAMILY
+from hf_decentral.utils.launched import DETACHED_VARIABLE
 
 
 class MachineSetup:
     """The set-up of some machines, which are asked in the background. Call :meth:`close` at the end."""
 
-    def __init__(self, options: LaunchOptions, targets: Sequence[SshTarget]) -> None:
-        self._options, self._folder = options, WorkingFolder(options.include, options.exclude)
+    def __init__(
+        self, options: LaunchOptions, program: ScriptDescription, targets: Sequence[SshTarget]
+    ) -> None:
+        self._options, self._script = options, program.script
+        self._named = inputs.list_named_inputs(options, program)
+        self._folder = WorkingFolder(options.include, options.exclude, self._named)
+        self._home = InstalledPackages(options.elastic, self._folder)
+        offers = self._make_offers(len(targets))
         self._connections = [SetupConnection(target) for target in targets]
-        self._home, self._pool = InstalledPackages(options.elastic), ThreadPoolExecutor(len(targets))
+        self._pool = ThreadPoolExecutor(len(targets))
         self._plans = [
-            self._pool.submit(make_plan, own, self._folder.stamps, self._home) for own in self._connections
+            self._pool.submit(make_plan, *own, self._home)
+            for own in zip(self._connections, offers, strict=True)
         ]
+
+    def _make_offers(self, count: int) -> list[Offer]:
+        folder = self._folder
+        checkpoints: dict[str, list[int]] = {}
+        if self._options.is_detached:  # no worker here could send these to the others
+            runs = [Path(path).absolute() for path in folder.left_out.get(EARLIER_RUNS, ())]
+            for path in self._named:
+                if any(map(Path(path).absolute().is_relative_to, runs)):
+                    folder.stamps |= folder.add(path)
+            for path in inputs.list_checkpoints_to_resume(self._options):
+                checkpoints |= folder.add(path)
+        offer = Offer(folder.stamps, folder.offered, inputs.list_deleted_outputs(self._options))
+        return [offer._replace(stamps=folder.stamps | checkpoints), *[offer] * (count - 1)]
 
     def wait_for_plans(self) -> list[SetupPlan]:
         """Return each machine's plan."""
         return [plan.result() for plan in self._plans]
 
-    def print_plans(self, program: ScriptDescription) -> None:
-        """Say what each machine gets, and what stays here."""
-        for plan in self.wait_for_plans():
-            target, lines = plan.connection.target, plan.describe()
+    def describe(self, plan: SetupPlan) -> list[str]:
+        """Return the lines of a plan."""
+        return plan.describe(self._home.main)
+
+    def print_plans(self) -> None:
+        """Say what each machine gets, and what stays here.
+
+        Raises:
+            LaunchError: the script itself holds a credential.
+        """
+        if os.path.relpath(self._script) in self._folder.left_out.get(CREDENTIALS, ()):
+            raise LaunchError(
+                f"{self._script} holds what looks like a token or a key",
+                "the other machines' owners could read it",
+                f"read it from a variable and give --secret NAME, or send it with --include {self._script}",
+            )
+        plans = self.wait_for_plans()
+        for plan in plans:
+            target, lines = plan.connection.target, self.describe(plan)
             print_message(
                 "\n  ".join([f"Setting up {target}:", *lines]) if lines else f"{target} is up to date."
             )
-            if stale := plan.disk["stale"]:
+            if stale := [name for name in plan.disk["stale"] if not CHECKPOINT_NAME.search(name)]:
                 print_message(
                     f"Warning: {target} keeps files that are no longer copied: {format_names(stale)}."
                 )
-        if parts := [f"{format_names(paths)} ({reason})" for reason, paths in self._folder.left_out.items()]:
+        self._print_left_out(self._options.dry_run or any(plan.disk["is_first_copy"] for plan in plans))
+        absent = [name for plan in plans for name in plan.disk["absent"]]
+        if uncopied := [*filter(self._folder.leaves_out, self._named), *absent]:
+            print_message(
+                f"The command names {format_names(uncopied)}, which is not copied. If the script reads it, "
+                + ("move it into the working folder." if absent else "give --include PATH.")
+            )
+
+    def _print_left_out(self, is_first_time: bool) -> None:
+        left_out = dict(self._folder.left_out)
+        credentials = [*left_out.pop(CREDENTIALS, ()), *self._home.held_back]
+        parts = [f"{format_names(credentials, len(credentials))} ({CREDENTIALS})"] * bool(credentials)
+        for reason, paths in left_out.items():
+            paths = list(filter(self._folder.leaves_out, paths))
+            if paths and (is_first_time or reason not in USUAL_REASONS):
+                parts.append(f"{format_names(paths, 3)} ({reason})")
+        if is_first_time and (
+            outside := list(filter(self._folder.leaves_out, inputs.split_python_path()[1]))
+        ):
+            parts.append(f"{format_names(outside, 3)} (PYTHONPATH outside the folder)")
+        if parts:
             print_message(f"Left out: {'; '.join(parts)}. --include PATH adds one.")
         if unused := sorted(self._folder.unused_excludes):
             print_message(f"Warning: --exclude {format_names(unused)} matches nothing that would be copied.")
-        named = filter(os.path.exists, [program.script, *program.files, *program.data])
-        words = (part for word in program.arguments for part in word.split("=", 1))
-        output = dict(pairwise(words)).get("--output_dir")  # a resume sends its checkpoint itself
-        if uncopied := [path for path in named if path != output and self._folder.leaves_out(path)]:
-            print_message(
-                f"The command names {format_names(uncopied)}, which is not copied. If the script reads it, "
-                "the other machines need the same."
-            )
+
+    def list_machines_with_gpus(self) -> list[SshTarget]:
+        """Return the machines on which nvidia-smi shows a GPU."""
+        return [plan.connection.target for plan in self.wait_for_plans() if plan.survey["gpus"]]
 
     def carry_out(self, uses_gpus: bool) -> bool:
         """Check all plans and carry them out; return whether a machine lacked its folder or packages."""
@@ -72,10 +125,10 @@ class MachineSetup:
         for plan in plans:
             if plan.needs_copy:
                 copying.check_copy(plan, self._options.max_copy_mb)
-        for job in as_completed(
-            [self._pool.submit(_set_up, *own) for own in zip(plans, orders, strict=True)]
-        ):
+        jobs = [self._pool.submit(_set_up, *own, uses_gpus) for own in zip(plans, orders, strict=True)]
+        for job in as_completed(jobs):
             job.result()
+        print_progress("")
         return any(orders) or not all(plan.disk["has_folder"] for plan in plans)
 
     def _make_order(self, plan: SetupPlan, uses_gpus: bool) -> Order:
@@ -121,7 +174,7 @@ class MachineSetup:
         self._pool.shutdown()
 
 
-def _set_up(plan: SetupPlan, order: Order | None) -> None:
+def _set_up(plan: SetupPlan, order: Order | None, uses_gpus: bool) -> None:
     connection = plan.connection
     skipped = connection.call(prepare_environment, **order._asdict()) if order else plan.survey["skipped"]
     if skipped:
@@ -130,21 +183,30 @@ def _set_up(plan: SetupPlan, order: Order | None) -> None:
             f"Warning: {connection.target} could not install {format_names(skipped)}, which the run may not "
             f"need. {record} there has the reasons; delete it to try again."
         )
+    if uses_gpus and (
+        tools := connection.call(list_missing_build_tools, key=connection.target.environment_key)
+    ):
+        print_message(
+            f"Warning: on {connection.target}, Triton cannot compile the GPU kernels that torch and TRL use. "
+            f"Install {' and '.join(map(escape_control_characters, tools))} there, as with apt."
+        )
     if plan.needs_copy:
         copying.copy_files(plan)
 
 
-def describe_what_is_missing(options: LaunchOptions, targets: Sequence[SshTarget]) -> str:
+def describe_what_is_missing(
+    options: LaunchOptions, program: ScriptDescription, targets: Sequence[SshTarget]
+) -> str:
     """Return what ``--setup`` would give the machines, or "" if they lack nothing."""
-    if options.setup:
+    if options.setup or os.environ.get(DETACHED_VARIABLE):
         return ""
     try:
-        with closing(MachineSetup(options, targets)) as setup:
+        with closing(MachineSetup(options, program, targets)) as setup:
             plans = [plan.drop_equal_files() for plan in setup.wait_for_plans()]
     except DecentralizedError as error:
         return f"--setup copies files and installs packages, but cannot yet: {error}"
     return "\n".join(
         "\n  ".join([f"Add --setup before the script's name. On {plan.connection.target} it would:", *lines])
         for plan in plans
-        if (lines := plan.describe())
+        if (lines := setup.describe(plan))
     )

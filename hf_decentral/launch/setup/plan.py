@@ -3,31 +3,23 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from hf_decentral.launch import shell
-from hf_decentral.launch.output import escape_control_characters, format_count
+from hf_decentral.launch.output import MOST_NAMES, escape_control_characters, format_count, format_names
 from hf_decentral.launch.setup.connection import SetupConnection
-from hf_decentral.launch.setup.packages import TORCH_FAMILY, InstalledPackages
+from hf_decentral.launch.setup.packages import InstalledPackages
 from hf_decentral.launch.setup.remote.environment import Package, list_missing, survey_machine
-from hf_decentral.launch.setup.remote.files import LARGEST_HASHED, compare_files, hash_files
+from hf_decentral.launch.setup.remote.files import REPLACED, compare_files, hash_files, is_outside
+from hf_decentral.launch.versions import TORCH_FAMILY
 from hf_decentral.utils.log import format_with_unit
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
-_MOST_NAMES = 12
-
-
-def format_names(names: Iterable[str]) -> str:
-    """Return the first names as a shell would take them, and the number of the others."""
-    distinct = list(dict.fromkeys(names))
-    shown = escape_control_characters(", ".join(map(shlex.quote, distinct[:_MOST_NAMES])))
-    rest = len(distinct) - _MOST_NAMES
-    return shown.replace("\n", r"\n") + (f" and {rest:,} more" if rest > 0 else "")
+_LARGEST_HASHED = 1 << 24
 
 
 @dataclass(frozen=True)
@@ -56,17 +48,21 @@ class SetupPlan:
 
     @property
     def needs_copy(self) -> bool:
-        """Whether a file or the folder itself is missing."""
-        return bool(self.files) or not self.disk["has_folder"]
+        """Whether a file or the folder itself is missing, or output is outdated."""
+        return bool(self.files or self.disk["outdated"]) or not self.disk["has_folder"]
 
     def needs_environment(self, uses_gpus: bool) -> bool:
         """Return whether an environment must be built, completed, or checked on these GPUs."""
         is_unchecked = uses_gpus and self.survey["checked"].get("gpus") != self.survey["gpus"]
-        return is_unchecked or bool(self.missing) or self.base is not self.survey["chosen"]
+        return (
+            is_unchecked
+            or bool(self.missing or self.survey["surplus"])
+            or self.base is not self.survey["chosen"]
+        )
 
     def drop_equal_files(self) -> SetupPlan:
         """Return the plan without small files that differ only in their time, as after ``git clone``."""
-        small = [name for name, (size, _) in self.files.items() if size <= LARGEST_HASHED]
+        small = [name for name, (size, _) in self.files.items() if size <= _LARGEST_HASHED]
         theirs = self.connection.call(hash_files, folder=self.connection.target.folder, names=small)
         ours = hash_files(os.curdir, [name for name in small if name in theirs])
         equal = {name for name, checksum in ours.items() if checksum == theirs[name]}
@@ -81,33 +77,43 @@ class SetupPlan:
             f"{format_names([name])} ({format_with_unit(n, 'B')})" for name, n in sizes.most_common(5)
         )
 
-    def describe(self) -> list[str]:
-        """Return a line for the files to copy and one for the packages to install, if there are any."""
+    def describe(self, main_packages: Collection[str]) -> list[str]:
+        """Return a line for each kind of change. Of many packages, only the main ones are named."""
         lines = []
-        if self.needs_copy:
-            folded = ("".join(name.partition("/")[:2]) for name in self.files)
-            names = format_names(folded if len(self.files) > _MOST_NAMES else self.files)
+        if outdated := self.disk["outdated"]:
+            lines.append(f"move {format_names(outdated)} to {REPLACED}, since it was deleted here")
+        if self.files or not self.disk["has_folder"]:
+            folded = (name if is_outside(name) else "".join(name.partition("/")[:2]) for name in self.files)
+            copied = format_names(folded if len(self.files) > MOST_NAMES else self.files)
             amount = f"{format_count(len(self.files), 'file')} ({format_with_unit(self.copied_bytes, 'B')})"
-            lines.append(f"copy {amount} to {self.connection.target.folder}: {names}")
+            lines.append(f"copy {amount} to {self.connection.target.folder}: {copied}")
         if self.missing:
-            if self.base.get("path") == self.survey["private"]:
-                where = "its private environment"
-            else:
-                where = "a private environment" + (f" on top of {self.base['path']}" if self.base else "")
-            names = format_names(own.name for own in self.missing)
-            lines.append(f"install {format_count(len(self.missing), 'package')} in {where}: {names}")
+            names, is_new = [own.name for own in self.missing], self.base is not self.survey["chosen"]
+            main = [name for name in names if name in main_packages]
+            shown = f"{', '.join(main)}, ..." if main and len(names) > MOST_NAMES else format_names(names)
+            where = f" on top of {self.base['path']}" if self.base and is_new else ""
+            lines.append(f"install {format_count(len(names), 'package')}{where}: {shown}")
+        if surplus := self.survey["surplus"]:
+            lines.append(f"uninstall {format_names(surplus)}")
         return [escape_control_characters(line) for line in lines]
 
 
-def make_plan(
-    connection: SetupConnection, stamps: Mapping[str, list[int]], home: InstalledPackages
-) -> SetupPlan:
+class Offer(NamedTuple):
+    """The files that a machine is to have. The last two are the arguments of :func:`compare_files`."""
+
+    stamps: Mapping[str, list[int]]
+    optional: list[str]
+    deleted_outputs: list[str]
+
+
+def make_plan(connection: SetupConnection, offer: Offer, home: InstalledPackages) -> SetupPlan:
     """Ask a machine what it has, and change nothing there."""
     target = connection.target
     usual = [f"python{PYTHON_VERSION}", "python3", sys.executable, *shell.IMAGE_PYTHONS]
     pythons = [target.python] if target.python else [os.path.join(target.folder, ".venv/bin/python"), *usual]
-    survey = connection.call(survey_machine, key=target.environment_key, pythons=pythons)
-    disk = connection.call(compare_files, folder=target.folder, stamps=stamps)
+    versions = {own.name: own.version for own in home.packages}
+    survey = connection.call(survey_machine, key=target.environment_key, pythons=pythons, versions=versions)
+    disk = connection.call(compare_files, folder=target.folder, **offer._asdict())
 
     def find_missing(python: dict[str, Any]) -> list[Package]:
         return list_missing(home.packages, python, survey["skipped"])
@@ -122,5 +128,5 @@ def make_plan(
     )
     base: dict[str, Any] = next(suitable, {})
     changed = set(disk["changed"])  # the machine may ask only for what was offered
-    files = {name: stamp for name, stamp in stamps.items() if name in changed}
+    files = {name: stamp for name, stamp in offer.stamps.items() if name in changed}
     return SetupPlan(connection, files, disk, survey, base, find_missing(base))

@@ -1,9 +1,10 @@
 """Find the machine's Pythons and GPUs, and build an environment with the first machine's packages.
 
-Each set of versions has a folder, ``environments/KEY``:
+Each environment of the first machine has a folder, ``environments/KEY``, which later set-ups update:
 
     venv/           the private environment, unless one of the machine's fits
     skipped.json    the optional packages that could not be installed, with the reasons
+    ordered.json    the versions that the last set-up asked for
     checked.json    the driver and GPUs on which a kernel has run
     python          starts the chosen Python. It is written last, so it marks a complete environment
 """
@@ -23,7 +24,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from hf_decentral.launch.setup.remote.installer import INDEX_ADVICE, Installer, read_output, run_step
-from hf_decentral.launch.setup.remote.protocol import SetupFailure, get_cache_folder, read_record, report
+from hf_decentral.launch.setup.remote.protocol import (
+    NOTICE,
+    SetupFailure,
+    get_cache_folder,
+    read_record,
+    report,
+)
 
 DIGEST_FILE = "HF_DECENTRAL_DIGEST"
 """In the metadata of a package that came from the first machine: its version, with a checksum."""
@@ -46,6 +53,8 @@ print(json.dumps(dict(path=sys.executable, version=version, packages=packages, s
 """
 _KERNEL = "import sys, torch; x = torch.ones(8, 8, device=sys.argv[1]); sys.exit((x @ x).sum().item() != 512)"
 _IMPORTS = "import hf_decentral.cli.app; from transformers import Trainer"
+_HEADERS = "import os, sysconfig; print(os.path.exists(sysconfig.get_path('include') + '/Python.h'))"
+_WSL_TOOLS = "/usr/lib/wsl/lib"  # not on ssh's PATH
 
 
 class Package(NamedTuple):
@@ -72,23 +81,55 @@ def _describe_python(path: str | Path) -> dict[str, Any]:
     return dict(json.loads(last)) if last.startswith("{") else {}
 
 
-def survey_machine(key: str, pythons: list[str]) -> dict[str, Any]:
-    """Return the GPUs, the Python that an earlier set-up chose, and those of ``pythons`` that exist."""
-    found = filter(None, (shutil.which(os.path.expanduser(name)) for name in pythons))
-    paths = [str(_get_folder(key) / "python"), *dict.fromkeys(map(os.path.abspath, found))]
-    query = "--query-gpu=driver_version,compute_cap", "--format=csv,noheader"
+def survey_machine(key: str, pythons: list[str], versions: dict[str, str]) -> dict[str, Any]:
+    """Return the GPUs, the Python that an earlier set-up chose, and those of ``pythons`` that exist.
+
+    Args:
+        versions: those of the first machine's packages, by name.
+    """
+    folder, found = (
+        _get_folder(key),
+        filter(None, (shutil.which(os.path.expanduser(name)) for name in pythons)),
+    )
+    paths = [str(folder / "python"), *dict.fromkeys(map(os.path.abspath, found))]
     with ThreadPoolExecutor() as pool:
-        gpus = pool.submit(read_output, "nvidia-smi", *query)
+        gpus = pool.submit(_list_gpus)
         chosen, *others = pool.map(_describe_python, paths)
+    private = str(folder / "venv/bin/python")
     return {
         "chosen": chosen,
         "others": [python for python in others if python],
-        # Drivers before 510 cannot report the compute capability.
-        "gpus": gpus.result() or read_output("nvidia-smi", "--query-gpu=driver_version", query[1]),
-        "skipped": read_record(_get_folder(key) / "skipped.json") if chosen else {},
-        "checked": read_record(_get_folder(key) / "checked.json"),
-        "private": str(_get_folder(key) / "venv/bin/python"),
+        "gpus": gpus.result(),
+        "skipped": _read_skipped(folder, versions) if chosen else {},
+        "surplus": _list_surplus(folder, versions) if chosen.get("path") == private else [],
+        "checked": read_record(folder / "checked.json"),
+        "private": private,
     }
+
+
+def _list_gpus() -> str:
+    program = shutil.which("nvidia-smi") or f"{_WSL_TOOLS}/nvidia-smi"
+    # Drivers before 510 cannot report the compute capability.
+    queries = "--query-gpu=driver_version,compute_cap", "--query-gpu=driver_version"
+    return next(filter(None, (read_output(program, query, "--format=csv,noheader") for query in queries)), "")
+
+
+def _read_skipped(folder: Path, versions: dict[str, str]) -> dict[str, str]:
+    """Return the packages that have failed in their present version, with the reasons."""
+    ordered, skipped = read_record(folder / "ordered.json"), read_record(folder / "skipped.json")
+    return {name: reason for name, reason in skipped.items() if ordered.get(name) == versions.get(name)}
+
+
+def _list_surplus(folder: Path, versions: dict[str, str]) -> list[str]:
+    """Return the packages that the first machine has removed since the last set-up."""
+    return sorted(read_record(folder / "ordered.json").keys() - versions.keys())
+
+
+def list_missing_build_tools(key: str) -> list[str]:
+    """Return Debian's names for what Triton lacks here to compile its kernels."""
+    has_compiler = any(shutil.which(name) for name in (os.environ.get("CC") or "gcc", "gcc", "clang"))
+    has_headers = "True" in read_output(_get_folder(key) / "python", "-c", _HEADERS)
+    return ["gcc"] * (not has_compiler) + ["python3-dev"] * (not has_headers)
 
 
 class Order(NamedTuple):
@@ -122,6 +163,7 @@ def prepare_environment(**fields: Any) -> dict[str, str]:
         builder = _Builder(order, folder, Path(scratch))
         python = builder.prepare()
         (folder / "skipped.json").write_text(json.dumps(builder.skipped))
+        (folder / "ordered.json").write_text(json.dumps(builder.versions))
         (folder / "checked.json").write_text(json.dumps({"gpus": order.gpus}))
         program, tools = shlex.quote(str(python)), shlex.quote(str(python.parent))
         starter = Path(scratch, "python")
@@ -146,6 +188,7 @@ class _Builder:
         for name, path in self._wheels.items():
             path.write_bytes(base64.b64decode(order.wheels[name][1]))
         self._device = "cpu" if order.gpus is None else "cuda"
+        self.versions = {own.name: own.version for own in self._packages}
         self.skipped: dict[str, str] = {}
 
     @cached_property
@@ -156,18 +199,22 @@ class _Builder:
         chosen, base = _describe_python(self._folder / "python"), self._order.base
         lacks_torch = "torch" in [own.name for own in list_missing(self._packages, chosen, {})]
         if chosen.get("path") == str(self._python) and not lacks_torch and self._still_runs():
-            self.skipped = read_record(self._folder / "skipped.json")
+            self.skipped = _read_skipped(self._folder, self.versions)
+            self._remove_surplus()
             self._install_missing()
             return self._python
         (self._folder / "python").unlink(missing_ok=True)
         if base and (problem := run_step(base["path"], "-c", _KERNEL, self._device)):
-            report(f"The torch of {base['path']} does not run ({problem}). Installing another.")
+            report(f"The torch of {base['path']} does not run ({problem}). Installing another.", NOTICE)
             base = {}
         if base and not list_missing(self._packages, base, {}) and not run_step(base["path"], "-c", _IMPORTS):
             return Path(base["path"])
         try:
             if (problem := self._build(base)) and base:
-                report(f"The packages of {base['path']} are in the way ({problem}). Building without them.")
+                report(
+                    f"The packages of {base['path']} are in the way ({problem}). Building without them.",
+                    NOTICE,
+                )
                 problem = self._build({})
             if problem:
                 raise SetupFailure(
@@ -228,6 +275,16 @@ class _Builder:
                 "rent another machine, or install a torch that works there and name it with --remote-python",
             )
 
+    def _remove_surplus(self) -> None:
+        """Remove what the first machine no longer has, since libraries use a package once they find it."""
+        names = _list_surplus(self._folder, self.versions)
+        if names and (problem := self._installer.uninstall(self._python, names)):
+            raise SetupFailure(
+                f"a package could not be removed ({problem})",
+                "expected the first machine's packages",
+                f"delete {self._folder}, and launch again",
+            )
+
     def _install_missing(self) -> None:
         missing = list_missing(self._packages, _describe_python(self._python), self.skipped)
         if problem := self._install([own for own in missing if own.is_required]):
@@ -241,12 +298,14 @@ class _Builder:
     def _install_what_is_available(self, packages: list[Package]) -> None:
         """Install optional packages. uv installs all or none, so halve a list that fails."""
         if (problem := self._install(packages)) and len(packages) == 1:
-            self.skipped[packages[0].name] = problem
+            # As flash-attn's, its setup.py may import torch without declaring that.
+            if "build" not in problem or self._install(packages, "--no-build-isolation"):
+                self.skipped[packages[0].name] = problem
         elif problem:
             self._install_what_is_available(packages[::2])
             self._install_what_is_available(packages[1::2])
 
-    def _install(self, packages: list[Package]) -> str:
+    def _install(self, packages: list[Package], *flags: str) -> str:
         wanted = [own.requirement or str(self._wheels[own.name]) for own in packages]
         # The list is complete, and works on the first machine even if a resolver would object.
-        return self._installer.install(self._python, ["--no-deps", *wanted]) if wanted else ""
+        return self._installer.install(self._python, ["--no-deps", *flags, *wanted]) if wanted else ""

@@ -10,15 +10,17 @@ import filecmp
 import hashlib
 import json
 import os
+import re
 import shutil
 import stat
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.launch.setup.remote.protocol import get_cache_folder, read_record
+from hf_decentral.launch.setup.remote.installer import read_output
+from hf_decentral.launch.setup.remote.protocol import get_record_path, read_record
 
-LARGEST_HASHED = 1 << 24
+REPLACED = ".hf-decentral-replaced"
 
 
 def read_stamp(path: str | Path) -> list[int]:
@@ -30,56 +32,122 @@ def read_stamp(path: str | Path) -> list[int]:
     return [0, 0] if stat.S_ISDIR(found.st_mode) else [found.st_size, found.st_mtime_ns]
 
 
-def _get_record_path(folder: str) -> Path:
-    name = hashlib.sha256(os.fsencode(os.path.realpath(folder))).hexdigest()[:16]
-    return get_cache_folder() / "copies" / f"{name}.json"
+def is_outside(name: str | Path) -> bool:
+    """Return whether a normalized path does not begin in the working folder."""
+    return os.path.isabs(name) or Path(name).parts[:1] == (os.pardir,)
 
 
-def compare_files(folder: str, stamps: dict[str, list[int]]) -> dict[str, Any]:
-    """Return the files that need a copy, and what the copy depends on."""
-    record, changed = read_record(_get_record_path(folder)), []
+def locate(base: str, name: str | Path) -> Path:
+    """Return the path that a name has for a script whose working folder has the real path ``base``."""
+    return Path(os.path.normpath(os.path.join(base, name)))
+
+
+def get_copies_path(folder: str) -> Path:
+    """Return the record of a working folder's copies: each file's stamp on the first machine, and here."""
+    return get_record_path("copies", folder).with_suffix(".json")
+
+
+def find_rsync() -> dict[str, Any]:
+    """Return the path and version of this machine's rsync; nothing if it has none."""
+    if not (path := shutil.which("rsync")):
+        return {}
+    return {"path": path, "version": [*map(int, re.findall(r"\d+", read_output(path, "--version"))[:2])]}
+
+
+def compare_files(
+    folder: str, stamps: dict[str, list[int]], optional: list[str], deleted_outputs: list[str]
+) -> dict[str, Any]:
+    """Return the files that need a copy, and what the copy depends on.
+
+    Args:
+        optional: files outside the folder. They replace none of this machine's own, and may not be writable.
+        deleted_outputs: output folders that the first machine no longer has.
+    """
+    record, base, changed = read_record(get_copies_path(folder)), os.path.realpath(folder), []
     for name, stamp in stamps.items():
-        own = read_stamp(os.path.join(folder, name))
+        own = read_stamp(locate(base, name))
+        if name in optional and name not in record and (own or not _is_writable(locate(base, name).parent)):
+            continue
         if own != stamp and record.get(name) != [stamp, own]:  # a disk may round the times
             changed.append(name)
-    path = Path(folder).absolute()
-    nearest = next(parent for parent in (path, *path.parents) if os.path.exists(parent))
+    roots = {name: _choose_root(base, name) for name in changed}
     return {
         "changed": changed,
-        "stale": [name for name in record if name not in stamps and (path / name).is_file()],
-        "has_folder": nearest == path,
-        "rsync": shutil.which("rsync"),
-        "is_writable": nearest.is_dir() and os.access(nearest, os.W_OK),
-        "free_bytes": shutil.disk_usage(nearest).free,
+        "roots": {name: root for name, root in roots.items() if root != os.curdir},
+        "stale": [name for name in record if name not in stamps and locate(base, name).is_file()],
+        "absent": list_absent(folder, [name for name in optional if name not in changed]),
+        "outdated": [name for name in deleted_outputs if any(locate(base, name).glob("*"))],
+        "has_folder": os.path.exists(base),
+        "is_first_copy": not record,
+        "is_writable": _is_writable(Path(base)),
+        "free_bytes": shutil.disk_usage(_find_existing(Path(base))).free,
     }
+
+
+def list_absent(folder: str, names: list[str]) -> list[str]:
+    """Return those paths that do not exist for a script in the folder."""
+    return [name for name in names if not locate(os.path.realpath(folder), name).exists()]
+
+
+def _find_existing(path: Path) -> Path:
+    return next(parent for parent in (path, *path.parents) if os.path.exists(parent))
+
+
+def _is_writable(folder: Path) -> bool:
+    nearest = _find_existing(folder)
+    return nearest.is_dir() and os.access(nearest, os.W_OK)
+
+
+def _choose_root(base: str, name: str) -> str:
+    """Return the folder in which rsync is to receive a file. It follows no link, and takes no ``..``."""
+    for parent in Path(name).parents:
+        path = locate(base, parent)
+        is_enough = is_outside(name) and (os.path.isdir(path) or parent.name == os.pardir)
+        if is_enough or os.path.islink(path):
+            return str(parent)
+    return os.curdir
 
 
 def hash_files(folder: str, names: list[str]) -> dict[str, str]:
     """Return the checksums of those files that can be read."""
-    checksums = {}
+    checksums, base = {}, os.path.realpath(folder)
     for name in names:
-        with suppress(OSError), open(os.path.join(folder, name), "rb") as file:
-            checksums[name] = hashlib.sha256(file.read(LARGEST_HASHED + 1)).hexdigest()
+        with suppress(OSError), open(locate(base, name), "rb") as file:
+            digest = hashlib.sha256()
+            while chunk := file.read(1 << 20):
+                digest.update(chunk)
+            checksums[name] = digest.hexdigest()
     return checksums
 
 
-def finish_copy(folder: str, stamps: dict[str, list[int]], replaced: str) -> list[str]:
-    """Record the copied files, and return the replaced ones that were edited here; drop the others."""
-    path, backups, kept = _get_record_path(folder), Path(folder, replaced), []
-    record = read_record(path)
+def move_aside(folder: str, names: list[str], to: str) -> None:
+    """Move each path into a folder beside it, which is on the same disk."""
+    for path in (locate(os.path.realpath(folder), name) for name in names):
+        if path.exists():  # it may have moved with a folder above it
+            (path.parent / to).mkdir(parents=True, exist_ok=True)
+            path.rename(path.parent / to / path.name)
+
+
+def finish_copy(folder: str, stamps: dict[str, list[int]], root: str, replaced: str) -> list[str]:
+    """Record the files copied below a root, and return the replaced ones that were edited here.
+
+    The other replaced ones are dropped.
+    """
+    path, base, kept = get_copies_path(folder), os.path.realpath(folder), []
+    record, backups = read_record(path), locate(base, root) / replaced
     for backup in sorted(backups.rglob("*"), reverse=True):  # a folder after its content
-        name = str(backup.relative_to(backups))
+        name = str(root / backup.relative_to(backups))
         if backup.is_dir() and not backup.is_symlink():
             with suppress(OSError):
                 backup.rmdir()
-        elif read_stamp(backup) in record.get(name, ()) or _are_equal(backup, Path(folder, name)):
+        elif read_stamp(backup) in record.get(name, ()) or _are_equal(backup, locate(base, name)):
             backup.unlink()
-        else:
+        elif locate(base, name).exists():  # not what move_aside has put there
             kept.append(name)
     with suppress(OSError):
         backups.rmdir()
         backups.parent.rmdir()
-    record.update({name: [stamp, read_stamp(os.path.join(folder, name))] for name, stamp in stamps.items()})
+    record.update({name: [stamp, read_stamp(locate(base, name))] for name, stamp in stamps.items()})
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(json.dumps(record))
     return kept

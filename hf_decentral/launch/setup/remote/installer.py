@@ -11,8 +11,9 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
+from urllib.parse import urlsplit
 
-from hf_decentral.launch.setup.remote.protocol import SetupFailure, get_cache_folder, report
+from hf_decentral.launch.setup.remote.protocol import NOTICE, SetupFailure, get_cache_folder, report
 
 _OLDEST_UV = (0, 10)  # its --torch-backend knows CUDA 13
 _VARIABLES = {  # uv's variable for each of pip's settings, and its separator
@@ -52,7 +53,12 @@ def run_step(*command: str | Path) -> str:
             "an environment with torch for CUDA needs about 7 GB",
             "make room, or set XDG_CACHE_HOME to a larger disk in that machine's ~/.bashrc",
         )
-    return " ".join([line for line in lines if line][-4:]) or f"status {process.returncode}"
+    # uv's error is followed by its causes.
+    start = next((k for k, line in enumerate(lines) if line.startswith("error: ")), None)
+    return (
+        " ".join(lines[start:][:8] if start is not None else [own for own in lines if own][-4:])
+        or f"status {process.returncode}"
+    )
 
 
 def read_output(*command: str | Path) -> str:
@@ -77,6 +83,8 @@ class Installer:
             self._pip = [sys.executable, str(pip_wheel / "pip")]
         self._flags = self._adopt_pip_settings()
         os.environ.setdefault("UV_PYTHON_INSTALL_DIR", str(get_cache_folder() / "pythons"))
+        if not (get_cache_folder().parent / "uv").exists():  # then `hf-decentral clean` may remove them
+            os.environ.setdefault("UV_CACHE_DIR", str(get_cache_folder() / "downloads"))
         for name in ("UV_SYSTEM_PYTHON", "UV_TORCH_BACKEND", "UV_CONSTRAINT"):  # meant for the image's Python
             os.environ.pop(name, None)
         self._uv = self._find_uv()
@@ -102,8 +110,8 @@ class Installer:
         report("Downloading uv")
         with tempfile.TemporaryDirectory(dir=private.parent) as folder:
             wanted = "uv>=" + ".".join(map(str, _OLDEST_UV))
-            flags = ["--quiet", "--no-user", "--retries=2", "--only-binary=:all:", "--target", folder]
-            if problem := run_step(*self._pip, "install", *flags, wanted):
+            flags = ["--quiet", "--no-user", "--no-cache-dir", "--retries=2", "--only-binary=:all:"]
+            if problem := run_step(*self._pip, "install", *flags, "--target", folder, wanted):
                 raise SetupFailure(f"pip found no uv ({problem})", "expected a package index", INDEX_ADVICE)
             shutil.move(f"{folder}/bin/uv", private)
         return str(private)
@@ -114,4 +122,19 @@ class Installer:
 
     def install(self, python: Path, arguments: Sequence[str]) -> str:
         """Install into a Python's environment; return the problem, or ""."""
-        return run_step(self._uv, "pip", "install", "--python", python, *self._flags, *arguments)
+        problem = run_step(self._uv, "pip", "install", "--python", python, *self._flags, *arguments)
+        extra = os.environ.get("UV_EXTRA_INDEX_URL", "").split()
+        failed = set(map(_get_host, re.findall(r"Failed to fetch: `?([^`\s]+)", problem)))
+        if dead := [url for url in extra if _get_host(url) in failed]:  # pip passes over these too
+            report(f"The extra index {_get_host(dead[0])} does not answer. Installing without it.", NOTICE)
+            os.environ["UV_EXTRA_INDEX_URL"] = " ".join(url for url in extra if url not in dead)
+            return self.install(python, arguments)
+        return problem
+
+    def uninstall(self, python: Path, names: Sequence[str]) -> str:
+        """Remove packages from a Python's environment; return the problem, or ""."""
+        return run_step(self._uv, "pip", "uninstall", "--python", python, *names)
+
+
+def _get_host(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2]

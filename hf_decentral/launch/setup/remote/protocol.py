@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import queue
@@ -12,7 +13,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-ANSWER, PROGRESS = "hf-decentral answers:", "hf-decentral reports:"
+ANSWER, PROGRESS, NOTICE = "hf-decentral answers:", "hf-decentral reports:", "hf-decentral warns:"
 
 
 class SetupFailure(Exception):
@@ -24,8 +25,13 @@ def get_cache_folder() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "hf-decentral")
 
 
+def get_record_path(kind: str, folder: str) -> Path:
+    """Return the path in the cache folder at which a working folder has its record of some kind."""
+    return get_cache_folder() / kind / hashlib.sha256(os.fsencode(os.path.realpath(folder))).hexdigest()[:16]
+
+
 def report(value: object, mark: str = PROGRESS) -> None:
-    """Send a line to the first machine."""
+    """Send a line to the first machine, which shows progress only while it lasts."""
     sys.stdout.write(f"{mark}{json.dumps(value)}\n")
     sys.stdout.flush()
 

@@ -1,0 +1,71 @@
+"""Find what a command reads and writes beside the working folder's ordinary files."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.checkpoint.folder import has_manifest, is_checkpoint_complete
+from hf_decentral.checkpoint.position import read_state_entry
+from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.launch.messages import ScriptDescription
+from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.record import LaunchRecord
+from hf_decentral.launch.setup.remote.files import is_outside
+from hf_decentral.launch.setup.remote.results import make_relative
+
+
+def list_named_inputs(options: LaunchOptions, program: ScriptDescription) -> list[str]:
+    """Return the existing paths in a command, except its output folder."""
+    named = [program.script, *program.files, *program.data, options.config_file]
+    return [path for path in dict.fromkeys(named) if os.path.exists(path) and path != options.output_dir]
+
+
+def list_deleted_outputs(options: LaunchOptions) -> list[str]:
+    """Return the output folders of earlier launches that are gone here.
+
+    A script would resume from another machine's copy, although the user means to begin again.
+    """
+    if os.environ.get(RESUME_VARIABLE):
+        return []
+    words = (part for word in options.command for part in word.split("=", 1) if part != options.output_dir)
+    named = [Path(word) for word in words]
+    earlier = {name for record in LaunchRecord.list_earlier() for name in record.list_outputs()}
+    deleted = (name for name in earlier if not is_outside(name) and not os.path.lexists(name))
+    return sorted(name for name in deleted if not any(path.is_relative_to(name) for path in named))
+
+
+def list_checkpoints(folder: str) -> list[Path]:
+    """Return the complete checkpoints of an output folder, which may be one itself."""
+    patterns = (f"{TRAINER_PREFIX}*", f"slot-*/{TRAINER_PREFIX}*", "checkpoints/*")
+    inside = [path for pattern in patterns for path in Path(folder).glob(pattern)]
+    is_one = not inside and has_manifest(Path(folder))  # Trainer.save_state() marks a whole output folder
+    return [Path(folder)] if is_one else [path for path in inside if is_checkpoint_complete(path)]
+
+
+def list_checkpoints_to_resume(options: LaunchOptions) -> list[str]:
+    """Return the checkpoints that the script could resume from if it ran here."""
+    if os.path.isdir(named := os.environ.get(RESUME_VARIABLE, "")):
+        found = [Path(named)]
+    else:
+        records = LaunchRecord.list_earlier()
+        same = [record for record in records if record.has_command(options.command)] or records
+        outputs = [options.output_dir] if options.output_dir else same[0].list_outputs() if same else []
+        every = [path for folder in outputs for path in list_checkpoints(folder)]
+        highest = (CheckpointDir(folder, TRAINER_PREFIX).find_latest() for folder in outputs)
+        found = [*filter(None, highest), *sorted(every, key=_read_time_of_save)[-1:]]
+    best = (read_state_entry(path, "best_model_checkpoint") for path in found)
+    paths = [*map(str, found), *(path for path in best if isinstance(path, str) and os.path.isdir(path))]
+    return list(dict.fromkeys(make_relative(os.curdir, path) for path in paths))
+
+
+def _read_time_of_save(checkpoint: Path) -> float:
+    return max(path.stat().st_mtime for path in checkpoint.iterdir())
+
+
+def split_python_path() -> tuple[list[str], list[str]]:
+    """Return PYTHONPATH's folders inside the working folder, as relative paths; and the others."""
+    entries = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    folders = [make_relative(os.curdir, entry) for entry in entries]
+    return [name for name in folders if not is_outside(name)], list(filter(is_outside, folders))

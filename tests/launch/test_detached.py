@@ -1,0 +1,130 @@
+"""``--processes 0``: rented machines train, and home may leave and return at any time."""
+
+import os
+import re
+import shutil
+import signal
+
+import pytest
+
+from hf_decentral.bench import sshd
+from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
+from tests.launch.test_results import TRAINS
+
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+LAUNCH = "--setup --processes 0"
+OWN_KEY = "ssh-ed25519 AAAA the user's own"  # without a line break
+SENDS = """
+torch.distributed.all_reduce(torch.rand(1_000_000))
+seen = os.environ.get("SSH_AUTH_SOCK", "") + os.environ["ALPHA"]
+Path(f"runs/a/agent {args.process_index}").write_text(seen)
+"""
+
+
+def read_model(machines, folder="runs/a"):
+    return (machines.folders[0] / folder / "model.safetensors").read_bytes()
+
+
+def wait_for_the_end_on(machines, host):
+    wait_until(lambda: list(machines.home(host).glob(".cache/hf-decentral/runs/*/status")))
+
+
+@pytest.mark.timeout(600)
+def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_them(tmp_path):
+    with Machines(tmp_path, 3, "50mbit") as machines:
+        (home, first, _), _ = machines.folders, machines.rent_with_own_homes()
+        (keys := machines.home(2) / ".ssh/authorized_keys").parent.mkdir()
+        keys.write_text(OWN_KEY)
+        with (tmp_path / "ssh_config").open("a") as file:
+            file.write(f"ForwardAgent {tmp_path}/agent\n")
+        machines.start(0, ["ssh-agent", "-D", "-a", f"{tmp_path}/agent"])
+        (home / "train.py").write_text(TRAINS)
+        (home / "after.py").write_text(SENDS)
+        line = (
+            f"{LAUNCH} --env ALPHA=64 --averaging int4 --balance equal --on-finish 'echo >>stopped' train.py"
+        )
+
+        machines.firewall(1, f"ip daddr {machines.address(2)} reject", hook="output")
+        refused = machines.launch_by_ssh(line)
+        assert refused.end() == 2 and f"cannot log in to {machines.address(2)}" in refused.output, (
+            refused.output
+        )
+        assert keys.read_text().strip() == OWN_KEY and not list(first.iterdir())
+
+        machines.allow_only_ssh(1)
+        undisturbed = machines.launch_by_ssh(line)
+        undisturbed.expect("The run is on")
+        before = [machines.network.read_sent_bytes(host) for host in range(3)]
+        assert undisturbed.end() == 0 and "2 workers on 2" in undisturbed.output, undisturbed.output
+        assert "key that is made for this run" in undisturbed.output and "It is safe" in undisturbed.output
+        sent = [machines.network.read_sent_bytes(host) - before[host] for host in range(3)]
+        assert sent[0] < 1_000_000 and min(sent[1:]) > 4_000_000  # home only asks for output and files
+        assert [(home / f"runs/a/agent {rank}").read_text() for rank in (0, 1)] == ["64", "64"]
+        assert (home / "runs/a/checkpoint-4/decentral_owed_1.pt").exists() and (home / "stopped").exists()
+        shutil.move(home / "runs", tmp_path / "undisturbed")
+        (home / "stopped").unlink()
+
+        (first / ".hold3").touch()
+        killed = machines.launch_by_ssh(line)
+        killed.expect("Fetched .* runs/a/checkpoint-2")
+        killed.process.kill()
+        other = machines.launch_by_ssh(f"{line} --seed 1")
+        assert other.end() == 2 and "another run is active" in other.output.lower(), other.output
+        cleaner = machines.launch_by_ssh("--yes", "clean")
+        assert cleaner.end() == 2 and "has a run that is active" in cleaner.output, cleaner.output
+
+        closed = machines.launch_by_ssh(line)
+        closed.expect("(?s)Attaching.*step 3")
+        closed.process.send_signal(signal.SIGHUP)
+        assert closed.end() == 143 and "The run continues on" in closed.output, closed.output
+        assert "hf-decentral-run-" in keys.read_text()
+        (first / ".hold3").unlink()
+        wait_for_the_end_on(machines, 1)
+        assert keys.read_text().strip() == OWN_KEY and not list(
+            machines.home(1).glob(".cache/*/runs/*/ssh/key")
+        )
+
+        last = machines.launch_by_ssh(line)
+        assert last.end() == 0 and "has ended" in last.output, last.output
+        assert len(re.findall("(?m)^step 1$", last.output)) == 1 and (home / "stopped").read_text() == "\n"
+        assert read_model(machines) == read_model(machines, tmp_path / "undisturbed/a")
+        assert (tmp_path / "user").read_bytes() not in [p.read_bytes() for p in tmp_path.glob("home*/**/key")]
+
+
+@pytest.mark.timeout(600)
+def test_one_rented_machine_survives_a_cut_and_its_run_resumes_on_another(tmp_path):
+    with Machines(tmp_path, 2, "50mbit") as machines:
+        (home, far), _ = machines.folders, machines.rent_with_own_homes()
+        (home / "train.py").write_text(TRAINS)
+        ssh = f"{sshd.make_client_command(tmp_path)} -oServerAliveInterval=1 -oServerAliveCountMax=2"
+        quick = f"--ssh-command '{ssh}'"
+        line = f"{quick} {LAUNCH} --on-finish 'exit 7' train.py --max_steps 6 --save_total_limit 1"
+        (far / ".hold3").touch()
+        (far / ".hold5").touch()
+        first = machines.launch_by_ssh(line)
+        first.expect("Fetched .* runs/a/checkpoint-2")
+        assert {own.rpartition(":")[0] for own in machines.listeners(1)} == {"127.0.0.1", machines.address(1)}
+        machines.cut(0)
+        first.expect("was lost, which does not stop the run")
+        (far / ".hold3").unlink()
+        machines.allow_only_ssh(0)
+        first.expect("(?s)answers again.*step 5")
+        os.killpg(first.process.pid, signal.SIGINT)
+        first.expect("waiting for the workers to save")
+        (far / ".hold5").unlink()
+        assert first.end() == 130 and "--on-finish was not run" in first.output, first.output
+        assert re.search(
+            r"HF_DECENTRAL_RESUME=runs/a/checkpoint-\d .*--processes 0 --on-finish", first.output
+        )
+        assert len(list(home.glob("runs/a/checkpoint-*"))) == 1  # the earlier ones were rotated here too
+        assert not any(b"exit 7" in path.read_bytes() for path in machines.home(1).rglob("run.json"))
+
+        shutil.rmtree(far)
+        shutil.rmtree(machines.home(1) / ".cache")
+        (home / "runs/a/model.safetensors").write_bytes(earlier := b"of an earlier run")
+        (home / "runs/a/training_args.bin").touch()
+        second = machines.launch_by_ssh(line)
+        assert second.end() == 2 and "--on-finish ended with status 7" in second.output, second.output
+        assert "step 1" not in second.output and "It is safe" in second.output
+        assert read_model(machines) == (far / "runs/a/model.safetensors").read_bytes()
+        assert [path.read_bytes() for path in home.glob(".hf-*/*/replaced/runs/a/model.*")] == [earlier]

@@ -1,0 +1,175 @@
+"""What comes home at the end of a run, what the other machines get beside the folder, and the clean-up."""
+
+import json
+import re
+import shutil
+import signal
+
+import pytest
+
+from tests.launch.rig import Machines, needs_namespaces, needs_sshd
+
+pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
+TRAINS = """
+import os, sys, time, torch, transformers as hf
+from pathlib import Path
+class Pace(hf.TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        print("step", state.global_step, flush=True)
+        while os.path.exists(f".hold{state.global_step}"):
+            time.sleep(0.05)
+(args,) = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses(
+    "--output_dir runs/a --max_steps 4 --save_steps 2 --per_device_train_batch_size 2".split()
+    + ["--disable_tqdm", "true"] + sys.argv[1:]
+)
+hf.set_seed(0)
+rows = [dict.fromkeys(["input_ids", "labels"], torch.arange(8) + k % 8) for k in range(64)]
+model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=1))
+trainer = hf.Trainer(model, args, train_dataset=rows, callbacks=[Pace()])
+last = hf.trainer_utils.get_last_checkpoint("runs/a") if os.path.isdir("runs/a") else None
+trainer.train(resume_from_checkpoint=last)
+trainer.save_model()
+if os.path.exists("after.py"):
+    exec(Path("after.py").read_text())
+"""
+WRITES = """
+rank = args.process_index
+Path(f"runs/a/samples {rank}.json").write_text(str(rank))
+Path("runs/a/notes.txt").write_text(f"of {rank}")
+Path("runs/a/same.txt").write_text("same")
+if rank:
+    Path("beside.txt").write_text("1")
+    Path("runs/a/large.bin").write_bytes(bytes(2_000_000))
+    os.symlink("/etc", "runs/a/link")
+"""
+
+
+@pytest.fixture
+def two(tmp_path):
+    with Machines(tmp_path, 2, "50mbit") as machines:
+        machines.folders[1] = tmp_path / "rented" / "tune"
+        machines.folders[1].mkdir(parents=True)
+        (machines.folders[0] / "train.py").write_text(TRAINS)
+        yield machines
+
+
+def run(two, line, verb="launch", status=0, **variables):
+    started = two.launch_by_ssh(line, verb, **variables)
+    assert started.end() == status and "Traceback" not in started.output, started.output
+    return started.output
+
+
+def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_path):
+    (home, far), (server,) = two.folders, two.rent_with_own_homes()
+    (home / "after.py").write_text(WRITES)
+    (home / "kaggle.json").write_text("{}")
+    output = run(two, "--setup --connections 1 --max-copy-mb 1 --on-finish 'touch stopped' train.py")
+    assert server.output.count("Accepted publickey") == 2
+    assert "kaggle.json (credentials)" in output and not (far / "kaggle.json").exists()
+    assert (home / "runs/a/samples 1.json").read_text() == "1" and (
+        home / "runs/a/notes.txt"
+    ).read_text() == "of 0"
+    (side,) = home.glob(".hf-decentral/*/1-*")
+    kept = {str(path.relative_to(side)): path.read_text() for path in side.rglob("*.txt")}
+    assert kept == {"runs/a/notes.txt": "of 1", "beside.txt": "1"} and not list(home.rglob("link"))
+    assert not list(home.rglob("rng_state_1.pth")) and not list(home.rglob(".hf-decentral-incoming*"))
+    assert "2 MB exist only on" in output and "not safe yet" in output and not (home / "stopped").exists()
+    assert "step 4" in two.read_log() and "not safe yet" in two.read_log()
+
+    listed = run(two, "", "clean", status=1)
+    assert (
+        "keep what is not here" in listed and "Nothing was removed" in listed and (far / "train.py").exists()
+    )
+    (line,) = re.findall(r"hf-decentral fetch (.*)", output)
+    fetch = two.launch(0, line, "fetch")
+    assert fetch.end() == 0 and "It is safe to stop renting" in fetch.output.splitlines()[-1], fetch.output
+    assert (home / "runs/a/large.bin").stat().st_size == 2_000_000
+    assert "no runs/b on" in run(two, "runs/b", "fetch", status=2)
+
+    # The script would resume from the other machine's checkpoint.
+    shutil.rmtree(home / "runs")
+    (home / "after.py").unlink()
+    (far / "after.py").unlink()
+    output = run(two, "--setup --on-finish 'touch stopped' train.py")
+    assert "move runs/a to" in output and "step 1" in output and (home / "stopped").exists()
+    assert "It is safe to stop renting" in output and list(far.glob("runs/.hf-*/*/a/large.bin"))
+    assert not list(far.rglob("launch.log"))
+
+    (far / "edited.py").write_text("only there")
+    assert "edited.py" in run(two, "--yes", "clean")
+    assert sorted(path.name for path in far.iterdir()) == ["beside.txt", "edited.py", "runs"]
+
+
+def test_a_closed_terminal_leaves_a_log_and_a_gossip_checkpoint_that_resumes_without_the_machine(two):
+    (home, far), _ = two.folders, two.rent_with_own_homes()
+    (home / ".hold2").touch()
+    first = two.launch_by_ssh("--setup --topology ring train.py")
+    first.expect(r"(?m)^step 2")
+    first.process.send_signal(signal.SIGHUP)
+    first.expect("waiting for the workers to save")
+    (home / ".hold2").unlink()
+    assert first.end() == 143, first.output
+    (checkpoint,) = re.findall(r"HF_DECENTRAL_RESUME=(\S+) ", two.read_log())
+    assert (home / checkpoint / "decentral_worker_1.pt").exists() and "It is safe" in first.output
+
+    shutil.rmtree(far)
+    alone = two.launch(
+        0, "--machines 1 --processes 2 --topology ring train.py", HF_DECENTRAL_RESUME=checkpoint
+    )
+    assert alone.end() == 0 and "step 4" in alone.output and "step 1" not in alone.output, alone.output
+
+
+def test_a_lost_machine_is_not_called_safe(two):
+    two.rent_with_own_homes()
+    (two.folders[0] / ".hold1").touch()
+    first = two.launch_by_ssh("--setup --set comm_timeout=4 train.py")
+    first.expect(r"(?m)^step 1")
+    two.power_off(1)
+    first.expect("was lost|does not answer")
+    (two.folders[0] / ".hold1").unlink()
+    assert first.end() == 1 and "may have files that are not here: it was lost" in first.output, first.output
+
+
+READS = """
+import json, os, sys, warnings, tools
+warnings.warn("on every machine")
+if os.environ["RANK"] == "1":
+    warnings.warn("only there")
+seen = [open(path).read() for path in sys.argv[1:]] + [os.environ[name] for name in ("ALPHA", "BETA")]
+json.dump(seen, open(".seen", "w"))
+"""
+
+
+def test_variables_and_the_files_around_the_folder_arrive(two, tmp_path):
+    (home, far), _ = two.folders, two.rent_with_own_homes()
+    (two.home(1) / ".bashrc").write_text("echo A greeting for every command")
+    files = {
+        "alpha/train.py": READS,
+        "alpha/src/tools.py": "",
+        "alpha/data/a": "1",
+        "data/b": "2",
+        "more/c": "3",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    (tmp_path / "large disk").mkdir()
+    (far / "data").symlink_to(tmp_path / "large disk")
+    line = "--setup --env ALPHA --env 'BETA=a b' --include ../more train.py data/a ../data/b ../more/c"
+    output = run(two, line, ALPHA="64", PYTHONPATH=f"{home}/src")
+    assert json.loads((far / ".seen").read_text()) == ["1", "2", "3", "64", "a b"]
+    assert (tmp_path / "large disk/a").exists() and "not copied" not in output
+    assert output.count("Warning: on every machine") == output.count("Warning: only there") == 1, output
+
+
+def test_a_script_with_a_token_and_an_unused_gpu_are_named_before_anything_is_copied(two, tmp_path):
+    (home, far), tools = two.folders, tmp_path / "tools"
+    tools.mkdir()
+    (tools / "nvidia-smi").write_text("#!/bin/sh\necho 580.65, 8.9\n")
+    (tools / "nvidia-smi").chmod(0o755)
+    two.rent_with_own_homes(PATH=f"{tools}:/usr/bin:/bin")
+    assert "add --processes 0" in run(two, "--setup --dry-run train.py", CUDA_VISIBLE_DEVICES=None)
+    assert "--processes 0" not in run(two, "--setup --dry-run train.py")
+    (home / "train.py").write_text(f"TOKEN = 'hf_{'aBcDeFgH' * 4}iJ'")
+    assert "--include train.py" in run(two, "--setup train.py", status=2) and not list(far.iterdir())
+    assert "--include train.py" in two.read_log()
