@@ -164,7 +164,7 @@ def choose_and_resume(rank, folder):
     ):
         trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
         chosen += trainer.plugin.handler.tally.chosen_formats
-        assert not any(OFFSET in state for state in trainer.optimizer.state.values())
+        assert any(OFFSET in state for state in trainer.optimizer.state.values()) == (chosen[-1] == "subbit")
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
 
