@@ -45,11 +45,13 @@ class RunConditions(NamedTuple):
         link_rate: the bits per second between hosts; 0 to have them measured.
         is_balanced: whether rows move from slower to faster workers.
         has_known_optimizer: whether the step ratios of adapters were measured with the run's optimizer.
+        can_use_idle_link: whether the start of each step is reported to ``HostMean.send_residuals``.
     """
 
     link_rate: float = 0.0
     is_balanced: bool = False
     has_known_optimizer: bool = False
+    can_use_idle_link: bool = False
 
 
 @dataclass
@@ -104,7 +106,9 @@ class FormatChooser:
     ) -> str:
         evidence = _describe_times((usual, *formats.ADAPTER_CHOICES), seconds, rate)
         numel = sum(sum(own.sizes.values()) for own in self.reducers)
-        bits = 8 * step_model.count_message_bytes(self.reducers, chosen) / numel
+        bits = (
+            8 * formats.count_messages(chosen) * step_model.count_message_bytes(self.reducers, chosen) / numel
+        )
         ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts).steps
         return (
             f"{formats.AUTO_FORMAT} chose {chosen} for this adapter, {bits:.2f} bits a parameter: {evidence} "
@@ -132,11 +136,14 @@ class FormatChooser:
         overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
 
         def predict(name: str) -> float:
-            work = self._estimate_work(name)
+            work, early = self._estimate_work(name), formats.count_messages(name) - 1
             transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
             if overlaps:
                 chunks = step_model.plan_chunks(self.reducers, name)
-                return step_model.predict_step_seconds(step, chunks, timed_work, work, transfer)
+                own = step_model.predict_step_seconds(
+                    step, chunks, timed_work, work, transfer, early * transfer
+                )
+                return own + early * work
             return step.seconds + work + transfer
 
         own = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
@@ -155,6 +162,8 @@ class FormatChooser:
         fmt, device = step_model.build_wire_format(name)[0], self._like.device
         if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
             return False  # bf16 is as exact as DDP for them, in half the bytes
+        if formats.count_messages(name) > 1 and not self.conditions.can_use_idle_link:
+            return False
         if fmt and not fmt.runs_on(device):
             return False
         return not fmt or formats.is_quantized(current) or self._has_memory_for_residuals()

@@ -212,6 +212,13 @@ class QuantizedAllReduce:
         """
         self._mean.set_format(code)
 
+    def send_residuals(self) -> None:
+        """Under DDP and a format such as ``"subbit-idle"``, start this step's first message. Call it before
+        the forward passes; otherwise that message waits for the last backward pass.
+        """
+        if not self._closed and self._shapes:
+            self._mean.send_residuals()
+
     def state_dict(self) -> dict[str, Tensor]:
         """Return this process's quantization residuals (the rounding errors that are added to the next
         gradients), as flat tensors by parameter name. Those of a GPU are usually on the CPU.

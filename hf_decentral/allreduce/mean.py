@@ -80,6 +80,7 @@ class HostMean:
         self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
         self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
         self._accumulated: dict[str, Tensor] = {}
+        self._has_sent_residuals = False  # since the last mean began
         # Of the unit in progress:
         self._unit = ""
         self._gradients: dict[str, Tensor] = {}
@@ -148,8 +149,22 @@ class HostMean:
 
     # ---- a step ----
 
+    def send_residuals(self, unit: str = "") -> None:
+        """Start to send an adapter's residuals, if the format does so and this step has not yet.
+
+        The link is idle until the last backward pass, so call it when a step begins; :meth:`begin` does
+        otherwise. Their mean is added to that of the same step's gradients.
+        """
+        if formats.count_messages(self.averaging) > 1 and not self._has_sent_residuals:
+            self._has_sent_residuals, reducer = True, self.reducers[unit]
+            for chunk in reducer.list_residual_chunks():
+                collectives = reducer.iter_residual_collectives(chunk)
+                self._runner.submit(collectives, reducer.checksum, reducer.count_bytes_in_flight(chunk))
+
     def begin(self, unit: str = "") -> None:
         """Expect each of a unit's gradients once."""
+        self.send_residuals(unit)
+        self._has_sent_residuals = False
         reducer = self.reducers[unit]
         reducer.turn = self._turns[unit]
         self._turns[unit] += 1

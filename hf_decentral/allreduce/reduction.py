@@ -23,15 +23,15 @@ import logging
 import math
 import os
 import re
-from collections.abc import Generator, Iterable, Mapping
-from functools import cache
+from collections.abc import Callable, Generator, Iterable, Mapping
+from functools import cache, partial
 
 import torch
 from torch import Tensor
 
 from hf_decentral.allreduce.residuals import OffloadedResidual, Residual
 from hf_decentral.codecs.gradients import tiles as tiling
-from hf_decentral.codecs.gradients.formats import build_format, count_hops_between_hosts
+from hf_decentral.codecs.gradients.formats import build_format, count_hops_between_hosts, count_messages
 from hf_decentral.codecs.gradients.tiles import (
     CompilableQuantizer,
     GradientChunk,
@@ -51,6 +51,7 @@ from hf_decentral.transport.collectives import (
 logger = logging.getLogger(__name__)
 _Hops = Generator[CollectiveRequest, Tensor, Tensor]
 _MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
+_SPIKE = 16  # times a gradient's scale; an ordinary residual is about as large as the gradient
 _LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the largest has in int4
 
 
@@ -135,6 +136,7 @@ class QuantizedReducer:
         self._unchecked = {
             part.name for p in self.chunks if p.format and not p.format.keeps_zeros for part in p.parts
         }
+        self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
         self.turn = 0
 
     def plan_chunks(self, fmt: TileFormat | None) -> list[GradientChunk]:
@@ -206,14 +208,35 @@ class QuantizedReducer:
         run and is sent its result.
         """
         quantizer = self._quantizers.get(chunk)
-        exchange = self._exchange_quantized if quantizer else self._exchange_unquantized
-        message = yield from exchange(chunk, gradients)
+        message = yield from self._gather_messages(chunk, gradients, is_gradient=True)
+        mean = self._decode_mean_over_workers(quantizer, message)
+        if quantizer and (early := self._early.pop(chunk, None)) is not None:
+            _drop_residuals_of_spikes(quantizer.view_scales(early), quantizer.view_scales(message))
+            mean.add_(self._decode_mean_over_workers(quantizer, early))
+        chunk.unpack_from_tiles(mean, gradients)
+
+    def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
+        """Send a chunk's residuals alone. Their mean is added to that of its next gradients."""
+        zeros = {part.name: self.checksum.new_zeros(1).expand(self.sizes[part.name]) for part in chunk.parts}
+        self._early[chunk] = yield from self._gather_messages(chunk, zeros, is_gradient=False)
+
+    def list_residual_chunks(self) -> list[GradientChunk]:
+        """Return the chunks whose residuals can be sent alone: those of an adapter below 4 bits."""
+        return [chunk for chunk in self.chunks if chunk.format and chunk.format.can_send_residual]
+
+    def _gather_messages(
+        self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
+    ) -> _Hops:
+        if quantizer := self._quantizers.get(chunk):
+            message = yield from self._exchange_quantized(chunk, gradients, is_gradient)
+        else:
+            message = yield from self._exchange_unquantized(chunk, gradients)
         if self._position.workers_per_host > 1:
             message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
         self.checksum.add_(
             (quantizer.view_scales(message) if quantizer else message).sum(dtype=torch.float32)
         )
-        chunk.unpack_from_tiles(self._decode_mean_over_workers(quantizer, message), gradients)
+        return message
 
     def _sum_inside_host(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
         tiles, inside = chunk.pack_into_tiles(gradients, torch.float32), self._position.workers_per_host
@@ -232,17 +255,19 @@ class QuantizedReducer:
         message = _sum_over_senders(message, self._position.hosts)
         return (yield CollectiveRequest(CollectiveKind.GATHER, message))
 
-    def _exchange_quantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
+    def _exchange_quantized(
+        self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
+    ) -> _Hops:
         tiles = yield from self._sum_inside_host(chunk, gradients)
+        quantize = partial(self._quantize_with_residuals, chunk, is_gradient)
         if self._one_hop:
-            message = self._quantize_with_residuals(chunk, tiles, slice(None))
+            message = quantize(tiles, slice(None))
             del tiles  # a chunk in flight holds only its messages
         else:
-            own, message = self._quantize_outgoing_shards(chunk, tiles)
+            own, message = self._quantize_outgoing_shards(chunk, tiles, quantize)
             del tiles  # a chunk in flight holds only its messages and its own shard
-            message = self._sum_and_quantize_own_shard(
-                chunk, own, (yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,)))
-            )
+            message = yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,))
+            message = quantize(self._sum_own_shard(chunk, own, message), slice(-1, None))
             del own
         return (yield CollectiveRequest(CollectiveKind.GATHER, message))
 
@@ -259,7 +284,9 @@ class QuantizedReducer:
             mean = first.to(torch.float32, copy=True).add_(second).mul_(0.5)
         return mean if inside == 1 else mean.mul_(1 / inside)
 
-    def _quantize_outgoing_shards(self, chunk: GradientChunk, tiles: Tensor) -> tuple[Tensor, Tensor]:
+    def _quantize_outgoing_shards(
+        self, chunk: GradientChunk, tiles: Tensor, quantize: Callable[[Tensor, slice], Tensor]
+    ) -> tuple[Tensor, Tensor]:
         """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
         sums, unquantized, and the message with a quantized shard for each other host.
         """
@@ -267,25 +294,23 @@ class QuantizedReducer:
         shards = tiles.view(residual.shape)
         own = shards[host].clone()
         shards[host] = shards[-1]
-        message = self._quantize_with_residuals(chunk, shards[:-1].flatten(0, 1), slice(-1))
+        message = quantize(shards[:-1].flatten(0, 1), slice(-1))
         # The last host's part goes back to its place. The part for this host is never read.
         last = min(host, len(shards) - 2) * len(own)
         return own, torch.cat([message, message[last : last + len(own)]])
 
-    def _sum_and_quantize_own_shard(
-        self, chunk: GradientChunk, own_shard: Tensor, received: Tensor
-    ) -> Tensor:
-        """Add the quantized shards received from the other hosts to this host's own shard of a gradient
-        chunk, and return the sum quantized.
-        """
+    def _sum_own_shard(self, chunk: GradientChunk, own_shard: Tensor, received: Tensor) -> Tensor:
+        """Return this host's own shard of a chunk plus the quantized ones that the other hosts have sent."""
         host, hosts, *_ = self._position
         quantizer, parts = self._quantizers[chunk], torch.unflatten(received, 0, (hosts, -1))
         parts[host] = parts[-1]
         others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
-        return self._quantize_with_residuals(chunk, others.add_(own_shard), slice(-1, None))
+        return others.add_(own_shard)
 
-    def _quantize_with_residuals(self, chunk: GradientChunk, tiles: Tensor, shards: slice) -> Tensor:
-        state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items()}
+    def _quantize_with_residuals(
+        self, chunk: GradientChunk, is_gradient: bool, tiles: Tensor, shards: slice
+    ) -> Tensor:
+        state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items() if is_gradient}
         turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
         with self._residuals[chunk].edit(shards) as residual:
             return self._quantizers[chunk].encode(tiles, residual.flatten(0, 1), **state, **turn)
@@ -411,6 +436,13 @@ def get_param_name_from_state_key(key: str) -> str | None:
     return match[1] if match else None
 
 
+def _drop_residuals_of_spikes(early: Tensor, late: Tensor) -> None:
+    """Zero the scales of the tiles whose residual was far larger than their gradient, since it would undo the
+    clipping of a spike. All workers decide by the same bytes.
+    """
+    early.masked_fill_(early.amax(1, keepdim=True) > _SPIKE * late.amax(1, keepdim=True), 0)
+
+
 def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
     return torch.unflatten(received, 0, (senders, -1)).sum(0)
 
@@ -430,6 +462,7 @@ class SimulatedAllReduce:
     def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
         named = list(parameters)[::-1]
         shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
+        self._sends_residuals = count_messages(code) > 1
         self.workers = [
             QuantizedReducer(shapes, build_format(code), WorkerPosition(w, len(like)), like.device)
             for w in range(len(like))
@@ -439,6 +472,8 @@ class SimulatedAllReduce:
     def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
         """Average stacked gradients over the workers, in place; each is contiguous, ``[workers, *shape]``."""
         rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
+        for chunk in self.workers[0].list_residual_chunks() if self._sends_residuals else ():
+            simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
         for chunk in self.workers[0].chunks:
             simulate_collectives(
                 [

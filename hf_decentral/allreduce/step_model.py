@@ -83,7 +83,12 @@ class StepTimer:
 
 
 def predict_step_seconds(
-    step: TimedStep, chunks: Iterable[GradientChunk], timed_work: float, work: float, transfer: float
+    step: TimedStep,
+    chunks: Iterable[GradientChunk],
+    timed_work: float,
+    work: float,
+    transfer: float,
+    busy: float = 0.0,
 ) -> float:
     """Return the time of a step whose chunks queue for the link once they are complete, while the device that
     computes them also encodes and decodes them.
@@ -92,8 +97,10 @@ def predict_step_seconds(
         timed_work: the seconds of encoding and decoding in the format of ``step``.
         work: the same in the predicted format.
         transfer: the seconds for which that format occupies the link.
+        busy: the seconds for which an earlier message occupies it from the step's start.
     """
-    sent = ready = link_free = device_free = last = 0.0
+    sent = ready = device_free = last = 0.0
+    link_free = busy
     for last, share in step.list_arrivals(chunks):
         ready = max(ready, max(0.0, last - sent * timed_work) + sent * work)
         link_free, device_free = max(link_free, ready) + share * transfer, ready + share * work

@@ -191,7 +191,10 @@ class AllReduceHandler(SyncHandler):
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
-        reducer._mean.get_conditions = partial(tally.get_run_conditions, _count_link_users(hosts))
+        is_ddp = isinstance(
+            model, DistributedDataParallel
+        )  # whose forward passes start a step's first message
+        reducer._mean.get_conditions = partial(tally.get_run_conditions, _count_link_users(hosts), is_ddp)
         self._reducers[unwrap_compiled(model)] = reducer
         return reducer
 
@@ -200,14 +203,17 @@ class AllReduceHandler(SyncHandler):
         worker stops responding.
         """
         super().prepare_model(model)
-        wrap_ddp_pre_forward(model, self._time_ddp_buffer_broadcast)
+        wrap_ddp_pre_forward(model, partial(self._wrap_ddp_pre_forward, weakref.ref(unwrap_compiled(model))))
         self._has_ddp |= isinstance(unwrap_compiled(model), DistributedDataParallel)
 
     @contextmanager
-    def _time_ddp_buffer_broadcast(self) -> Iterator[None]:
+    def _wrap_ddp_pre_forward(self, held: weakref.ref[nn.Module]) -> Iterator[None]:
         self.on_forward()
         with self.translate_errors(), self.time_communication_wait():  # DDP broadcasts buffers here
             yield
+        model = held()
+        if model is not None and model in self._reducers and model.training and torch.is_grad_enabled():
+            self._reducers[model].send_residuals()  # only now, or the buffers would queue behind them
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Time how long DDP waits for its buckets at the end of backward."""

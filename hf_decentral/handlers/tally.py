@@ -119,12 +119,12 @@ class StepStatistics:
         """Return the bits per second between hosts, or 0 if they were not measured."""
         return self.link.bits_per_second if self.link else 0.0
 
-    def get_run_conditions(self, link_users: float = 1.0) -> RunConditions:
+    def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
         """Return what the choice of a format needs, if so many senders share the link."""
         from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
 
         is_known = are_known_optimizers(self.optimizer_types)
-        return RunConditions(self.get_link_rate() / link_users, self.is_balanced, is_known)
+        return RunConditions(self.get_link_rate() / link_users, self.is_balanced, is_known, can_use_idle_link)
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""

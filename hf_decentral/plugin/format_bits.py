@@ -23,7 +23,8 @@ class FormatBits:
     def count_bits(self, averaging: str) -> float:
         """Return the bits a parameter in a quantized format, including scales, factors and vectors."""
         fmt = formats.build_format(averaging)
-        return compute_bits_per_element(self.shapes, self.workers, fmt, self.on_cpu)
+        messages = formats.count_messages(averaging) if find_adapter_rank(self.shapes) else 1
+        return messages * compute_bits_per_element(self.shapes, self.workers, fmt, self.on_cpu)
 
     def has_smaller_format(self, averaging: str) -> bool:
         """Return whether any format sends noticeably fewer bytes than this one."""

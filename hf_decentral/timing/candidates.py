@@ -18,9 +18,11 @@ from hf_decentral.codecs.gradients.formats import (
     AUTO_FORMAT,
     FORMATS,
     GRADIENT_ONLY,
+    IDLE,
     PLAIN,
     QUANTIZED,
     SAME_BYTES,
+    count_messages,
     get_gossip_compatible_averaging,
     is_gradient_format,
     is_gradient_only,
@@ -193,7 +195,7 @@ def find_most_exact_equivalent(profile: ClusterProfile, fmt: str) -> str:
     for name in names[1 : names.index(family) + 1]:
         if _count_payload_share(profile, name) < SAME_BYTES * _count_payload_share(profile, kept):
             kept = name
-    return kept
+    return kept + IDLE if kept == family and count_messages(fmt) > 1 else kept
 
 
 @dataclass(frozen=True)

@@ -46,6 +46,7 @@ class SyncMethodSpec:
         order: ``"awc"``, ``"atc"`` or ``"cta"``; None: gradients are averaged, inside backward.
         late_by: extra steps that an exchange may stay in flight, beyond what its order needs.
         chunks: when each chunk of gradients is complete, and its share of the bytes; empty: as DDP's buckets.
+        early_messages: how many further messages of that size an All-Reduce sends from the step's start on.
     """
 
     topology: Topology | None = None
@@ -55,6 +56,7 @@ class SyncMethodSpec:
     late_by: int = 0
     owned: bool = False
     chunks: tuple[Piece, ...] = ()
+    early_messages: int = 0
 
 
 @dataclass(frozen=True)
@@ -125,7 +127,7 @@ class StepTimeSimulator:
                     + exchange.overhead_seconds
                 )
                 ends[step + 1] = averaged + self._work.combine_seconds + self._work.local_seconds
-        self.sent_bytes = copies * self._payload_bytes / steps
+        self.sent_bytes = (1 + self._method.early_messages) * copies * self._payload_bytes / steps
         return ends
 
     @property
@@ -168,7 +170,8 @@ class StepTimeSimulator:
         # When each bucket is full, `[W, buckets]`.
         full = computed[:, None] - backward[:, None] * self._backward_fraction_after_bucket
         if self._method.topology is None:
-            return np.maximum(computed, self._compute_all_reduce_end_time(full.max(axis=0).tolist(), costs))
+            end = self._compute_all_reduce_end_time(float(begin.max()), full.max(axis=0).tolist(), costs)
+            return np.maximum(computed, end)
         encoded = arrived = decoded = np.full_like(begin, -np.inf)
         for ready, (before, size, after) in zip(full.T, self._bucket_costs, strict=True):
             encoded = np.maximum(ready, encoded) + before  # encoding, sending and decoding are pipelined
@@ -176,8 +179,10 @@ class StepTimeSimulator:
             decoded = np.maximum(arrived, decoded) + after
         return np.maximum(computed, decoded)
 
-    def _compute_all_reduce_end_time(self, bucket_ready_times: Sequence[float], costs: RoundCosts) -> float:
-        """Return when the last bucket is decoded, given when each is full on the slowest worker.
+    def _compute_all_reduce_end_time(
+        self, begin: float, bucket_ready_times: Sequence[float], costs: RoundCosts
+    ) -> float:
+        """Return when the last bucket is decoded, given when the slowest worker begins and fills each.
 
         All workers wait for that one, so the pipeline of :meth:`_simulate_gradient_averaging` needs no
         vectors. A quantized All-Reduce has many chunks in flight, so their latencies overlap.
@@ -189,7 +194,9 @@ class StepTimeSimulator:
                 for before, size, after in self._bucket_costs
             ]
         encoded = arrived = decoded = -np.inf
-        for ready, (before, seconds, after) in zip(bucket_ready_times, self._all_reduce_stages, strict=True):
+        early = [begin] * len(bucket_ready_times) * self._method.early_messages
+        stages = self._all_reduce_stages * (1 + self._method.early_messages)
+        for ready, (before, seconds, after) in zip([*early, *bucket_ready_times], stages, strict=True):
             encoded = (ready if ready > encoded else encoded) + before  # max() takes three times as long
             arrived = (encoded if encoded > arrived else arrived) + seconds
             decoded = (arrived if arrived > decoded else decoded) + after
@@ -222,7 +229,8 @@ class StepTimeSimulator:
         """Return the seconds by which one step's communication slows each worker's compute, ``[W]``."""
         work, share = self._work, self._payload_bytes / self._work.parameter_bytes
         if self._method.topology is None:
-            return np.full(self._workers, work.allreduce_overhead_seconds * share)
+            messages = 1 + self._method.early_messages
+            return np.full(self._workers, work.allreduce_overhead_seconds * share * messages)
         several = costs.sent > 1 + _ROUNDING
         seconds = np.where(several, work.fanout_overhead_seconds, work.message_overhead_seconds)
         seconds[costs.groups.members] = work.collective_overhead_seconds

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.codecs.gradients.formats import (
     AUTO_FORMAT,
-    QUANTIZED,
     choose_for_adapter,
     choose_most_exact,
     get_caution,
     is_gradient_only,
+    is_quantized,
     uses_adapter_format,
 )
 from hf_decentral.timing import units
@@ -148,7 +148,7 @@ def _describe_auto_choice(plan: PlanResult, profile: ClusterProfile) -> list[str
     from hf_decentral.timing.candidates import find_most_exact_equivalent, list_auto_formats
 
     seconds = {row.codec: row.step_seconds for row in plan.rows if row.topology == "allreduce"}
-    quantized = (name for name in list_auto_formats(profile) if name in QUANTIZED)
+    quantized = (name for name in list_auto_formats(profile) if is_quantized(name))
     if any(find_most_exact_equivalent(profile, name) not in seconds for name in quantized):
         return []
     chosen = usual = choose_most_exact(AUTO_FORMAT, seconds)

@@ -11,7 +11,12 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
-from hf_decentral.codecs.gradients.formats import PLAIN, count_hops_between_hosts, is_quantized
+from hf_decentral.codecs.gradients.formats import (
+    PLAIN,
+    count_hops_between_hosts,
+    count_messages,
+    is_quantized,
+)
 from hf_decentral.codecs.gradients.tiles import choose_chunk_size
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.config.values import EQUAL
@@ -238,7 +243,10 @@ def _build_quantized_all_reduce_method(profile: ClusterProfile, fmt: str) -> Syn
     width = get_parameter_dtype(profile).itemsize
     chunk_bytes = width * choose_chunk_size(round(profile.work.parameter_bytes / width))
     chunks = schedule_chunks(profile, fmt) if find_rank(profile) else ()
-    return SyncMethodSpec(coding=cost, bucket_bytes=chunk_bytes, owned=True, chunks=chunks)
+    early = count_messages(fmt) - 1 if find_rank(profile) else 0
+    return SyncMethodSpec(
+        coding=cost, bucket_bytes=chunk_bytes, owned=True, chunks=chunks, early_messages=early
+    )
 
 
 def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:

@@ -33,7 +33,7 @@ from torch.optim import AdamW
 
 from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import PLAIN, resolve_look_ahead_setting
+from hf_decentral.codecs.gradients.formats import PLAIN, count_messages, resolve_look_ahead_setting
 from hf_decentral.errors import exit_without_traceback
 
 WARMUP, HELD_OUT, DPO_BETA = 10, 64, 0.1
@@ -113,7 +113,9 @@ def make_backward(model: Any, loss: Loss, run: Run, hosts: int) -> tuple[Callabl
                 p.grad = gradients[0].clone() if p.grad is None else p.grad.add_(gradients[0])
 
     bits = sum(chunk.message_bits for chunk in network.workers[0].chunks)
-    return backward, run.messages * bits / sum(p.numel() for p in params.values())
+    return backward, run.messages * count_messages(run.format) * bits / sum(
+        p.numel() for p in params.values()
+    )
 
 
 def train(task: Task, loss: Loss, args: argparse.Namespace, run: Run) -> dict[str, float]:
@@ -151,7 +153,9 @@ def compare(measure: Callable[[Run], dict[str, float]], args: argparse.Namespace
     targets = [measure(first._replace(seed=seed))["loss"] for seed in args.seeds]
     print(f"All-Reduce at rate {first.rate:g}: {mean(targets):.4f}; half the steps add {doubling:.4f}")
     for name in args.formats:
-        share = resolve_look_ahead_setting(PLAIN if args.eight_bits else name, args.look_ahead)
+        share = resolve_look_ahead_setting(
+            PLAIN if args.eight_bits and not args.lora else name, args.look_ahead
+        )
         run = first._replace(format=name, look_ahead=share, messages=args.messages)
         results = [measure(run._replace(seed=seed)) for seed in args.seeds]
         excess = [result["loss"] - target for result, target in zip(results, targets, strict=True)]
@@ -188,7 +192,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--dora", action="store_true")
     parser.add_argument("--eight_bits", action="store_true", help="the 8-bit AdamW of bitsandbytes")
     parser.add_argument("--rates", nargs="+", type=float, required=True, help="to try for All-Reduce")
-    parser.add_argument("--formats", nargs="*", default=["subbit"])
+    parser.add_argument("--formats", nargs="*", default=["subbit-idle", "subbit"])
     parser.add_argument("--look_ahead", type=float, help="by default the format's, as in a run")
     parser.add_argument("--messages", type=int, default=1, help="a step; 2 also sends after half the rows")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of data order and adapter")

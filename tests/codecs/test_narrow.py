@@ -96,6 +96,44 @@ def oracle(x, widths):
     return (left / units).round() * units @ (torch.stack(levels) * gains)
 
 
+@pytest.mark.parametrize("hosts", [2, 3])
+def test_the_residual_of_a_spike_does_not_return_over_the_idle_link(hosts):
+    shapes = {"lora_A.weight": (hosts, RANK, COLUMNS), "lora_B.weight": (hosts, COLUMNS, RANK)}
+    network = SimulatedAllReduce(
+        "subbit-idle", [(name, torch.zeros(shape)) for name, shape in shapes.items()]
+    )
+    for step, size in enumerate([1, 1, 1e4, 1, 1]):
+        gradients = {name: size * noise(step, *shape) for name, shape in shapes.items()}
+        network.reduce_(gradients)
+        assert all(0.1 < own.std() / size < 3 for own in gradients.values())
+
+
+def test_the_idle_link_sends_the_residual_and_the_same_step_gets_it():
+    shapes = {
+        f"{k}.lora_{side}.weight": (2, *shape)
+        for k in (0, 1)
+        for side, shape in (("A", (RANK, COLUMNS)), ("B", (COLUMNS, RANK)))
+    }
+    network = SimulatedAllReduce(
+        "subbit-idle", [(name, torch.zeros(shape)) for name, shape in shapes.items()]
+    )
+    (chunk,) = [own for own in network.workers[0].chunks if not own.format.is_tall]
+    name, residuals = "0.lora_A.weight", torch.zeros(2, RANK, COLUMNS, dtype=torch.float64)
+    for step in range(4):
+        gradients = {own: noise(step, *shape) for own, shape in shapes.items()}
+        gradients[name] = torch.stack([gradient(2 * step + host) for host in (0, 1)])
+        sent, expected = gradients[name].double(), 0
+        for host in (0, 1):
+            early = oracle(residuals[host], chunk.format.widths) if step else 0
+            expected += (early + oracle(residuals[host] - early + sent[host], chunk.format.widths)) / 2
+        network.reduce_(gradients)
+        mean = gradients[name][0].double()
+        assert (mean - expected).norm(dim=0).lt(1e-5 * expected.norm()).sum() >= COLUMNS - 8
+        after = torch.stack([own.copy_residuals()[name].view(RANK, -1) for own in network.workers]).double()
+        torch.testing.assert_close(mean + after.mean(0), (sent + residuals).mean(0), atol=1e-4, rtol=1e-4)
+        residuals = after
+
+
 @pytest.mark.parametrize("is_tall", [False, True])
 @pytest.mark.parametrize("widths", [WIDTHS, (2, 1, 1), (3, 4, 4, 3, 2, 2, 1, 1)])
 def test_it_follows_the_float64_oracle(widths, is_tall):

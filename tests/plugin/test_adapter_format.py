@@ -15,6 +15,8 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
 from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.allreduce.look_ahead import OFFSET
+from hf_decentral.allreduce.mean import HostMean
+from hf_decentral.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.codecs.gradients.formats import choose_for_adapter
 from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.handlers.tally import StepStatistics
@@ -93,6 +95,39 @@ def test_all_kinds_of_adapters_learn_and_replicas_stay_equal(hosts, variants):
     assert all(torch.equal(first, own) for own in others)
 
 
+def train_on_the_idle_link(rank, hosts):
+    """Return the weights, and the mean gradients of a step with those that the simulator has for it."""
+    model = DistributedDataParallel(make_model())
+    (reducer := QuantizedAllReduce("subbit-idle", hosts)).attach(model)
+    trained = {name: p for name, p in model.module.named_parameters() if p.requires_grad}
+    stacked = {name: p.new_empty(len(hosts), *p.shape) for name, p in trained.items()}
+    simulator = SimulatedAllReduce("subbit-idle", stacked.items())
+    optimizer = torch.optim.AdamW(trained.values(), 2e-3)
+    for step in range(4):
+        for worker in range(len(hosts)):
+            loss = model.module(**runs.Rows()[worker :: len(hosts)]).loss
+            torch._foreach_copy_(
+                [own[worker] for own in stacked.values()], torch.autograd.grad(loss, [*trained.values()])
+            )
+        simulator.reduce_(stacked)
+        if (rank + step) % 2:  # the others send it with the backward pass
+            reducer.send_residuals()
+        optimizer.zero_grad()
+        model(**runs.Rows()[rank :: len(hosts)]).loss.backward()
+        assert len(set(hosts)) < len(hosts) or all(
+            p.grad.equal(stacked[name][0]) for name, p in trained.items()
+        )
+        optimizer.step()
+    return join_trained(model)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 2), (0, 0, 1, 1)])
+def test_the_idle_link_gives_the_simulators_means_whenever_a_worker_starts_it(hosts):
+    first, *others = run(len(hosts), train_on_the_idle_link, hosts)
+    assert all(torch.equal(first, own) for own in others)
+
+
 def train_in_eight_bits(rank, folder):
     def train(model, name, resume=None):
         how = {"topology": "allreduce", "averaging": "subbit", "hosts": "1,1", "optim": "adamw_bnb_8bit"}
@@ -121,6 +156,8 @@ def train_sharded(rank):
     reducer._mean.get_conditions = lambda: RunConditions(SLOW, has_known_optimizer=True)
     first, last = train_by_hand(model, rank, 4)
     assert reducer._mean.chosen == "subbit" and has_narrow_chunks(reducer) and last < first - 0.3
+    reducer.set_format("subbit-idle")
+    assert train_by_hand(model, rank, 4, steps=4)[1] < last
     return join_trained(model)
 
 
@@ -169,6 +206,32 @@ def choose_and_resume(rank, folder):
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
 
 
+def choose_the_idle_link(rank, folder):
+    def predict(step, chunks, timed_work, work, transfer, busy):
+        return 1000.0 if transfer < smallest or busy else 5000.0  # the second message would be hidden
+
+    starts, send = [], HostMean.send_residuals
+    smallest = 0.7 * len(join_trained(make_model())) / SLOW
+    how = {"hosts": "1,1", "gradient_accumulation_steps": 2, "save_strategy": "steps", "save_steps": 6}
+    with (
+        patch("hf_decentral.allreduce.step_model.predict_step_seconds", predict),
+        patch.object(
+            HostMean, "send_residuals", lambda *a: starts.append(torch.is_grad_enabled()) or send(*a)
+        ),
+    ):
+        whole, printed = train(f"{folder}/whole", SLOW, **how)
+    assert whole.plugin.handler.tally.chosen_formats == ["subbit-idle"]
+    assert starts[-3:] == [True, True, False]  # both forward passes, and then the backward pass
+    assert rank or re.search(r"auto chose subbit-idle for this adapter, 1\.2\d bits .* 1.04 times", printed)
+    resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", **how)
+    assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
+
+
+@pytest.mark.processes
+def test_auto_uses_an_idle_link_from_a_steps_first_pass_on_and_resumes_exactly(tmp_path):
+    run(2, choose_the_idle_link, str(tmp_path))
+
+
 def report_with_each_optimizer(rank, folder):
     how = {"hosts": "1,1", "averaging": "subbit", "max_steps": 3}
     return [train(folder, SLOW, optim=optim, **how)[1] for optim in ("adamw_torch", "adafactor")]
@@ -192,6 +255,19 @@ def train_under_a_lighthouse(rank, store, folder):
     assert trainer.plugin.handler.tally.chosen_formats == ["subbit"] and "until it has chosen" in printed
     meet(rank, store, "trained")
     return join_trained(trainer.model)
+
+
+def train_named_format_under_a_lighthouse(rank, store, folder):
+    as_launched(rank, store)
+    trainer, _ = train(f"{folder}/{rank}", SLOW, averaging="subbit-idle", max_steps=3)
+    meet(rank, store, "trained")
+    return join_trained(trainer.model)
+
+
+@pytest.mark.processes
+def test_elastic_hosts_can_be_told_to_send_twice(tmp_path):
+    first, second = elastic_hosts.run(2, train_named_format_under_a_lighthouse, str(tmp_path))
+    assert torch.equal(first, second) and not torch.equal(first, join_trained(make_model()))
 
 
 @pytest.mark.processes

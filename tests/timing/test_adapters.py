@@ -67,7 +67,8 @@ def test_predicted_bytes_are_those_of_a_peft_adapter(rank):
     for row in quantized:
         fmt, cpu = formats.build_format(row.codec), torch.device("cpu")
         reducer = QuantizedReducer(dict(reversed(shapes.items())), fmt, WorkerPosition(0, 2), cpu)
-        assert 8 * row.sent_bytes == pytest.approx(sum(chunk.message_bits for chunk in reducer.chunks))
+        bits = formats.count_messages(row.codec) * sum(chunk.message_bits for chunk in reducer.chunks)
+        assert 8 * row.sent_bytes == pytest.approx(bits)
 
 
 def test_a_chunk_waits_for_its_last_matrix():
@@ -102,6 +103,13 @@ def test_the_gain_and_the_choice_of_auto_count_the_step_ratio(predict, rank, hos
         f"same loss {9.2 / best['step_seconds'] / best['steps_to_same_loss']:.2f} times as fast as one" in out
     )
     assert formats.get_caution("subbit") not in out and "start with" not in out
+
+
+def test_a_second_message_costs_time_only_where_the_link_is_not_idle(predict):
+    for rank, is_hidden in ((16, True), (128, False)):
+        rows = predict(f"{JOB} {SHARED} {CABLE} --rank {rank} --params {rank * 2_621_440}")[1]
+        seconds = get_seconds(rows)
+        assert (seconds["subbit-idle"] < 1.05 * seconds["subbit"]) == is_hidden
 
 
 def test_the_choice_of_auto_is_named_only_if_all_its_formats_were_compared(predict):

@@ -26,6 +26,8 @@ SAME_BYTES = 0.9
 """Advice names a format only if it sends less than this share of the current one's bytes."""
 DENSE = "-dense"
 """After a format's name: it treats an adapter like any other matrices, as in checkpoints of release 0.1."""
+IDLE = "-idle"
+"""After a format's name: an adapter's residual is also sent at the start of a step, when the link is idle."""
 _ADAPTER_HOME = ".codecs.gradients.narrow_format.NarrowFormat"
 
 
@@ -135,7 +137,8 @@ QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
 GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallback)
 """The formats that gossip lacks, finest first."""
 
-ADAPTER_CHOICES = tuple(name for name, row in FORMATS.items() if row.adapter_bits)
+*_FINER, _SMALLEST = (name for name, row in FORMATS.items() if row.adapter_bits)
+ADAPTER_CHOICES = (*_FINER, _SMALLEST + IDLE, _SMALLEST)
 """The further formats among which ``auto`` chooses for an adapter, the most exact first."""
 ADAPTER_GAIN = 0.1
 """The share of the time to a loss that one of them must save."""
@@ -143,15 +146,15 @@ _ADAPTER_SLACK = 0.01  # small, since the step ratios already count what fewer b
 # By the bits of a column, which are the bits of an element times the rank: what a format can spend on
 # directions. From scripts/maintenance/adapter_loss.py; see docs/results.md.
 _ADAPTER_STEP_RATIOS = {
-    20: RelativeStepsToConverge(1.02, "1 to 1.05", "0.98 at rank 16 and 4,096 tokens a step, one seed"),
-    10: RelativeStepsToConverge(1.05, "1 to 1.3", "0.94 to 1.15 on three models at rank 16, 3 seeds"),
-    0: RelativeStepsToConverge(1.15, "1 to 1.5", "assumed; level at rank 8 with small batches"),
+    20: RelativeStepsToConverge(1.04, "1 to 1.11", "subbit-idle at rank 16 and 4,096 tokens a step, 3 seeds"),
+    10: RelativeStepsToConverge(1.15, "1 to 1.3", "subbit at rank 16 and 4,096 tokens a step, 3 seeds"),
+    0: RelativeStepsToConverge(1.3, "1 to 1.5", "assumed; level at rank 8 with small batches"),
 }
 
 
 def _split_name(averaging: str) -> tuple[str, str, str]:
     """Return a name's family, call and suffix: ``subbit``, ``subbit(2)`` and ``-dense``."""
-    call = averaging.removesuffix(DENSE)
+    call = averaging.removesuffix(IDLE if averaging.endswith(IDLE) else DENSE)
     family = averaging if ";" in averaging else call.partition("(")[0].strip()
     return family, call, averaging.removeprefix(call)
 
@@ -207,14 +210,20 @@ def get_step_ratio(averaging: str, rank: int = 0, hosts: int = 2) -> RelativeSte
     row = _get_row(averaging)
     if not uses_adapter_format(averaging, rank):
         return row.step_ratio
-    column = row.adapter_bits * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
+    bits_a_step = row.adapter_bits * count_messages(averaging)
+    column = bits_a_step * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
     return next(ratio for bits, ratio in _ADAPTER_STEP_RATIOS.items() if column >= bits)
 
 
 def has_adapter_format(averaging: str) -> bool:
     """Return whether a format sends an adapter's matrices in a way of their own."""
     _, _, suffix = _split_name(averaging)
-    return bool(_get_row(averaging).adapter_bits) and not suffix
+    return bool(_get_row(averaging).adapter_bits) and suffix != DENSE
+
+
+def count_messages(averaging: str) -> int:
+    """Return how often a step sends an adapter's matrices in a format."""
+    return 2 if _split_name(averaging)[2] == IDLE else 1
 
 
 def uses_adapter_format(averaging: str, rank: int) -> bool:

@@ -77,15 +77,20 @@ class NarrowQuantizer:
         self._start = start.to(device)
         self._ones = floats([[[1] * rank]])  # a product with it sums a short axis faster than sum() does
 
-    def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor) -> Tensor:
+    def encode(self, tiles: Tensor, residual: Tensor, norms: Tensor | None = None) -> Tensor:
         """Return the message ``[N, bytes]`` for ``tiles + residual``, and leave the rest in ``residual``.
 
         Args:
             tiles: ``[N, height, width]``; overwritten.
-            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place.
+            norms: the norm ``[N, 1, 1]`` of each tile's last nonzero gradient; updated in place. Without it
+                the tiles are no gradient, and the residual is sent even where they are zero.
         """
         with low_bit.without_autocast(tiles):
-            used = low_bit.add_gradients_to_residual(tiles, residual, norms)
+            used: Tensor | bool = True
+            if norms is None:
+                norms = low_bit.compute_tile_norms(residual.add_(tiles))
+            else:
+                used = low_bit.add_gradients_to_residual(tiles, residual, norms)
             analysis, synthesis = self._find_directions(self._orient(residual), self._orient(tiles))
             values = analysis.mul_(used) @ self._orient(residual)
             lengths = values.square().sum(1, keepdim=True).sqrt_()

@@ -43,6 +43,7 @@ class NarrowFormat(TileFormat):
     keeps_zeros = False
     needs_float64 = True
     has_equal_parts = True
+    can_send_residual = True
 
     def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
         """Choose the most directions' bits that fit the budget, in the tiles that send the fewest bytes."""

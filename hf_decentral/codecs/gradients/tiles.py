@@ -77,6 +77,7 @@ class TileFormat(ABC):
         vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
             backward ends.
         has_equal_parts: whether a chunk holds whole matrices of one shape, which a GPU copies together.
+        can_send_residual: whether ``encode`` sends the residual of zero tiles if it gets no state.
         adapter: the format of an adapter's matrices, if it is another.
     """
 
@@ -85,6 +86,7 @@ class TileFormat(ABC):
     takes_turn: ClassVar[bool] = False
     vector_chunks: ClassVar[int] = 1
     has_equal_parts: ClassVar[bool] = False
+    can_send_residual: ClassVar[bool] = False
     adapter: TileFormat | None = None
 
     @abstractmethod
