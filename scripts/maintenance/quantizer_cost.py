@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from statistics import median
 
 import torch
 import torch.distributed as dist
@@ -22,14 +23,26 @@ from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausa
 
 from hf_decentral import QuantizedAllReduce
 from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs.gradients.formats import build_format
+from hf_decentral.codecs.gradients.formats import build_format, count_messages
 from hf_decentral.transport.collectives import Steps, WorkerPosition
 
+TURNS = 9
 CASES = [("int4", "eager"), ("int4", "compiled"), ("int1", "eager"), ("subbit(32)", "eager")]
 
 
 def seconds(work: Callable[[], object]) -> float:
     return min(timeit.repeat(work, timer=time.process_time, repeat=20, number=1))
+
+
+def measure_in_turns(
+    works: dict[str, Callable[[], object]], prepare: Callable[[], object]
+) -> dict[str, float]:
+    """Return each one's median seconds. They take turns, since a shared processor's speed drifts."""
+    turns = [
+        {name: timeit.timeit(work, prepare, time.process_time, 1) for name, work in works.items()}
+        for _ in range(TURNS)
+    ]
+    return {name: median(turn[name] for turn in turns) for name in works}
 
 
 def run_without_network(collectives: Steps, hosts: int) -> None:
@@ -68,20 +81,23 @@ def print_step_costs(shapes: dict[str, torch.Size], hosts: int, cases: list[tupl
     flat = noise.clone()
     gradients = dict(zip(shapes, flat.split(sizes), strict=True))
 
-    def reduce_all(reducer: QuantizedReducer) -> None:
+    def reduce_all(reducer: QuantizedReducer, name: str) -> None:
+        for chunk in reducer.list_residual_chunks() if count_messages(name) > 1 else ():
+            run_without_network(reducer.iter_residual_collectives(chunk), hosts)
         for chunk in reducer.chunks:
             run_without_network(reducer.iter_all_reduce_collectives(chunk, gradients), hosts)
 
-    def measure(work: Callable[[], object]) -> float:
-        return min(timeit.repeat(work, partial(flat.copy_, noise), time.process_time, repeat=3, number=1))
-
-    unit = measure(partial(flat.add_, noise))
-    for name, mode in cases:
-        reducer = QuantizedReducer(shapes, build_format(name), WorkerPosition(0, hosts), flat.device)
-        if mode == "eager" or reducer.compile_quantizers():
-            taken = measure(partial(reduce_all, reducer))
+    for mode in ("eager", "compiled"):  # one after the other, since reducers share their quantizers
+        works: dict[str, Callable[[], object]] = {"add_": partial(flat.add_, noise)}
+        for name in (name for name, own in cases if own == mode):
+            reducer = QuantizedReducer(shapes, build_format(name), WorkerPosition(0, hosts), flat.device)
+            if mode == "eager" or reducer.compile_quantizers():
+                works[name] = partial(reduce_all, reducer, name)
+        times = measure_in_turns(works, partial(flat.copy_, noise))
+        unit = times.pop("add_")
+        for name, taken in times.items():
             print(f"{hosts} hosts, {name} {mode}: {taken:.2f} s, {taken / unit:.1f} x add_")
-            print_largest_operators(partial(reduce_all, reducer))
+            print_largest_operators(works[name])
 
 
 def small_bucket(hosts: int) -> float:
