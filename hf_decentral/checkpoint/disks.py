@@ -14,8 +14,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.workers.machines import get_machine
-
 Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns those of all ranks
 logger = logging.getLogger(__name__)
 
@@ -57,6 +55,8 @@ def warn_if_disks_not_shared(
     folder: str, num_disks: int, on_each_host: bool = False, one_suffices: bool = False
 ) -> None:
     """Log once where checkpoints and the final model are saved, if there are several disks."""
+    from hf_decentral.workers.machines import get_machine  # the launcher imports this module before torch
+
     if num_disks > 1:
         what = "every checkpoint" if one_suffices else "its part of a checkpoint; an exact resume needs all"
         where = "every machine" if on_each_host else get_machine()[0]

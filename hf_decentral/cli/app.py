@@ -83,10 +83,11 @@ def _subclass_without_help_metavar(command_class: type[Any]) -> Any:
     return type(command_class.__name__, (_HelpWithoutMetavarMixin, command_class), {})
 
 
-def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any) -> None:
+def add_command(app: typer.Typer, name: str, command: type[Any], usage: str = "", **settings: Any) -> None:
     """Register the dataclass ``command`` as the subcommand ``name``.
 
-    Fields without metadata get no flag. ``settings`` are passed to ``typer.Typer.command``.
+    Fields without metadata get no flag. ``usage`` replaces typer's summary of the arguments, and
+    ``settings`` are passed to ``typer.Typer.command``.
     """
 
     def invoke(**values: Any) -> None:
@@ -100,6 +101,8 @@ def add_command(app: typer.Typer, name: str, command: type[Any], **settings: Any
     # Unwrap each paragraph: typer wraps it to the terminal's width.
     paragraphs = (" ".join(paragraph.split()) for paragraph in (command.__doc__ or "").split("\n\n"))
     settings["cls"] = _subclass_without_help_metavar(settings.get("cls", TyperCommand))
+    if usage:
+        settings["cls"].collect_usage_pieces = lambda *_: [usage]
     app.command(name, help="\n\n".join(paragraphs), **settings)(invoke)
 
 

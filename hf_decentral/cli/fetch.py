@@ -6,19 +6,20 @@ from dataclasses import MISSING, dataclass
 
 import typer
 
+from hf_decentral.cli.app import add_command
 from hf_decentral.config.options import option
 
 
 @dataclass(frozen=True)
 class FetchCommand:
-    """Fetch the files that exist only on another machine.
+    """Fetch the files below each PATH that exist only on another machine.
 
     `launch` does that by itself up to a size, and prints this command for the rest. Run it in the folder of
     that launch. No file here is overwritten: one that differs goes to a folder in .hf-decentral.
     """
 
     paths: list[str] = option(
-        "Files or folders there, as runs/lora.", MISSING, positional=True, metavar="PATH"
+        "Files or folders there, as runs/lora.", MISSING, positional=True, metavar="PATH", hidden=True
     )
     ssh: str = option("The machines and their folders, as for launch.", MISSING, metavar="HOST[:FOLDER],...")
     ssh_command: str = option("The ssh client, with its flags.", "ssh", metavar="COMMAND")
@@ -31,3 +32,8 @@ class FetchCommand:
         raise typer.Exit(
             0 if fetch_paths(parse_ssh_targets(self.ssh_command, self.ssh.split(",")), self.paths) else 1
         )
+
+
+def register_command(app: typer.Typer) -> None:
+    """Register ``fetch``."""
+    add_command(app, "fetch", FetchCommand, "[OPTIONS] PATH...")

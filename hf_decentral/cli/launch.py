@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import MISSING, dataclass
 
 import typer
-from typer.core import TyperCommand
 
 from hf_decentral.cli.app import add_command
 from hf_decentral.config.options import option
@@ -149,17 +148,12 @@ class LaunchCommand:
         raise typer.Exit(launch(LaunchOptions(**flags)))
 
 
-class _CommandWithScript(TyperCommand):
-    def collect_usage_pieces(self, ctx: object) -> list[str]:
-        return ["[OPTIONS] SCRIPT [ARGS]"]
-
-
 def register_command(app: typer.Typer) -> None:
     """Register ``launch``; flags after the script's name belong to the script."""
     add_command(
         app,
         "launch",
         LaunchCommand,
-        cls=_CommandWithScript,
+        "[OPTIONS] SCRIPT [ARGS]",
         context_settings={"allow_interspersed_args": False},
     )

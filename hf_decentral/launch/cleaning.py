@@ -16,9 +16,11 @@ from hf_decentral.launch.output import (
     format_names,
     print_message,
 )
-from hf_decentral.launch.results.ending import format_fetch_command
-from hf_decentral.launch.results.fetching import Search, find_equal_files, list_files
-from hf_decentral.launch.results.placement import FarFile
+from hf_decentral.launch.record import LaunchRecord
+from hf_decentral.launch.results.ending import format_fetch_command, get_side_folder
+from hf_decentral.launch.results.listing import FarFile, Listing, Search, find_equal_files, list_files
+from hf_decentral.launch.results.outputs import OutputFolders
+from hf_decentral.launch.results.placement import Placement, nest
 from hf_decentral.launch.setup.connection import SetupConnection
 from hf_decentral.launch.setup.remote.files import is_outside
 from hf_decentral.launch.setup.remote.removal import remove_setup, survey_leftovers
@@ -30,7 +32,7 @@ from hf_decentral.utils.log import format_with_unit
 def clean_machines(targets: Sequence[SshTarget], is_confirmed: bool) -> int:
     """List what would be removed from each machine, remove it once that is confirmed, and return a status."""
     with ExitStack() as stack:
-        logins = stack.enter_context(closing(SharedLogins(targets)))
+        logins = stack.enter_context(closing(SharedLogins([target.forbid_agent() for target in targets])))
         plans = [_Removal(stack.enter_context(closing(SetupConnection(own)))) for own in logins.targets]
         for plan in plans:
             print_message(plan.describe())
@@ -53,12 +55,30 @@ class _Removal:
                 "it needs what would be removed",
                 "repeat its launch command, which attaches to it, or wait for its end",
             )
-        self._copies = {name: size for name, size in self._found["copies"].items() if os.path.exists(name)}
-        files = list_files(connection, Search([os.curdir], None)).files
-        self._others = [file for file in files if str(file.path) not in self._copies]
-        unsure = [file for file in self._others if not file.has_copy_at(file.path)]
-        equal = find_equal_files(connection, unsure)
-        self._only_there = [file for file in unsure if file not in equal]
+        if self._found["is_unknown"]:
+            raise LaunchError(
+                f"there is no folder {self._target.folder} on {self._target}, though --setup has another",
+                "expected the folder of that launch",
+                "name it as you did there, with --ssh HOST:FOLDER",
+            )
+        copies = {
+            FarFile(os.curdir, name, size, time, "") for name, (size, time) in self._found["copies"].items()
+        }
+        known = {file for file in copies if file.has_copy_at(file.path)}
+        known |= find_equal_files(connection, list(copies - known))
+        self._copies = {file.name: file.size for file in known}
+        listing = list_files(connection, Search([os.curdir], None))
+        self._others = [file for file in listing.files if str(file.path) not in self._copies]
+        self._only_there = self._list_unfetched(listing._replace(files=self._others))
+
+    def _list_unfetched(self, listing: Listing) -> list[FarFile]:
+        """Return the files that a launch would fetch, and that no launch has put aside."""
+        sides = [get_side_folder(record, self._target) for record in LaunchRecord.list_earlier()]
+        placement = Placement(OutputFolders([os.curdir]), get_side_folder(LaunchRecord(), self._target))
+        wanted = (file for transfer in placement.list_transfers(listing, None) for file in transfer.files)
+        files = [own for own in wanted if not any(own.has_copy_at(nest(side, own.path)) for side in sides)]
+        equal = find_equal_files(self._connection, files)
+        return [file for file in files if file not in equal]
 
     def describe(self) -> str:
         lines = []
@@ -71,7 +91,9 @@ class _Removal:
         if self._only_there:
             lines.append(f"keep what is not here, or differs: {_describe_far_files(self._only_there)}")
         if also_here := list(set(self._others) - set(self._only_there)):
-            lines.append(f"keep what the script wrote, which is here too: {_describe_far_files(also_here)}")
+            lines.append(
+                f"keep what the script wrote, whose results are here: {_describe_far_files(also_here)}"
+            )
         for path, size in self._found["others"].items():
             lines.append(f"keep {path} ({format_with_unit(size, 'B')}), which may hold your data")
         return escape_control_characters(

@@ -24,7 +24,8 @@ from hf_decentral.launch.output import format_count, print_message, print_progre
 from hf_decentral.launch.record import LaunchRecord
 from hf_decentral.launch.relay import OutputRelay
 from hf_decentral.launch.remotes import RemoteLauncher
-from hf_decentral.launch.results.ending import RunEnding, run_on_finish
+from hf_decentral.launch.results.ending import RunEnding
+from hf_decentral.launch.results.on_finish import run_on_finish
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.settings import stays_on_one_connection
 from hf_decentral.launch.setup.machines import describe_what_is_missing
@@ -79,7 +80,7 @@ class FirstLauncher(MachineLauncher):
             status, unasked = self._train(reason_to_tunnel)
             ending = RunEnding(self._options, self._record, self._began)
             if fetches:  # while the other launchers exit
-                with self._signals.exit_at_once():
+                with self._signals.exit_at_once(), self._logins.limit_silence():
                     ending.fetch(self._logins.targets, unasked)
         if fetches:
             run_on_finish(self._options.on_finish, status, ending.print_verdict())

@@ -24,6 +24,7 @@ from hf_decentral.launch.messages import MachineInfo, ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.record import LaunchRecord
+from hf_decentral.launch.results.on_finish import check_on_finish
 from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.setup import inputs
 from hf_decentral.launch.setup.machines import MachineSetup
@@ -52,6 +53,7 @@ def launch(options: LaunchOptions) -> int:
     if options.join:
         addresses.parse_endpoints(options.join)
     addresses.get_socket_ifname_address()
+    check_on_finish(options)
     for flag in options.misplaced_launcher_flags:
         print_message(
             f"{flag} goes to the script, since it follows its name. The launcher's flags come before it."
@@ -78,7 +80,8 @@ def _train_here_too(
 ) -> int:
     targets = logins.targets
     with ExitStack() as stack:
-        with closing(MachineSetup(options, program, targets)) if options.setup else nullcontext() as setup:
+        machines = closing(MachineSetup(options, program, targets)) if options.setup else nullcontext()
+        with machines as setup, logins.limit_silence():
             reason_to_tunnel = route.start_choosing_route(options, targets)
             standbys = [] if setup else _start_standbys(targets, stack)
             import_torch_quietly()

@@ -9,9 +9,9 @@ import socket
 import subprocess
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from hf_decentral.errors import LaunchError
@@ -21,6 +21,7 @@ from hf_decentral.utils.launched import FORWARD_ATTEMPTS
 from hf_decentral.utils.network import LOOPBACK
 
 _READY = "hf-decentral is connected"
+_PROBE_SECONDS, _SILENCE_SECONDS = 15.0, 60.0
 _OPTIONS = ("ControlMaster=yes", "ControlPersist=no", "Compression=no")
 
 
@@ -58,10 +59,12 @@ class MasterConnection:
         ):  # it reports each refused connection, and would block on a full pipe
             pass
 
-    def _run(self, *words: str) -> subprocess.CompletedProcess[bytes]:
+    def _run(self, *words: str, timeout: float | None = None) -> subprocess.CompletedProcess[bytes]:
         # With its master gone, ssh would otherwise connect by itself.
         command = ["ssh", "-F", "/dev/null", "-S", self._socket, "-oProxyCommand=false", *words]
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True)
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, start_new_session=True, timeout=timeout
+        )
 
     def request(self, verb: str, direction: str, port: int, alias: int = 0) -> bool:
         """Add (``forward``) or remove (``cancel``) a forward, and return whether that has succeeded."""
@@ -85,6 +88,15 @@ class MasterConnection:
             with suppress(subprocess.TimeoutExpired):
                 self.client.wait(1.0)
         return self.client.poll() is None
+
+    def close_if_silent(self, is_over: threading.Event) -> None:
+        """End the connection if a round trip takes too long, until the event is set."""
+        while not is_over.wait(_PROBE_SECONDS):
+            try:
+                self._run("_", "true", timeout=_SILENCE_SECONDS)
+            except subprocess.TimeoutExpired:
+                if not is_over.is_set():
+                    self.close()
 
     def listens_beyond_loopback(self, port: int) -> bool:
         """Return whether sshd has bound a forwarded port to all interfaces, as ``GatewayPorts yes`` does."""
@@ -146,6 +158,17 @@ class SharedLogins:
         """Wait for a machine's login, and return its connection if that is still open."""
         master = self._masters.get(target.role.index)
         return master if master and target.find_master_socket() else None
+
+    @contextmanager
+    def limit_silence(self) -> Iterator[None]:
+        """Give up on a silent machine inside a ``with`` block, in which no heartbeat would notice it."""
+        is_over = threading.Event()
+        for master in self._masters.values():
+            threading.Thread(target=master.close_if_silent, args=(is_over,), daemon=True).start()
+        try:
+            yield
+        finally:
+            is_over.set()
 
     def disconnect(self, target: SshTarget) -> None:
         """End a machine's connection. Later commands log in by themselves."""

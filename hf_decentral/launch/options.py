@@ -5,12 +5,15 @@ from __future__ import annotations
 import ipaddress
 import math
 import os
+import shlex
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.launch.addresses import PORT
+from hf_decentral.launch.credentials import holds_token
 from hf_decentral.launch.ssh import SshTarget, parse_ssh_targets
 
 COMPARED = ("versions", "script", "arguments", "data")
@@ -111,6 +114,15 @@ class LaunchOptions:
         return [entry.partition("=")[0] for entry in self.env]
 
     @property
+    def on_finish_words(self) -> list[str]:
+        """The words of ``--on-finish`` as a shell splits them; none if its quotes are not closed."""
+        with suppress(ValueError):
+            lexer = shlex.shlex(self.on_finish, posix=True, punctuation_chars=True)
+            lexer.whitespace_split = True
+            return list(lexer)
+        return []
+
+    @property
     def listen_port(self) -> int:
         """The first machine's port; 0 takes a free one."""
         return PORT if self.port is None else self.port
@@ -157,6 +169,12 @@ class LaunchOptions:
                     f"--env {name!r} is not the name of a variable that is set",
                     "expected NAME, or NAME=VALUE",
                     "set it first, or give its value",
+                )
+            if holds_token(os.fsencode(entry.partition("=")[2] or os.environ.get(name, ""))):
+                raise SettingsError(
+                    f"--env {name} holds what looks like a token",
+                    "its value would stand in the log and on the other machines' disks",
+                    f"export it, and give --secret {name}",
                 )
 
     def _check_tunnel(self) -> None:

@@ -54,6 +54,11 @@ def escape_control_characters(text: str) -> str:
     return "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
 
 
+def get_first_line(error: Exception) -> str:
+    """Return what an error says has happened, as a phrase."""
+    return escape_control_characters(str(error).partition("\n")[0].rstrip("."))
+
+
 def format_count(number: int, noun: str) -> str:
     """Return a number with its noun in singular or plural: ``1 machine``, ``2 machines``."""
     return f"{number} {noun}{'s' * (number != 1)}"

@@ -3,6 +3,7 @@
 launch.log      what the launcher and its workers have printed
 command.json    the script and its arguments
 outputs         the folders that the workers have declared as their output
+checkpoint      the path of the last checkpoint that was fetched
 N-HOST/         fetched files that have no place in an output folder
 replaced/       an earlier run's files, whose place fetched ones have taken
 """
@@ -24,6 +25,8 @@ from hf_decentral.launch.setup.remote.results import read_outputs
 from hf_decentral.utils.launched import OUTPUTS_VARIABLE
 
 RECORDS, LOG_NAME = ".hf-decentral", "launch.log"
+LOG_NOTICE = f"The log is {RECORDS}/"
+"""How the output of every launch begins."""
 
 
 class LaunchRecord:
@@ -35,9 +38,9 @@ class LaunchRecord:
 
     @classmethod
     def list_earlier(cls) -> list[LaunchRecord]:
-        """Return the launches in this folder that have declared an output, the latest first."""
-        found = sorted(Path(RECORDS).glob("*/outputs"), key=lambda path: path.stat().st_mtime, reverse=True)
-        return [cls(path.parent) for path in found]
+        """Return the launches in this folder, the latest first."""
+        found = sorted(Path(RECORDS).glob("*/command.json"), key=lambda path: path.stat().st_mtime)
+        return [cls(path.parent) for path in reversed(found)]
 
     def create(self) -> None:
         """Create the folder, which only the user can read, since a script may print anything."""
@@ -47,6 +50,17 @@ class LaunchRecord:
     def list_outputs(self) -> list[str]:
         """Return the declared output folders, as the script has named them."""
         return read_outputs(self.folder / "outputs", os.curdir)
+
+    def note_checkpoint(self, path: Path) -> None:
+        """Record where the latest checkpoint of a detached run is."""
+        with suppress(OSError):
+            (self.folder / "checkpoint").write_bytes(os.fsencode(path))
+
+    def read_checkpoint(self) -> str:
+        """Return what :meth:`note_checkpoint` has recorded, or ""."""
+        with suppress(OSError):
+            return os.fsdecode((self.folder / "checkpoint").read_bytes())
+        return ""
 
     def has_command(self, command: Sequence[str]) -> bool:
         """Return whether this launch ran a script with these arguments."""
@@ -65,7 +79,7 @@ class LaunchRecord:
             print_message(f"Warning: this launch keeps no log, since {RECORDS} cannot be written ({error}).")
         else:
             os.environ.update({name: str(path.absolute()) for name, path in variables.items()})
-            print_message(f"The log is {self.log}")
+            print_message(f"{LOG_NOTICE}{self.log.relative_to(RECORDS)}")
         try:
             yield
         except DecentralizedError as error:

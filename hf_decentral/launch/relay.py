@@ -61,7 +61,10 @@ class OutputRelay:
 
 
 def _is_in_log(text: str) -> bool:
-    with suppress(KeyError, OSError), open(os.environ[LOG_VARIABLE], "rb") as log:
+    path = os.environ.get(LOG_VARIABLE, "/dev/stderr")  # a detached launcher prints to a file
+    if not os.path.isfile(path):
+        return False
+    with suppress(OSError), open(path, "rb") as log:
         log.seek(max(0, os.fstat(log.fileno()).st_size - _SEARCHED_BYTES))
         return text.encode() in log.read()
     return False

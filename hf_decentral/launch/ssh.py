@@ -76,6 +76,7 @@ class SshTarget:
         python: the interpreter that the user has named, if any.
         variables: what ``hf-decentral`` gets there. They are sent through standard input, as secrets must be.
         master_socket: the future path of the shared connection's socket; see ``master.py``.
+        forwards_agent: whether the user's configuration may forward the agent.
     """
 
     client: list[str]
@@ -86,6 +87,7 @@ class SshTarget:
     python: str = ""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)
     master_socket: Future[str] | None = None
+    forwards_agent: bool = True
 
     def __str__(self) -> str:
         return self.host.rpartition("@")[2]
@@ -108,7 +110,7 @@ class SshTarget:
 
     def forbid_agent(self) -> SshTarget:
         """Return this machine without agent forwarding, whatever the user's configuration says."""
-        return replace(self, client=[*self.client, "-a"])
+        return replace(self, forwards_agent=False)
 
     @property
     def environment_key(self) -> str:
@@ -152,6 +154,7 @@ class SshTarget:
         """Return the ssh command up to the host. Its options override the user's configuration file."""
         if path := self.find_master_socket():
             flags = [*flags, "-S", path, "-oClearAllForwardings=yes"]
+        flags = [*flags, *["-a"] * (not self.forwards_agent)]
         # A machine that vanishes must not keep its ssh for hours.
         probes = math.ceil(min(self.silence_seconds + _SPARE_SECONDS, 1e6) / _ALIVE_SECONDS)
         options = [*_OPTIONS, f"ServerAliveInterval={_ALIVE_SECONDS}", f"ServerAliveCountMax={probes}"]

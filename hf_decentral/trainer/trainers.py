@@ -442,6 +442,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._decentral_checkpoints.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
+        if output_dir and not Path(output_dir).is_relative_to(str(self.args.output_dir)):
+            declare_output_folder(output_dir)  # as by save_model("/workspace/final")
         self._decentral_checkpoints.write_model(super()._save, output_dir, state_dict)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:

@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from hf_decentral.bench import sshd
+from tests.launch.images import mount_empty_disk
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
 from tests.launch.test_results import TRAINS
 
@@ -70,6 +71,8 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         killed.process.kill()
         other = machines.launch_by_ssh(f"{line} --seed 1")
         assert other.end() == 2 and "another run is active" in other.output.lower(), other.output
+        other = machines.launch_by_ssh("--setup train.py")
+        assert other.end() == 2 and "run of --processes 0 is active" in other.output, other.output
         cleaner = machines.launch_by_ssh("--yes", "clean")
         assert cleaner.end() == 2 and "has a run that is active" in cleaner.output, cleaner.output
 
@@ -128,3 +131,37 @@ def test_one_rented_machine_survives_a_cut_and_its_run_resumes_on_another(tmp_pa
         assert "step 1" not in second.output and "It is safe" in second.output
         assert read_model(machines) == (far / "runs/a/model.safetensors").read_bytes()
         assert [path.read_bytes() for path in home.glob(".hf-*/*/replaced/runs/a/model.*")] == [earlier]
+
+
+LOOP = """
+import os, sys, time, torch
+from accelerate import Accelerator
+accelerator = Accelerator()
+model = torch.nn.Linear(2, 2)
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1))
+for step in range(2):
+    accelerator.save_state(f"{sys.argv[2]}/state")
+    while os.path.exists(f".hold{step}"):
+        time.sleep(0.05)
+print("resumes from", os.environ.get("HF_DECENTRAL_RESUME"))
+"""
+
+
+def test_a_loop_that_saves_to_one_name_outside_the_folder(tmp_path):
+    with Machines(tmp_path, 2, "50mbit") as machines:
+        (home, far), (server,) = machines.folders, machines.rent_with_own_homes()
+        (tmp_path / "volumes").mkdir()
+        mount_empty_disk(server.process.pid, tmp_path / "volumes")
+        (home / "loop.py").write_text(LOOP)
+        (far / ".hold0").touch()
+        line = f"{LAUNCH} loop.py --output_dir {tmp_path}/volumes/out"
+        first = machines.launch_by_ssh(line)
+        first.expect("Fetched")
+        (far / ".hold0").unlink()
+        assert first.end() == 0 and first.output.count("Fetched") == 2, first.output
+        (state,) = home.glob(".hf-decentral/*/1-*/**/volumes/out/state")
+        assert not list(home.glob(".hf-decentral/*/replaced")) and not list(tmp_path.glob("volumes/*"))
+
+        second = machines.launch_by_ssh(line, HF_DECENTRAL_RESUME="auto")
+        assert second.end() == 0 and f"resumes from {state.relative_to(home)}" in second.output, second.output
+        assert (far / state.relative_to(home) / "decentral.json").exists()

@@ -6,7 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.launch.results.placement import FarFile, Placement, is_well_formed
+from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.results.listing import FarFile, Listing, is_well_formed
+from hf_decentral.launch.results.outputs import OutputFolders
+from hf_decentral.launch.results.placement import Placement
+from hf_decentral.launch.setup.inputs import list_checkpoints_to_resume
 
 SIDE = Path(".hf-decentral/1/far")
 
@@ -15,15 +19,33 @@ SIDE = Path(".hf-decentral/1/far")
 def home(tmp_path, monkeypatch):
     (tmp_path / "home/out").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "home")
-    for name in ("train.py", "out/taken", "out/model.py"):
+    for name in (
+        "train.py",
+        "out/taken",
+        "out/model.py",
+        "data/rows",
+        "venv/pyvenv.cfg",
+        "old/training_args.bin",
+    ):
+        Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_text("mine")
     os.symlink(tmp_path, "out/link")
+    os.symlink(tmp_path, "docs")
 
 
 def place(path, declared=(), is_first=False):
-    placement = Placement(["out"], declared, SIDE, is_first)
-    (transfer,) = placement.list_transfers([FarFile(*os.path.split(path), 1, 1, "")], {})
+    outputs = OutputFolders(["out"])
+    for name in declared:
+        outputs.admit(name)
+    listing = Listing([FarFile(*os.path.split(path), 1, 1, "")], {})
+    (transfer,) = Placement(outputs, SIDE, is_first).list_transfers(listing, None)
     return transfer.destination
+
+
+def write_checkpoint(name, token, **state):
+    os.makedirs(name)
+    Path(name, "decentral.json").write_text(json.dumps({"token": token}))
+    Path(name, "trainer_state.json").write_text(json.dumps(state))
 
 
 @pytest.mark.parametrize("name", ["../a", "/etc/a", "b/../../a", "", ".", "a\0"])
@@ -39,32 +61,52 @@ def test_a_name_that_leaves_its_root_is_malformed(name):
     [
         *("out/link/a", "out/taken/a", "out/.git/config", "out/model.py", "torch/__init__.py"),
         *("yaml.py", "train.py", ".envrc", "../a", "../model.safetensors", "/elsewhere/a"),
+        *("stop_rental.sh", "data/rows", "docs/a", "docs/new/a", "venv/lib/new/a.pth"),
     ],
 )
 def test_a_file_that_could_do_harm_in_its_place_goes_aside(path, is_first):
-    destination = place(path, [".", "torch", "..", "/elsewhere"], is_first)
+    destination = place(
+        path, [".", "torch", "..", "/elsewhere", "data", "docs/new", "docs", "venv/lib/new"], is_first
+    )
     assert destination.is_relative_to(SIDE) and ".." not in destination.parts
 
 
 def test_only_the_first_workers_files_take_an_earlier_runs_place():
     assert place("out/new") == Path("out/new")
     assert place("out/taken") == SIDE / "out/taken" and place("out/taken", is_first=True) == Path("out/taken")
-    assert place("final/model.safetensors", is_first=True) == Path("final/model.safetensors")
+    for path in ("new/model.safetensors", "old/training_args.bin"):
+        assert place(path, ["new", "old"], is_first=True) == Path(path)
     assert place("results.json", is_first=True) == SIDE / "results.json"
 
 
+PART = "checkpoint-2/decentral_worker_1.pt"
+
+
 @pytest.mark.parametrize(
-    ("checkpoint", "token", "folder"),
+    ("folder", "save", "began", "expected"),
     [
-        ("out/checkpoint-2", "same", "out/checkpoint-2"),
-        ("out-1544/checkpoint-2", "same", "out/checkpoint-2"),
-        ("out/checkpoint-2", "of another save", SIDE / "out/checkpoint-2"),
+        ("out", "same", None, f"out/{PART}"),
+        ("out-1544", "same", 1, f"out/{PART}"),
+        ("out", "the same step, rescued there", 1, SIDE / "out" / PART),
+        ("out", "of another run", None, SIDE / "out/checkpoint-2"),
+        ("out", "of a later run", 1e12, SIDE / "out/checkpoint-2"),
     ],
 )
-def test_a_workers_part_joins_only_the_same_save(checkpoint, token, folder):
-    os.mkdir("out/checkpoint-2")
-    Path("out/checkpoint-2/decentral.json").write_text(json.dumps({"token": "same"}))
-    names = ["decentral.json", "rng_state_1.pth", "decentral_owed_1.pt", "decentral_worker_1.pt"]
-    files = [FarFile(checkpoint, name, 1, 1, checkpoint) for name in names]
-    transfers = Placement(["out"], [], SIDE).list_transfers(files, {checkpoint: token})
-    assert [own.destination for own in transfers] == [Path(folder, "decentral_worker_1.pt")]
+def test_a_workers_part_joins_only_the_same_save(folder, save, began, expected):
+    write_checkpoint("out/checkpoint-2", "same")
+    names, checkpoint = (
+        ["decentral.json", "rng_state_1.pth", "decentral_owed_1.pt", Path(PART).name],
+        f"{folder}/checkpoint-2",
+    )
+    listing = Listing([FarFile(checkpoint, name, 1, 1, checkpoint) for name in names], {checkpoint: save})
+    transfers = Placement(OutputFolders(["out"]), SIDE).list_transfers(listing, began)
+    assert [own.destination for own in transfers] == [Path(expected)]
+
+
+@pytest.mark.parametrize(("best", "sent"), [("/far/out/checkpoint-1", 2), ("../home/data", 1), (None, 1)])
+def test_a_fetched_checkpoint_can_ask_only_for_its_neighbour(best, sent):
+    write_checkpoint("out/checkpoint-1", "a")
+    write_checkpoint("out/checkpoint-2", "b", best_model_checkpoint=best)
+    os.utime("out/checkpoint-2/decentral.json", (2e9, 2e9))
+    found = list_checkpoints_to_resume(LaunchOptions(["train.py", "--output_dir=out"], machines=1))
+    assert found == ["out/checkpoint-2", "out/checkpoint-1"][:sent]

@@ -4,10 +4,12 @@ import json
 import re
 import shutil
 import signal
+import time
 
 import pytest
 
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
+from tests.launch.test_setup_parts import TOKEN
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 TRAINS = """
@@ -15,7 +17,7 @@ import os, sys, time, torch, transformers as hf
 from pathlib import Path
 class Pace(hf.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
-        print("step", state.global_step, flush=True)
+        os.write(1, b"step %d\\n" % state.global_step)
         while os.path.exists(f".hold{state.global_step}"):
             time.sleep(0.05)
 (args,) = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses(
@@ -63,9 +65,10 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
     (home, far), (server,) = two.folders, two.rent_with_own_homes()
     (home / "after.py").write_text(WRITES)
     (home / "kaggle.json").write_text("{}")
-    output = run(two, "--setup --connections 1 --max-copy-mb 1 --on-finish 'touch stopped' train.py")
+    (home / "stop.sh").write_text("touch stopped")
+    output = run(two, "--setup --connections 1 --max-copy-mb 1 --on-finish 'sh stop.sh' train.py")
     assert server.output.count("Accepted publickey") == 2
-    assert "kaggle.json (credentials)" in output and not (far / "kaggle.json").exists()
+    assert "kaggle.json, stop.sh (credentials)" in output and not list(far.glob("[ks][at]*"))
     assert (home / "runs/a/samples 1.json").read_text() == "1" and (
         home / "runs/a/notes.txt"
     ).read_text() == "of 0"
@@ -80,24 +83,36 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
     assert (
         "keep what is not here" in listed and "Nothing was removed" in listed and (far / "train.py").exists()
     )
+    (home / "nothing.py").write_text("")
+    assert "2 MB exist only on" in run(
+        two, "--setup --max-copy-mb 1 --exclude stop.sh nothing.py"
+    )  # it is not forgotten
     (line,) = re.findall(r"hf-decentral fetch (.*)", output)
     fetch = two.launch(0, line, "fetch")
     assert fetch.end() == 0 and "It is safe to stop renting" in fetch.output.splitlines()[-1], fetch.output
     assert (home / "runs/a/large.bin").stat().st_size == 2_000_000
     assert "no runs/b on" in run(two, "runs/b", "fetch", status=2)
+    assert "empty path" in run(two, "''", "fetch", status=2)
 
     # The script would resume from the other machine's checkpoint.
     shutil.rmtree(home / "runs")
     (home / "after.py").unlink()
     (far / "after.py").unlink()
-    output = run(two, "--setup --on-finish 'touch stopped' train.py")
-    assert "move runs/a to" in output and "step 1" in output and (home / "stopped").exists()
+    (home / "nothing.py").write_text(f"TOKEN = {TOKEN!r}")  # its earlier copy must not be imported
+    output = run(two, "--setup --on-finish 'sh stop.sh' train.py")
+    assert "move runs/a, nothing.py to" in output and "step 1" in output and (home / "stopped").exists()
     assert "It is safe to stop renting" in output and list(far.glob("runs/.hf-*/*/a/large.bin"))
     assert not list(far.rglob("launch.log"))
 
     (far / "edited.py").write_text("only there")
-    assert "edited.py" in run(two, "--yes", "clean")
-    assert sorted(path.name for path in far.iterdir()) == ["beside.txt", "edited.py", "runs"]
+    assert "--setup has another" in run(two, f"--yes --ssh {two.address(1)}:{far}.typo", "clean", status=2)
+    assert re.search(r"or differs: 1 file .* edited.py\n", run(two, "--yes", "clean"))
+    assert sorted(path.name for path in far.iterdir()) == [
+        ".hf-decentral-replaced",
+        "beside.txt",
+        "edited.py",
+        "runs",
+    ]
 
 
 def test_a_closed_terminal_leaves_a_log_and_a_gossip_checkpoint_that_resumes_without_the_machine(two):
@@ -136,7 +151,7 @@ warnings.warn("on every machine")
 if os.environ["RANK"] == "1":
     warnings.warn("only there")
 seen = [open(path).read() for path in sys.argv[1:]] + [os.environ[name] for name in ("ALPHA", "BETA")]
-json.dump(seen, open(".seen", "w"))
+json.dump(seen, open("data/seen" + os.environ["RANK"], "w"))
 """
 
 
@@ -155,9 +170,11 @@ def test_variables_and_the_files_around_the_folder_arrive(two, tmp_path):
         (tmp_path / name).write_text(text)
     (tmp_path / "large disk").mkdir()
     (far / "data").symlink_to(tmp_path / "large disk")
+    time.sleep(2)  # a link counts as the user's if it is older than the run
     line = "--setup --env ALPHA --env 'BETA=a b' --include ../more train.py data/a ../data/b ../more/c"
     output = run(two, line, ALPHA="64", PYTHONPATH=f"{home}/src")
-    assert json.loads((far / ".seen").read_text()) == ["1", "2", "3", "64", "a b"]
+    (seen,) = home.glob(".hf-decentral/*/1-*/data/seen1")  # from behind the link
+    assert json.loads(seen.read_text()) == ["1", "2", "3", "64", "a b"]
     assert (tmp_path / "large disk/a").exists() and "not copied" not in output
     assert output.count("Warning: on every machine") == output.count("Warning: only there") == 1, output
 
@@ -170,6 +187,6 @@ def test_a_script_with_a_token_and_an_unused_gpu_are_named_before_anything_is_co
     two.rent_with_own_homes(PATH=f"{tools}:/usr/bin:/bin")
     assert "add --processes 0" in run(two, "--setup --dry-run train.py", CUDA_VISIBLE_DEVICES=None)
     assert "--processes 0" not in run(two, "--setup --dry-run train.py")
-    (home / "train.py").write_text(f"TOKEN = 'hf_{'aBcDeFgH' * 4}iJ'")
+    (home / "train.py").write_text(f"TOKEN = {TOKEN!r}")
     assert "--include train.py" in run(two, "--setup train.py", status=2) and not list(far.iterdir())
     assert "--include train.py" in two.read_log()

@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import subprocess
+import sys
 import zipfile
 
 import pytest
@@ -15,6 +16,7 @@ from hf_decentral.errors import LaunchError, SettingsError
 from hf_decentral.launch import shell
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import confirm
+from hf_decentral.launch.results.on_finish import check_on_finish
 from hf_decentral.launch.script import find_script
 from hf_decentral.launch.setup.folder import WorkingFolder
 from hf_decentral.launch.setup.packages import InstalledPackages
@@ -77,6 +79,26 @@ def test_a_launchs_log_is_never_copied(project):
     open(".hf-decentral/1/launch.log", "w").close()
     folder = WorkingFolder([".h*", ".h*/*", ".h*/*/*"])
     assert not [name for name in folder.stamps if ".hf-decentral" in name]
+    with open("train.log", "w") as log:
+        log.write("nohup: ignoring input\nThe log is .hf-decentral/1/launch.log\n")
+    assert WorkingFolder().leaves_out("train.log")
+
+
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [("./nope.sh 1", "not found"), ("KEY=hf_value ./train.py", "not executable"), ("echo 'a", "no valid")],
+)
+def test_a_mistyped_on_finish_is_refused_before_the_run(project, command, words):
+    with pytest.raises(SettingsError, match=words) as raised:
+        check_on_finish(LaunchOptions(["train.py"], ssh=["a"], on_finish=command))
+    assert "hf_value" not in str(raised.value)
+    for valid in ("cd x && ./stop", "(true)", "if true; then :; fi", "$HOME/stop", "~/stop", "A=1 sh x;true"):
+        check_on_finish(LaunchOptions(["train.py"], ssh=["a"], on_finish=valid))
+
+
+def test_the_launcher_logs_in_before_it_imports_torch():
+    script = "import sys, hf_decentral.launch.launcher; sys.exit('torch' in sys.modules)"
+    subprocess.run([os.path.join(sys.prefix, "bin/python"), "-c", script], check=True)
 
 
 TOKEN = "hf_" + "aBcDeFgH" * 4 + "iJ"
@@ -90,6 +112,9 @@ TOKEN = "hf_" + "aBcDeFgH" * 4 + "iJ"
         ("notes.txt", f"mine: {TOKEN}\r\n".encode("utf-16")),
         ("login.py", f"login({TOKEN!r})" + "\n" * 100_000),
         ("job.yaml", "key: sk-proj-" + "aB3dE6gH" * 6),
+        *((name, "x") for name in ("kaggle (1).json", "rootkey.csv", "prod.env.bak", "env", "wandb_key.txt")),
+        ("shown.ipynb", json.dumps({"text": f"token:\n{TOKEN}"})),
+        ("job.sbatch", "export WANDB_API_KEY=" + "0123456789abcdef" * 2 + "01234567" + "\n" * 5000),
         ("aws", "AKIA" + "ABCDEFGH23456777"),
     ],
     ids=lambda value: str(value)[:20],
@@ -105,7 +130,11 @@ def test_a_credential_stays_until_it_is_included(project, name, content):
     ("name", "content"),
     [
         *((name, "{}") for name in ("tokenizer.json", "special_tokens_map.json", "tokens.txt", "secrets.py")),
-        ("id_to_token.json", "{}"),
+        *(
+            (name, "{}")
+            for name in ("id_to_token.json", "eos_token.json", "next_token.yaml", "passwords.csv")
+        ),
+        ("pinned.py", "revision = '" + "0123456789abcdef" * 2 + "01234567'"),
         ("passwords.txt", "123456\n" * 1000),
         ("train.jsonl", json.dumps({"text": TOKEN})),
         ("corpus.txt", f"{TOKEN}\n" + "text " * 1000),
@@ -290,6 +319,7 @@ def test_words_pass_any_login_shell(login):
         ({"ssh": ["a"], "secret": ["HF_TOKEN=hf_value"]}, "only a name"),
         ({"ssh": ["a"], "env": ["NOT_SET_ANYWHERE"]}, "'NOT_SET_ANYWHERE' is not the name"),
         ({"ssh": ["a"], "env": ["1=hf_value"]}, "NAME=VALUE"),
+        ({"ssh": ["a"], "env": [f"A=hf_value {TOKEN}"]}, "give --secret A"),
         ({"machines": 2, "on_finish": "stop hf_value"}, "without --ssh"),
         ({"ssh": ["a"], "processes": 0}, "without --setup"),
         ({"ssh": ["a"], "processes": 0, "setup": True, "machines": 3}, "all machines in --ssh"),

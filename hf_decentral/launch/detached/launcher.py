@@ -15,7 +15,7 @@ from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import escape_control_characters, format_names, print_message
 from hf_decentral.launch.record import LaunchRecord
-from hf_decentral.launch.results.ending import run_on_finish
+from hf_decentral.launch.results.on_finish import run_on_finish
 from hf_decentral.launch.setup.remote.runs import read_run
 from hf_decentral.launch.ssh import SshTarget
 
@@ -36,11 +36,12 @@ def launch_detached(
                 )
             request.start(run)
             return 0
+        is_outdated = False
         if is_open and state["identity"] == request.identity:
-            _print_attachment(first, state, request)
+            is_outdated = _print_attachment(first, state, request)
         else:
             if is_open:
-                _collect_other_run(RunFollower(options, run, record, state), first, state)
+                _collect_other_run(RunFollower(options, run, record, state), first, state, options)
             request.start(run)
             state = run.call(read_run)
             print_message(
@@ -48,20 +49,29 @@ def launch_detached(
             )
         follower = RunFollower(options, run, record, state)
         status = follower.follow()
-    run_on_finish(options.on_finish, status, follower.is_all_here)
+    if is_outdated and options.on_finish:
+        print_message(
+            "--on-finish was not run, since that run had earlier files. Launch again to train these."
+        )
+    else:
+        run_on_finish(options.on_finish, status, follower.is_all_here)
     return status
 
 
-def _print_attachment(first: SshTarget, state: dict[str, Any], request: RunRequest) -> None:
+def _print_attachment(first: SshTarget, state: dict[str, Any], request: RunRequest) -> bool:
+    """Say which run this is, and return whether its script or configuration was edited here since."""
     began = f"that began on {first} {state['seconds'] / 60:.0f} min ago"
     print_message(f"Attaching to the run {began}." if state["is_running"] else f"The run {began} has ended.")
     if edited := [name for name, own in request.checksums.items() if state["checksums"].get(name) != own]:
         print_message(
             f"Warning: it has an earlier version of {format_names(edited)}. After it, launch again."
         )
+    return bool(edited)
 
 
-def _collect_other_run(follower: RunFollower, first: SshTarget, state: dict[str, Any]) -> None:
+def _collect_other_run(
+    follower: RunFollower, first: SshTarget, state: dict[str, Any], options: LaunchOptions
+) -> None:
     """Fetch the results of another command's run, which the new one might overwrite."""
     peers, words, variables = state["identity"]
     flags = [word for name, value in variables.items() for word in ("--env", f"{name}={value}")]
@@ -76,3 +86,5 @@ def _collect_other_run(follower: RunFollower, first: SshTarget, state: dict[str,
         )
     print_message(f"First fetching the results of an earlier run: {line}")
     follower.collect(is_last=False)
+    if unasked := [peer for peer in peers if peer not in options.ssh]:
+        print_message(f"It also ran on {format_names(unasked)}, whose files `hf-decentral fetch` gets.")

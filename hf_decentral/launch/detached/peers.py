@@ -22,6 +22,7 @@ from hf_decentral.launch.setup.remote import keys
 from hf_decentral.launch.ssh import SshTarget
 
 _DEFAULT_PORT = "22"
+_CLEAN_UP_OPTIONS = "-oBatchMode=yes", "-oConnectTimeout=10", "-oServerAliveInterval=10"
 
 
 def name_peers(peers: Sequence[SshTarget]) -> list[str]:
@@ -40,6 +41,7 @@ class RunKey:
     def __init__(self, run: RunConnection) -> None:
         self._run, self._peers = run, run.targets[1:]
         self._stack = ExitStack()
+        self._revocations: dict[str, list[str]] = {}  # the command for each of the other machines
         self.comment = self._config = ""
 
     def install(self) -> None:
@@ -56,8 +58,11 @@ class RunKey:
         for peer, name in zip(self._peers, name_peers(self._peers), strict=True):
             with closing(SetupConnection(peer)) as connection:
                 connection.call(keys.revoke_key, comment=self.comment)
-                own_address = connection.call(keys.authorize_key, public=key["public"], comment=self.comment)
-            if problems := self._run.call(keys.add_peer, name=name, peer=_describe_peer(peer, own_address)):
+                found = connection.call(keys.authorize_key, public=key["public"], comment=self.comment)
+            self._revocations[name] = keys.make_revoke_command(found["python"], self.comment)
+            if problems := self._run.call(
+                keys.add_peer, name=name, peer=_describe_peer(peer, found["address"])
+            ):
                 first = self._run.targets[0]
                 raise LaunchError(
                     escape_control_characters(f"{first} cannot log in to {peer} at {' or '.join(problems)}"),
@@ -78,17 +83,11 @@ class RunKey:
         """Return the lines of ``sh`` with which the first machine removes the key when the run ends."""
         if not self._peers:
             return ""
-        ssh = [
-            "ssh",
-            "-F",
-            self._config,
-            "-oBatchMode=yes",
-            "-oConnectTimeout=10",
-            "-oServerAliveInterval=10",
-            "--",
+        ssh = ["ssh", "-F", self._config, *_CLEAN_UP_OPTIONS, "--"]
+        lines = [
+            f"{shlex.join([*ssh, name, shell.wrap_script(shlex.join(command))])} >/dev/null 2>&1"
+            for name, command in self._revocations.items()
         ]
-        revoke = shell.wrap_script(keys.make_revoke_script(self.comment))
-        lines = [f"{shlex.join([*ssh, name, revoke])} >/dev/null 2>&1" for name in name_peers(self._peers)]
         return "\n".join([*lines, shlex.join(["rm", "-f", "--", f"{os.path.dirname(self._config)}/key"])])
 
     def hand_over(self) -> None:

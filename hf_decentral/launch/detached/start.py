@@ -16,6 +16,7 @@ from hf_decentral.launch.detached.run import RunConnection
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import print_message
+from hf_decentral.launch.setup.inputs import find_checkpoint_kept_aside
 from hf_decentral.launch.setup.machines import MachineSetup
 from hf_decentral.launch.setup.remote.results import make_relative
 from hf_decentral.launch.setup.remote.runs import start_run
@@ -41,6 +42,7 @@ class RunRequest:
 
     def start(self, run: RunConnection) -> None:
         """Print the plan and, unless this is a dry run, carry it out and start the launcher."""
+        _resume_from_checkpoint_kept_aside(self._options)
         with closing(MachineSetup(self._options, self._program, run.targets)) as setup:
             setup.print_plans()
             uses_gpus = self._choose_devices(setup, run)
@@ -110,3 +112,16 @@ class RunRequest:
         clean_up = key.make_clean_up_script()
         run.call(start_run, description=description, command=command, variables=variables, clean_up=clean_up)
         key.hand_over()
+
+
+def _resume_from_checkpoint_kept_aside(options: LaunchOptions) -> None:
+    """Name the copy here of a checkpoint whose folder has no place here. A new machine would lack it."""
+    if not (aside := find_checkpoint_kept_aside(options)):
+        return
+    wanted = os.environ.get(RESUME_VARIABLE, "")
+    if wanted == "auto" or (
+        wanted and not os.path.exists(wanted) and aside.endswith(f"/{wanted.lstrip('./')}")
+    ):
+        os.environ[RESUME_VARIABLE] = aside
+    elif not wanted:
+        print_message(f"The checkpoint {aside} is sent only with {RESUME_VARIABLE}=auto before the command.")

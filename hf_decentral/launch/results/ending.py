@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -12,12 +11,14 @@ from pathlib import Path
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.master import SharedLogins
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.output import escape_control_characters, format_names, print_message
+from hf_decentral.launch.output import escape_control_characters, format_names, get_first_line, print_message
 from hf_decentral.launch.record import LaunchRecord
-from hf_decentral.launch.results.fetching import Outcome, ResultFetcher, Search
+from hf_decentral.launch.results.fetching import Outcome, ResultFetcher
+from hf_decentral.launch.results.listing import Search
+from hf_decentral.launch.results.outputs import OutputFolders
 from hf_decentral.launch.results.placement import Placement
 from hf_decentral.launch.setup.connection import SetupConnection
-from hf_decentral.launch.setup.remote.files import list_absent
+from hf_decentral.launch.setup.remote.files import is_outside, list_absent
 from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.utils.log import format_with_unit
 
@@ -33,7 +34,7 @@ def fetch_from(fetcher: ResultFetcher, target: SshTarget, search: Search, placem
         with closing(SetupConnection(target)) as connection:
             return fetcher.fetch(connection, search, placement)
     except LaunchError as error:
-        return Outcome(problem=str(error).splitlines()[0].rstrip("."))
+        return Outcome(problem=get_first_line(error))
 
 
 class RunEnding:
@@ -45,9 +46,9 @@ class RunEnding:
 
     def __init__(self, options: LaunchOptions, record: LaunchRecord, began: float) -> None:
         self._options, self._record = options, record
-        self._outputs = list(dict.fromkeys(filter(None, [*record.list_outputs(), options.output_dir])))
+        self._outputs = OutputFolders([*record.list_outputs(), options.output_dir])
         # Without --setup, the working folder there may be a home folder, to which others write too.
-        roots = [*self._outputs, *[os.curdir] * options.setup]
+        roots = [*map(str, self._outputs.there), *[os.curdir] * options.setup]
         self._search = Search(roots, began, most_bytes=options.max_copy_mb * 1e6)
         self._targets: Sequence[SshTarget] = []
         self._outcomes: list[Outcome] = []
@@ -60,7 +61,7 @@ class RunEnding:
         """
         self._targets, fetcher = targets, ResultFetcher(self._record)
         for target in targets if self._search.roots else ():
-            placement = Placement(self._outputs, [], get_side_folder(self._record, target))
+            placement = Placement(self._outputs, get_side_folder(self._record, target))
             reason = unasked.get(target.role.index)
             self._outcomes.append(
                 Outcome(problem=reason) if reason else fetch_from(fetcher, target, self._search, placement)
@@ -73,8 +74,7 @@ class RunEnding:
                 f"No output folder is known, so what the script wrote on {_join(self._targets)} stays there."
             )
             return False
-        results = "All results are" if self._options.setup else f"All of {format_names(self._outputs)} is"
-        return print_verdict(self._targets, self._outcomes, self._search, results)
+        return print_verdict(self._targets, self._outcomes, self._search)
 
 
 def fetch_paths(targets: Sequence[SshTarget], paths: Sequence[str]) -> bool:
@@ -83,11 +83,15 @@ def fetch_paths(targets: Sequence[SshTarget], paths: Sequence[str]) -> bool:
     Raises:
         LaunchError: a machine does not answer, or none has one of the paths.
     """
+    if not all(paths):
+        raise LaunchError(
+            "an empty path was given", "expected a file or folder", "write . for the whole folder"
+        )
     record, search = LaunchRecord(), Search(paths, None)
     fetcher, outcomes, absent = ResultFetcher(record), [], set(paths)
-    with closing(SharedLogins(targets)) as logins:
+    with closing(SharedLogins([target.forbid_agent() for target in targets])) as logins:
         for target in logins.targets:
-            placement = Placement(paths, [], get_side_folder(record, target), is_whole=True)
+            placement = Placement(OutputFolders(paths), get_side_folder(record, target), is_whole=True)
             with closing(SetupConnection(target)) as connection:
                 absent &= set(connection.call(list_absent, folder=target.folder, names=list(paths)))
                 outcomes.append(fetcher.fetch(connection, search, placement))
@@ -97,7 +101,7 @@ def fetch_paths(targets: Sequence[SshTarget], paths: Sequence[str]) -> bool:
             f"expected a path in {targets[0].folder} there",
             "correct it, or name the launch's folder with --ssh HOST:FOLDER",
         )
-    return print_verdict(targets, outcomes, search, f"All of {format_names(paths)} is")
+    return print_verdict(targets, outcomes, search)
 
 
 def _join(targets: Sequence[SshTarget]) -> str:
@@ -116,13 +120,12 @@ def print_verdict(
     targets: Sequence[SshTarget],
     outcomes: Sequence[Outcome],
     search: Search,
-    results: str = "All results are",
 ) -> bool:
     """Say whether it is safe to stop the machines, and else how to fetch the rest. Return whether it is."""
     unsafe = []
     for target, outcome in zip(targets, outcomes, strict=True):
         if outcome.problem:
-            paths = [root for root in search.roots if root != os.curdir] or [os.curdir]
+            paths = list(search.roots)
             cause = f"{target} may have files that are not here: {outcome.problem}."
         elif outcome.too_large:
             files = (file for own in outcome.too_large for file in own.files)
@@ -139,26 +142,15 @@ def print_verdict(
     if unsafe:
         print_message(f"It is not safe yet to stop renting {_join(unsafe)}.")
     else:
-        print_message(f"{results} here. It is safe to stop renting {_join(targets)}.")
+        print_message(
+            f"All results in {_describe_scope(search)} are here. It is safe to stop renting {_join(targets)}."
+        )
     return not unsafe
 
 
-def run_on_finish(command: str, status: int, is_all_here: bool) -> None:
-    """Run the command of ``--on-finish``, if there is one, and the run has succeeded and left nothing behind.
-
-    Raises:
-        LaunchError: the command has failed.
-    """
-    if not command:
-        return
-    if status or not is_all_here:
-        why = "the run has not finished" if status else "not all results are here"
-        print_message(f"--on-finish was not run, since {why}.")
-        return
-    print_message("Running the command of --on-finish.")
-    if failure := subprocess.run(command, shell=True, stdin=subprocess.DEVNULL).returncode:
-        raise LaunchError(
-            f"the run has finished, but the command of --on-finish ended with status {failure}",
-            "expected status 0",
-            "the machines may still be rented, so check that",
-        )
+def _describe_scope(search: Search) -> str:
+    """Return the folders that were searched, since a script may have written elsewhere too."""
+    if os.curdir not in search.roots:
+        return format_names(search.roots)
+    outside = format_names(filter(is_outside, search.roots))
+    return f"the working folder and {outside}" if outside else "the working folder"

@@ -1,50 +1,30 @@
-"""Fetch one machine's results: into a hidden folder first, and to their places once they are verified."""
+"""Fetch one machine's results into a hidden folder, and verify them before they get their places."""
 
 from __future__ import annotations
 
 import fcntl
-import math
 import os
 import shutil
-import tempfile
-import time
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
 
-from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.checkpoint.folder import WEIGHTS
 from hf_decentral.errors import LaunchError
-from hf_decentral.launch.output import escape_control_characters, format_count, format_names, print_message
+from hf_decentral.launch.output import format_count, format_names, get_first_line, print_message
 from hf_decentral.launch.record import LaunchRecord
-from hf_decentral.launch.results.placement import FarFile, Placement, Transfer, is_well_formed, nest
+from hf_decentral.launch.results.installing import INCOMING, FileInstaller
+from hf_decentral.launch.results.listing import FarFile, Search, find_equal_files, list_files
+from hf_decentral.launch.results.placement import Placement, Transfer
 from hf_decentral.launch.setup.connection import SetupConnection
 from hf_decentral.launch.setup.remote.files import hash_files
-from hf_decentral.launch.setup.remote.results import list_results, read_clock
+from hf_decentral.launch.setup.remote.results import mark_fetched
 from hf_decentral.launch.setup.rsync import Folders, run_rsync
 from hf_decentral.utils.log import format_with_unit
 
-_INCOMING = ".hf-decentral-incoming"
 _MOST_FILES_NAMED = 3
-
-
-@dataclass(frozen=True)
-class Search:
-    """Which of a machine's files are wanted.
-
-    Attributes:
-        roots: the paths there to look below.
-        began: the run's start by this machine's ``time.time``; None for files of any age.
-        is_running: whether the run continues, so that only its checkpoints are complete.
-        most_bytes: the limit of what is fetched; see :attr:`Placement.is_whole`.
-    """
-
-    roots: Sequence[str]
-    began: float | None
-    is_running: bool = False
-    most_bytes: float = math.inf
 
 
 @dataclass
@@ -54,24 +34,30 @@ class Outcome:
     Attributes:
         too_large: what the limit has left there.
         problem: why something else is not here, or "".
+        has_files: whether any file was found there.
     """
 
     too_large: list[Transfer] = field(default_factory=list)
     problem: str = ""
+    has_files: bool = False
 
 
 class ResultFetcher:
-    """Fetches the files of one run, and follows the rotation of the checkpoints that it has fetched.
-
-    Attributes:
-        checkpoints: the place here of each of the first machine's checkpoints, the latest last.
-    """
+    """Fetches the files of one run, and follows the rotation of the checkpoints that it has fetched."""
 
     def __init__(self, record: LaunchRecord) -> None:
-        self._record = record
-        self._fetched: dict[Path, FarFile] = {}
+        self._record, self._installer = record, FileInstaller(record)
         self._equal: set[FarFile] = set()  # found by their content
-        self.checkpoints: dict[str, Path] = {}
+        self._present: set[str] = set()  # the first machine's checkpoints
+
+    @property
+    def latest_checkpoint(self) -> Path | None:
+        """The place here of the last checkpoint that came from the first machine."""
+        return next(reversed(self._installer.checkpoints.values()), None)
+
+    def delete_rotated_checkpoints(self) -> None:
+        """Delete the checkpoints that the run has deleted, once all parts of the later ones are here."""
+        self._installer.delete_rotated_checkpoints(self._present)
 
     def fetch(self, connection: SetupConnection, search: Search, placement: Placement) -> Outcome:
         """Fetch and name what a machine has and this one lacks."""
@@ -79,7 +65,7 @@ class ResultFetcher:
             with self._exclude_other_launchers():
                 return self._fetch(connection, search, placement)
         except (LaunchError, OSError) as error:
-            return Outcome(problem=escape_control_characters(str(error).splitlines()[0].rstrip(".")))
+            return Outcome(problem=get_first_line(error))
 
     @contextmanager
     def _exclude_other_launchers(self) -> Iterator[None]:
@@ -93,8 +79,14 @@ class ResultFetcher:
 
     def _fetch(self, connection: SetupConnection, search: Search, placement: Placement) -> Outcome:
         listing = list_files(connection, search)
-        files = [file for file in listing.files if file.checkpoint or not search.is_running]
-        transfers = list(placement.list_transfers(files, listing.tokens))
+        if search.is_running:
+            listing = listing._replace(files=[file for file in listing.files if file.checkpoint])
+        if placement.is_first:
+            self._present = set(listing.saves)
+            models = (file.path.parent for file in listing.files if WEIGHTS.fullmatch(file.path.name))
+            for folder in filter(lambda own: own.name, models):  # as of save_pretrained("final")
+                placement.outputs.admit(folder)
+        transfers = list(placement.list_transfers(listing, search.began))
         if search.is_running and not placement.is_first:  # the first machine's copy is the fuller one
             transfers = [own for own in transfers if not own.is_checkpoint]
         wanted, too_large = _apply_limit(
@@ -104,26 +96,30 @@ class ResultFetcher:
         for transfer in wanted:
             by_root[transfer.files[0].root].append(transfer)
         results = [self._fetch_below(connection, root, own, placement) for root, own in by_root.items()]
-        _print_fetched(connection, [transfer for done, _ in results for transfer in done])
-        if placement.is_first:
-            self._delete_rotated_checkpoints(listing.tokens.keys())
-        return Outcome(too_large, next((problem for _, problem in results if problem), ""))
+        _print_fetched(connection, [transfer for done, _ in results for transfer in done], placement.side)
+        problem = next((problem for _, problem in results if problem), "")
+        if search.began and os.curdir in search.roots and not (problem or too_large):
+            connection.call(mark_fetched, folder=connection.target.folder)
+        return Outcome(too_large, problem, has_files=bool(listing.files))
 
     def _fetch_below(
         self, connection: SetupConnection, root: str, transfers: list[Transfer], placement: Placement
     ) -> tuple[list[Transfer], str]:
         """Fetch the transfers of one root; return those that have arrived, and why others have not."""
-        is_in_place = Path(root).name and placement.find_output_folder(Path(root, "file")) == Path(root)
+        is_in_place = Path(root).name and placement.outputs.find_place(Path(root, "file")) == Path(root)
         if not is_in_place or any(own.destination == Path(root) for own in transfers):
             self._record.create()
-            incoming = self._record.folder.parent / _INCOMING
+            incoming = self._record.folder.parent / INCOMING
         else:
-            incoming = Path(root, _INCOMING)  # an output folder may be on a larger disk
+            incoming = Path(root, INCOMING)  # an output folder may be on a larger disk
         problem = _receive(connection, root, transfers, incoming)
         verified = _verify(connection, transfers, incoming)
-        done = [self._install(transfer, incoming, placement) for transfer in verified]
+        done = [self._installer.install(transfer, incoming, placement) for transfer in verified]
         if len(done) < len(transfers):  # the next attempt continues with what has arrived
-            return done, problem or "a file has changed, or was damaged on the way"
+            names = format_names(
+                own.files[0].checkpoint or str(own.files[0].path) for own in transfers if own not in verified
+            )
+            return done, problem or f"{names} changed meanwhile, or was damaged on the way"
         shutil.rmtree(incoming, ignore_errors=True)
         return done, ""
 
@@ -135,97 +131,6 @@ class ResultFetcher:
         self._equal |= find_equal_files(connection, single)
         return [own for own in transfers if own.is_checkpoint or own.files[0] not in self._equal]
 
-    def _install(self, transfer: Transfer, incoming: Path, placement: Placement) -> Transfer:
-        """Move a transfer's files to their place, and return it with the place that it got."""
-        if not transfer.is_checkpoint:
-            self._install_file(transfer.files[0], incoming, transfer.destination)
-            return transfer
-        checkpoint, destination = Path(transfer.files[0].checkpoint), transfer.destination
-        destination.parent.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=f"{_INCOMING}-", dir=destination.parent) as scratch:
-            staged, names = Path(scratch, checkpoint.name), {}
-            for file in transfer.files:
-                if destination == checkpoint and not placement.find_output_folder(file.path):
-                    self._install_file(file, incoming, placement.locate_aside(file.path))
-                else:
-                    names[name := file.path.relative_to(checkpoint)] = file
-                    _move_file(file, incoming, staged / name)
-            if not (is_complete := is_checkpoint_complete(staged)):
-                destination = placement.locate_aside(checkpoint)
-            self._clear(destination)
-            shutil.move(staged, destination)
-        self._fetched |= {destination / name: file for name, file in names.items()}
-        if placement.is_first and is_complete:
-            self.checkpoints[str(checkpoint)] = destination
-        return transfer._replace(destination=destination)
-
-    def _install_file(self, file: FarFile, incoming: Path, destination: Path) -> None:
-        self._clear(destination)
-        _move_file(file, incoming, destination)
-        self._fetched[destination] = file
-
-    def _clear(self, path: Path) -> None:
-        """Make room for a file or checkpoint. What stands there is kept."""
-        if os.path.lexists(path):
-            self._record.create()
-            kept = nest(replaced := self._record.folder / "replaced", path)
-            while os.path.lexists(kept):
-                kept = kept.with_name(f"{kept.name}~")
-            if not replaced.exists():
-                print_message(f"Earlier files of the same names move to {replaced}.")
-            kept.parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(path, kept)
-        path.parent.mkdir(parents=True, exist_ok=True)
-
-    def _delete_rotated_checkpoints(self, present: Collection[str]) -> None:
-        """Delete the checkpoints that the run has deleted there, unless they were changed here."""
-        for name in list(self.checkpoints)[:-1]:
-            if name not in present:
-                folder = self.checkpoints.pop(name)
-                files = (path for path in folder.rglob("*") if not path.is_dir())
-                if all(path in self._fetched and self._fetched[path].has_copy_at(path) for path in files):
-                    shutil.rmtree(folder, ignore_errors=True)
-
-
-class Listing(NamedTuple):
-    """A machine's files, oldest first, and the token of each checkpoint's save."""
-
-    files: list[FarFile]
-    tokens: dict[str, str]
-
-
-def list_files(connection: SetupConnection, search: Search) -> Listing:
-    """Ask a machine for its files.
-
-    Raises:
-        LaunchError: it does not answer, or names a path outside those that were asked for.
-    """
-    roots = list(dict.fromkeys(map(os.path.normpath, search.roots)))
-    # The clocks may differ. The time that the answer takes errs towards an earlier start.
-    since = search.began + connection.call(read_clock) - time.time() if search.began else 0.0
-    answer = connection.call(list_results, folder=connection.target.folder, roots=roots, since=since)
-    files = sorted((FarFile(*entry) for entry in answer["files"]), key=lambda file: file.time)
-    for file in files:
-        is_asked_for = file.root in roots or str(file.path) in roots
-        if not (is_asked_for and is_well_formed(file) and file.checkpoint in ("", *answer["checkpoints"])):
-            raise LaunchError(
-                f"{connection.target} names the file {format_names([os.path.join(file.root, file.name)])}",
-                f"expected files below {format_names(roots)}",
-                "do not trust that machine",
-            )
-    return Listing(files, answer["checkpoints"])
-
-
-def find_equal_files(connection: SetupConnection, files: Sequence[FarFile]) -> set[FarFile]:
-    """Return those of a machine's files that have the same content at their own or their usual path here."""
-    pairs = {(own, path) for own in files for path in (own.path, own.usual_path) if path.is_file()}
-    if not (pairs := {(own, path) for own, path in pairs if path.stat().st_size == own.size}):
-        return set()
-    names = list({str(own.path) for own, _ in pairs})
-    theirs = connection.call(hash_files, folder=connection.target.folder, names=names)
-    ours = hash_files(os.curdir, [str(path) for _, path in pairs])
-    return {own for own, path in pairs if ours.get(str(path), "") == theirs.get(str(own.path))}
-
 
 def _apply_limit(
     transfers: list[Transfer], left: float, placement: Placement
@@ -233,7 +138,7 @@ def _apply_limit(
     """Return the transfers that fit in ``left`` bytes, which the smallest get first; and the others."""
     too_large = []
     for transfer in sorted(transfers, key=lambda own: own.size):
-        is_unlimited = placement.is_whole and placement.is_output(transfer.files[0].path)
+        is_unlimited = placement.is_whole and placement.outputs.contains(transfer.files[0].path)
         if not is_unlimited and (left := left - transfer.size) < 0:
             too_large.append(transfer)
     dropped = {own.destination for own in too_large}
@@ -263,20 +168,15 @@ def _verify(connection: SetupConnection, transfers: list[Transfer], incoming: Pa
     return [own for own in transfers if good.issuperset(own.files)]
 
 
-def _move_file(file: FarFile, incoming: Path, destination: Path) -> None:
-    destination.parent.mkdir(parents=True, exist_ok=True)
-    # In two steps, so that a copy to another disk never stands there half written.
-    part = destination.with_name(f"{_INCOMING}.part")
-    shutil.move(incoming / file.name, part)
-    os.utime(part, ns=(file.time, file.time))
-    part.rename(destination)
-
-
-def _print_fetched(connection: SetupConnection, transfers: list[Transfer]) -> None:
+def _print_fetched(connection: SetupConnection, transfers: list[Transfer], side: Path) -> None:
     if not transfers:
         return
-    is_few = len(transfers) <= _MOST_FILES_NAMED
-    places = (own.destination if is_few or own.is_checkpoint else own.destination.parent for own in transfers)
+    aside = [own.destination.relative_to(side) for own in transfers if own.destination.is_relative_to(side)]
+    placed = [own for own in transfers if not own.destination.is_relative_to(side)]
+    is_few = len(placed) <= _MOST_FILES_NAMED
+    places = [own.destination if is_few or own.is_checkpoint else own.destination.parent for own in placed]
+    parts = [format_names(map(str, places))] * bool(places)
+    parts += [f"{format_names(map(str, aside))} into {side}"] * bool(aside)
     count, size = sum(len(own.files) for own in transfers), sum(own.size for own in transfers)
     amount = f"{format_count(count, 'file')} ({format_with_unit(size, 'B')})"
-    print_message(f"Fetched {amount} from {connection.target}: {format_names(map(str, places))}")
+    print_message(f"Fetched {amount} from {connection.target}: {'; '.join(parts)}")

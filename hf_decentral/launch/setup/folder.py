@@ -11,14 +11,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.launch.record import LOG_NAME, RECORDS
-from hf_decentral.launch.setup.credentials import is_credential
+from hf_decentral.launch.credentials import is_credential
+from hf_decentral.launch.record import LOG_NAME, LOG_NOTICE, RECORDS
 from hf_decentral.launch.setup.remote.files import is_outside, read_stamp
 from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME, ENVIRONMENT_FILES, make_relative
 
-CREDENTIALS, EARLIER_RUNS = "credentials", "earlier runs"
-USUAL_REASONS = ("dot files", "environments", EARLIER_RUNS, "--exclude", "this launch's output")
+CREDENTIALS, EARLIER_RUNS, _LOGS = "credentials", "earlier runs", "output of launches"
+USUAL_REASONS = ("dot files", "environments", EARLIER_RUNS, "--exclude", _LOGS)
 """The reasons to leave out a path that nearly every launch has."""
+_START_BYTES = 256
 _RUN_FILES = {"trainer_state.json", "training_args.bin", "decentral.json", "random_states_0.pkl"}
 
 
@@ -30,6 +31,7 @@ class WorkingFolder:
             apply again inside.
         exclude: paths or patterns to leave out; one without a slash matches at any depth. They win.
         named: the paths in the command. Files outside the folder among them are offered too.
+        private: paths that count as credentials, whatever they hold.
 
     Attributes:
         stamps: the size and time of each file and empty folder, by path.
@@ -42,7 +44,11 @@ class WorkingFolder:
     """
 
     def __init__(
-        self, include: Sequence[str] = (), exclude: Sequence[str] = (), named: Sequence[str] = ()
+        self,
+        include: Sequence[str] = (),
+        exclude: Sequence[str] = (),
+        named: Sequence[str] = (),
+        private: Sequence[str] = (),
     ) -> None:
         self._root = Path.cwd()
         if Path.home().resolve().is_relative_to(self._root):
@@ -53,6 +59,7 @@ class WorkingFolder:
             )
         self._included = {path for pattern in include for path in _expand(pattern)}
         self._excluded = {rule: os.path.relpath(rule.removeprefix("**/") or os.curdir) for rule in exclude}
+        self._private = {make_relative(os.curdir, path) for path in private}
         self.unused_excludes = set(exclude)
         self.stamps: dict[str, list[int]] = {}
         self.left_out: defaultdict[str, list[str]] = defaultdict(list)
@@ -129,21 +136,26 @@ class WorkingFolder:
             steps = (str(step) for step in (inside, *inside.parents) if step.name)
             return next(filter(None, map(self._find_reason, steps)), "")
         if os.path.isdir(path):
-            return _classify_folder(name, set(os.listdir(path)))
+            return classify_folder(Path(path))
         if not os.path.isfile(path):
             return "pipes, sockets and devices"
-        if any(_is_open_as(path, stream) for stream in (1, 2)):  # as in `nohup ... >train.log`
-            return "this launch's output"
-        return CREDENTIALS if is_credential(path) else ""
+        if _is_output_of_launch(path):
+            return _LOGS
+        return CREDENTIALS if path in self._private or is_credential(path) else ""
 
 
-def _is_open_as(path: str, stream: int) -> bool:
+def _is_output_of_launch(path: str) -> bool:
+    """Return whether this launch or an earlier one has printed to a file, as in ``nohup ... >train.log``."""
     with suppress(OSError):
-        return os.path.samestat(os.stat(path), os.fstat(stream))
-    return False
+        if os.path.samestat(os.stat(path), os.fstat(1)):
+            return True
+    with open(path, "rb") as file:
+        return LOG_NOTICE.encode() in file.read(_START_BYTES)
 
 
-def _classify_folder(name: str, content: set[str]) -> str:
+def classify_folder(folder: Path) -> str:
+    """Return the reason to leave out a folder for what it holds, or ""."""
+    name, content = folder.name, set(os.listdir(folder))
     if content & ENVIRONMENT_FILES:
         return "environments"
     has_code = any(own.endswith(".py") for own in content)  # a script may have saved beside itself

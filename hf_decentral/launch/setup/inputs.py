@@ -11,9 +11,11 @@ from hf_decentral.checkpoint.position import read_state_entry
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.record import LaunchRecord
+from hf_decentral.launch.record import RECORDS, LaunchRecord
 from hf_decentral.launch.setup.remote.files import is_outside
-from hf_decentral.launch.setup.remote.results import make_relative
+from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME, make_relative
+
+_ACCELERATE_STATE = "random_states_0.pkl"  # the last file of the stock save_state()
 
 
 def list_named_inputs(options: LaunchOptions, program: ScriptDescription) -> list[str]:
@@ -40,7 +42,8 @@ def list_checkpoints(folder: str) -> list[Path]:
     """Return the complete checkpoints of an output folder, which may be one itself."""
     patterns = (f"{TRAINER_PREFIX}*", f"slot-*/{TRAINER_PREFIX}*", "checkpoints/*")
     inside = [path for pattern in patterns for path in Path(folder).glob(pattern)]
-    is_one = not inside and has_manifest(Path(folder))  # Trainer.save_state() marks a whole output folder
+    # Not by trainer_state.json, which Trainer.save_state() also writes to a whole output folder.
+    is_one = not inside and (has_manifest(Path(folder)) or Path(folder, _ACCELERATE_STATE).exists())
     return [Path(folder)] if is_one else [path for path in inside if is_checkpoint_complete(path)]
 
 
@@ -49,15 +52,26 @@ def list_checkpoints_to_resume(options: LaunchOptions) -> list[str]:
     if os.path.isdir(named := os.environ.get(RESUME_VARIABLE, "")):
         found = [Path(named)]
     else:
-        records = LaunchRecord.list_earlier()
+        records = [record for record in LaunchRecord.list_earlier() if record.list_outputs()]
         same = [record for record in records if record.has_command(options.command)] or records
         outputs = [options.output_dir] if options.output_dir else same[0].list_outputs() if same else []
         every = [path for folder in outputs for path in list_checkpoints(folder)]
         highest = (CheckpointDir(folder, TRAINER_PREFIX).find_latest() for folder in outputs)
         found = [*filter(None, highest), *sorted(every, key=_read_time_of_save)[-1:]]
-    best = (read_state_entry(path, "best_model_checkpoint") for path in found)
-    paths = [*map(str, found), *(path for path in best if isinstance(path, str) and os.path.isdir(path))]
-    return list(dict.fromkeys(make_relative(os.curdir, path) for path in paths))
+    for path in list(found):  # its state may come from another machine, so only a neighbour counts
+        best = path.with_name(Path(str(read_state_entry(path, "best_model_checkpoint"))).name or path.name)
+        found += [best] if CHECKPOINT_NAME.fullmatch(best.name) and is_checkpoint_complete(best) else []
+    return list(dict.fromkeys(make_relative(os.curdir, str(path)) for path in found))
+
+
+def find_checkpoint_kept_aside(options: LaunchOptions) -> str:
+    """Return a command's last fetched checkpoint if its output folder has no place here; else ""."""
+    output = os.path.normpath(options.output_dir).lstrip("./") if options.output_dir else None
+    for record in LaunchRecord.list_earlier():
+        path = record.read_checkpoint()
+        if path and (f"/{output}/" in f"/{path}" if output else record.has_command(options.command)):
+            return path if path.startswith(RECORDS) and is_checkpoint_complete(Path(path)) else ""
+    return ""
 
 
 def _read_time_of_save(checkpoint: Path) -> float:

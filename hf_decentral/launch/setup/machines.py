@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import closing
@@ -20,7 +21,9 @@ from hf_decentral.launch.setup.folder import CREDENTIALS, EARLIER_RUNS, USUAL_RE
 from hf_decentral.launch.setup.packages import InstalledPackages
 from hf_decentral.launch.setup.plan import PYTHON_VERSION, Offer, SetupPlan, make_plan
 from hf_decentral.launch.setup.remote.environment import Order, list_missing_build_tools, prepare_environment
-from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME
+from hf_decentral.launch.setup.remote.files import read_stamp
+from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME, mark_start
+from hf_decentral.launch.setup.remote.runs import read_run
 from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.launch.versions import TORCH_FAMILY
 from hf_decentral.utils.launched import DETACHED_VARIABLE
@@ -34,7 +37,10 @@ class MachineSetup:
     ) -> None:
         self._options, self._script = options, program.script
         self._named = inputs.list_named_inputs(options, program)
-        self._folder = WorkingFolder(options.include, options.exclude, self._named)
+        private = [
+            word for word in options.on_finish_words if word not in self._named and os.path.isfile(word)
+        ]
+        self._folder = WorkingFolder(options.include, options.exclude, self._named, private)
         self._home = InstalledPackages(options.elastic, self._folder)
         offers = self._make_offers(len(targets))
         self._connections = [SetupConnection(target) for target in targets]
@@ -54,7 +60,10 @@ class MachineSetup:
                     folder.stamps |= folder.add(path)
             for path in inputs.list_checkpoints_to_resume(self._options):
                 checkpoints |= folder.add(path)
-        offer = Offer(folder.stamps, folder.offered, inputs.list_deleted_outputs(self._options))
+                if path in folder.left_out.get(EARLIER_RUNS, ()):
+                    folder.left_out[EARLIER_RUNS].remove(path)
+        held_back = {name: read_stamp(name) for name in folder.left_out.get(CREDENTIALS, ())}
+        offer = Offer(folder.stamps, folder.offered, inputs.list_deleted_outputs(self._options), held_back)
         return [offer._replace(stamps=folder.stamps | checkpoints), *[offer] * (count - 1)]
 
     def wait_for_plans(self) -> list[SetupPlan]:
@@ -83,7 +92,8 @@ class MachineSetup:
             print_message(
                 "\n  ".join([f"Setting up {target}:", *lines]) if lines else f"{target} is up to date."
             )
-            if stale := [name for name in plan.disk["stale"] if not CHECKPOINT_NAME.search(name)]:
+            kept = (name for name in plan.disk["stale"] if name not in plan.disk["outdated"])
+            if stale := [name for name in kept if not CHECKPOINT_NAME.search(name)]:
                 print_message(
                     f"Warning: {target} keeps files that are no longer copied: {format_names(stale)}."
                 )
@@ -123,8 +133,11 @@ class MachineSetup:
             self._make_order(plan, uses_gpus) if plan.needs_environment(uses_gpus) else None for plan in plans
         ]
         for plan in plans:
+            _check_for_open_run(plan.connection)
             if plan.needs_copy:
                 copying.check_copy(plan, self._options.max_copy_mb)
+        if any(plan.missing for plan in plans) and not sys.stderr.isatty():  # where no progress is shown
+            print_message("Installing, which can take some minutes.")
         jobs = [self._pool.submit(_set_up, *own, uses_gpus) for own in zip(plans, orders, strict=True)]
         for job in as_completed(jobs):
             job.result()
@@ -174,6 +187,17 @@ class MachineSetup:
         self._pool.shutdown()
 
 
+def _check_for_open_run(connection: SetupConnection) -> None:
+    target = connection.target
+    if (run := connection.call(read_run, folder=target.folder)) and not run["is_closed"]:
+        state = "is active" if run["is_running"] else "has left its results"
+        raise LaunchError(
+            f"a run of --processes 0 {state} in {target.folder} on {target}",
+            "this launch would change its files",
+            "repeat that run's command, which attaches to it; or name another folder with --ssh HOST:FOLDER",
+        )
+
+
 def _set_up(plan: SetupPlan, order: Order | None, uses_gpus: bool) -> None:
     connection = plan.connection
     skipped = connection.call(prepare_environment, **order._asdict()) if order else plan.survey["skipped"]
@@ -192,6 +216,7 @@ def _set_up(plan: SetupPlan, order: Order | None, uses_gpus: bool) -> None:
         )
     if plan.needs_copy:
         copying.copy_files(plan)
+    connection.call(mark_start, folder=connection.target.folder)
 
 
 def describe_what_is_missing(

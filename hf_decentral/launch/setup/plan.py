@@ -81,7 +81,7 @@ class SetupPlan:
         """Return a line for each kind of change. Of many packages, only the main ones are named."""
         lines = []
         if outdated := self.disk["outdated"]:
-            lines.append(f"move {format_names(outdated)} to {REPLACED}, since it was deleted here")
+            lines.append(f"move {format_names(outdated)} to {REPLACED}, as deleted or held back here")
         if self.files or not self.disk["has_folder"]:
             folded = (name if is_outside(name) else "".join(name.partition("/")[:2]) for name in self.files)
             copied = format_names(folded if len(self.files) > MOST_NAMES else self.files)
@@ -99,11 +99,12 @@ class SetupPlan:
 
 
 class Offer(NamedTuple):
-    """The files that a machine is to have. The last two are the arguments of :func:`compare_files`."""
+    """The files that a machine is to have. These are the arguments of :func:`compare_files`."""
 
     stamps: Mapping[str, list[int]]
     optional: list[str]
     deleted_outputs: list[str]
+    held_back: dict[str, list[int]]
 
 
 def make_plan(connection: SetupConnection, offer: Offer, home: InstalledPackages) -> SetupPlan:

@@ -14,7 +14,7 @@ from importlib import metadata, util
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.launch.setup.credentials import is_credential
+from hf_decentral.launch.credentials import is_credential
 from hf_decentral.launch.setup.folder import WorkingFolder
 from hf_decentral.launch.setup.remote.environment import DIGEST_FILE
 from hf_decentral.launch.setup.remote.files import read_stamp

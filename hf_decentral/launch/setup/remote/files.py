@@ -55,13 +55,18 @@ def find_rsync() -> dict[str, Any]:
 
 
 def compare_files(
-    folder: str, stamps: dict[str, list[int]], optional: list[str], deleted_outputs: list[str]
+    folder: str,
+    stamps: dict[str, list[int]],
+    optional: list[str],
+    deleted_outputs: list[str],
+    held_back: dict[str, list[int]],
 ) -> dict[str, Any]:
     """Return the files that need a copy, and what the copy depends on.
 
     Args:
         optional: files outside the folder. They replace none of this machine's own, and may not be writable.
         deleted_outputs: output folders that the first machine no longer has.
+        held_back: the stamps of its credentials. A script must not read an earlier copy of one.
     """
     record, base, changed = read_record(get_copies_path(folder)), os.path.realpath(folder), []
     for name, stamp in stamps.items():
@@ -70,13 +75,16 @@ def compare_files(
             continue
         if own != stamp and record.get(name) != [stamp, own]:  # a disk may round the times
             changed.append(name)
+    outdated = [name for name in deleted_outputs if any(locate(base, name).glob("*"))]
+    edited = (name for name, stamp in held_back.items() if name in record and record[name][0] != stamp)
+    outdated += [name for name in edited if locate(base, name).is_file()]
     roots = {name: _choose_root(base, name) for name in changed}
     return {
         "changed": changed,
         "roots": {name: root for name, root in roots.items() if root != os.curdir},
         "stale": [name for name in record if name not in stamps and locate(base, name).is_file()],
         "absent": list_absent(folder, [name for name in optional if name not in changed]),
-        "outdated": [name for name in deleted_outputs if any(locate(base, name).glob("*"))],
+        "outdated": outdated,
         "has_folder": os.path.exists(base),
         "is_first_copy": not record,
         "is_writable": _is_writable(Path(base)),

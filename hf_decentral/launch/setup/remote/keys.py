@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import shlex
 import shutil
 import socket
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,17 @@ from hf_decentral.launch.setup.remote.runs import get_run_folder
 KEY_COMMENT = "hf-decentral-run-"
 _LIMITS = "no-agent-forwarding,no-X11-forwarding,no-pty"
 _LOGIN_SECONDS = 30
+# In place, since the file may be a link or a mount. It is cut only afterwards, since the disk may be full.
+_REVOKE = """
+import pathlib, re, sys
+path = pathlib.Path.home() / ".ssh/authorized_keys"
+lines = path.read_bytes().splitlines(keepends=True) if path.exists() else []
+kept = [line for line in lines if not re.search(sys.argv[1].encode(), line)]
+if kept != lines:
+    with path.open("r+b") as file:
+        file.writelines(kept)
+        file.truncate()
+"""
 _OPTIONS = "IdentitiesOnly yes", "IdentityAgent none", "GlobalKnownHostsFile /dev/null", "UpdateHostKeys no"
 
 
@@ -86,8 +97,8 @@ def _try_login(config: Path, name: str) -> str:
     return (last_line or f"status {done.returncode}") if done.returncode else ""
 
 
-def authorize_key(public: str, comment: str) -> list[str]:
-    """Let a key log in to this machine, and return the address and port at which its sshd was reached."""
+def authorize_key(public: str, comment: str) -> dict[str, Any]:
+    """Let a key log in to this machine; return a Python here, and the address and port of its sshd."""
     # The other machine has made these, and must not add lines or options of its own.
     if not re.fullmatch(rf"ssh-ed25519 [\w+/=]+ (?={KEY_COMMENT}[0-9a-f]+\Z){re.escape(comment)}", public):
         raise SetupFailure(
@@ -100,21 +111,18 @@ def authorize_key(public: str, comment: str) -> list[str]:
     is_open_line = path.read_bytes()[-1:] not in (b"", b"\n")
     with path.open("a") as file:
         file.write("\n" * is_open_line + f"{_LIMITS} {public}\n")
-    return os.environ.get("SSH_CONNECTION", "").split()[2:]
+    return {"python": sys.executable, "address": os.environ.get("SSH_CONNECTION", "").split()[2:]}
 
 
-def make_revoke_script(comment: str) -> str:
-    """Return the script of ``sh`` that removes a run's key, or for ``KEY_COMMENT`` those of all runs."""
+def make_revoke_command(python: str, comment: str) -> list[str]:
+    """Return the command that removes a run's key, or for ``KEY_COMMENT`` those of all runs."""
     digits = re.sub("[^0-9a-f]", "", comment[len(KEY_COMMENT) :])  # another machine may have stored it
-    pattern, path = shlex.quote(f" {KEY_COMMENT}{digits}[0-9a-f]*$"), '"$HOME/.ssh/authorized_keys"'
-    # In place, since the file may be a link or a mount.
-    rewrite = f'kept=$(sed /{pattern}/d {path}) && printf "%s\\n" "$kept" >{path}'
-    return f"if grep -qs {pattern} {path}; then {rewrite}; fi"
+    return [python, "-I", "-c", _REVOKE, f" {KEY_COMMENT}{digits}[0-9a-f]*$"]
 
 
 def revoke_key(comment: str) -> None:
     """Remove the keys of a comment from those that may log in to this machine."""
-    if problem := run_step("sh", "-c", make_revoke_script(comment)):
+    if problem := run_step(*make_revoke_command(sys.executable, comment)):
         raise SetupFailure(
             f"the run's key could not be removed ({problem})",
             "expected a writable ~/.ssh/authorized_keys",

@@ -10,7 +10,7 @@ from typing import Any
 
 from hf_decentral.launch.setup.remote.files import REPLACED, get_copies_path, locate, read_stamp
 from hf_decentral.launch.setup.remote.keys import KEY_COMMENT, revoke_key
-from hf_decentral.launch.setup.remote.protocol import get_cache_folder, read_record
+from hf_decentral.launch.setup.remote.protocol import get_cache_folder, get_record_path, read_record
 from hf_decentral.launch.setup.remote.runs import get_run_folder, is_running
 
 _INSTALLED = ("environments", "pythons", "downloads", "uv", "latest-python")
@@ -25,8 +25,9 @@ def survey_leftovers(folder: str) -> dict[str, Any]:
     others += [os.environ.get("UV_CACHE_DIR") or cache.parent / "uv"]
     return {
         "copies": {
-            name: own[0] for name, (_, own) in record.items() if read_stamp(locate(base, name)) == own
+            name: home for name, (home, own) in record.items() if read_stamp(locate(base, name)) == own
         },
+        "is_unknown": not (record or os.path.exists(base)) and any(cache.glob("copies/*")),
         "cache": str(cache),
         "installed_bytes": _count_bytes(*installed),
         "others": {str(path): size for path in others if (size := _count_bytes(Path(path)))},
@@ -63,11 +64,15 @@ def remove_setup(folder: str, copies: list[str]) -> None:
     for name in sorted(copies, reverse=True):
         if read_stamp(path := locate(base, name)) == record[name][1]:
             _remove_copy(path, Path(base))
-    for path in (*(cache / name for name in _INSTALLED), get_run_folder(folder)):
+    for path in (
+        *(cache / name for name in _INSTALLED),
+        get_run_folder(folder),
+        get_record_path("unfetched", folder),
+    ):
         shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
     if not record.keys() - set(copies):
         get_copies_path(folder).unlink(missing_ok=True)
-    for path in (cache / "copies", cache / "runs", cache):
+    for path in (cache / "copies", cache / "runs", cache / "unfetched", cache):
         with suppress(OSError):  # other working folders keep their records
             path.rmdir()
     revoke_key(KEY_COMMENT)

@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.launch.setup.remote.files import is_outside, locate
-from hf_decentral.launch.setup.remote.protocol import read_record
+from hf_decentral.launch.setup.remote.files import get_copies_path, hash_files, is_outside, locate
+from hf_decentral.launch.setup.remote.protocol import get_record_path, read_record
 
 # The names of checkpoint/folder.py, which is not installed here.
 MANIFEST, TRAINER_STATE = "decentral.json", "trainer_state.json"
@@ -46,31 +46,49 @@ def make_relative(folder: str, name: str) -> str:
     return os.path.normpath(name) if is_outside(relative) else relative
 
 
-def read_clock() -> float:
-    """Return this machine's time."""
-    return time.time()
+def mark_start(folder: str) -> None:
+    """Record that a run begins. An earlier mark stays, since that run's files were not all fetched."""
+    if not (path := get_record_path("unfetched", folder)).exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps({"since": time.time()}))
+
+
+def mark_fetched(folder: str) -> None:
+    """Record that the first machine has all files that runs have written in a working folder."""
+    get_record_path("unfetched", folder).unlink(missing_ok=True)
+
+
+def read_times(folder: str) -> list[float]:
+    """Return this machine's time and that of :func:`mark_start`, or without a mark the former twice."""
+    return [now := time.time(), read_record(get_record_path("unfetched", folder)).get("since", now)]
+
+
+def identify_save(checkpoint: Path) -> str:
+    """Return what the copies of one save have in common, or "" if the folder is no checkpoint."""
+    token = read_record(checkpoint / MANIFEST).get("token")
+    return str(token or hash_files(str(checkpoint), [TRAINER_STATE]).get(TRAINER_STATE, ""))
 
 
 def list_results(folder: str, roots: list[str], since: float) -> dict[str, Any]:
-    """Return the files below some paths that were written since a time.
+    """Return the files below some paths that were written since a time, and not by the set-up; for 0, all.
 
     Links, hidden folders, environments and download caches are left out.
 
     Returns:
         ``files``, each as root, name, size, time and the checkpoint that holds it, or "";
-        and ``checkpoints``, the token of each one's save.
+        ``saves``, by checkpoint; and ``links``, those to folders that are older than the time.
     """
-    base = os.path.realpath(folder)
-    search = _Search(since - _CLOCK_SECONDS)
+    base, search = os.path.realpath(folder), _Search(since - _CLOCK_SECONDS)
     search.skipped = {os.path.realpath(locate(base, root)) for root in roots}  # each has its own turn
-    files = []
+    copies, files = read_record(get_copies_path(folder)) if since else {}, []
     for root in roots:
         path = locate(base, root)
         if path.is_file():
             files.append([os.path.dirname(root) or os.curdir, path.name, *_describe(path.stat()), ""])
         for own, found, checkpoint in search.walk(path, root, ""):
-            files.append([root, os.path.relpath(own, root), *_describe(found), checkpoint])
-    return {"files": files, "checkpoints": search.tokens}
+            if checkpoint or _describe(found) not in copies.get(os.path.normpath(own), ()):
+                files.append([root, os.path.relpath(own, root), *_describe(found), checkpoint])
+    return {"files": files, "saves": search.saves, "links": search.links}
 
 
 def _describe(found: os.stat_result) -> list[int]:
@@ -81,7 +99,8 @@ class _Search:
     def __init__(self, since: float) -> None:
         self._since = since
         self.skipped: set[str] = set()
-        self.tokens: dict[str, str] = {}
+        self.saves: dict[str, str] = {}
+        self.links: list[str] = []
 
     def walk(self, path: Path, name: str, checkpoint: str) -> Iterator[tuple[str, os.stat_result, str]]:
         entries = {}
@@ -97,12 +116,16 @@ class _Search:
         # Not by the time of its content, which a copy keeps.
         if not checkpoint and marker and marker.st_ctime >= self._since:
             checkpoint = os.path.normpath(name)
-            self.tokens[checkpoint] = str(read_record(path / MANIFEST).get("token", ""))
+            self.saves[checkpoint] = identify_save(path)
         for own, found in sorted(entries.items()):
             if stat.S_ISREG(found.st_mode) and (checkpoint or found.st_ctime >= self._since):
                 yield os.path.join(name, own), found, checkpoint
             elif stat.S_ISDIR(found.st_mode) and not self._skips(path / own):
                 yield from self.walk(path / own, os.path.join(name, own), checkpoint)
+            elif found.st_ctime < self._since and os.path.isdir(path / own) and not self._skips(path / own):
+                self.links.append(
+                    os.path.normpath(os.path.join(name, own))
+                )  # the user's, as to a larger disk
 
     def _skips(self, folder: Path) -> bool:
         is_cache = folder.name.startswith(".") or _CACHE_NAME.fullmatch(folder.name)

@@ -1,0 +1,76 @@
+"""Recognize the files that hold a credential, which must not reach a stranger's machine unasked."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+_COPY = re.compile(
+    r" \(\d+\)| - copy| copy|\.(bak|old|orig)$|(?<=\.txt)\.txt$|~$"
+)  # as browsers and people add
+_NAMES = re.compile(
+    r".+\.(env|p12|pfx|jks)|env(\.(local|dev|prod)\w*)?|_?netrc|pgpass|kaggle\.json|rclone\.conf|stored_tokens"
+)
+# A token counts only beside a service's name, since tokenizers have them too. No source file counts.
+_SMALL_FILES_NAMES = re.compile(
+    r"((.*[-_. ])?(secrets?|credentials?|creds|(api|access|secret|wandb|openai)[-_]?keys?)|passwords?|rootkey"
+    r"|((.*[-_. ])?(hf|hub|huggingface|wandb|git\w*|api|access|auth|bot|my|read|write)[-_. ]?)?token"
+    r"|client_secret.*|service[-_]?account.*)(\.(txt|json|ya?ml|toml|ini|cfg|conf|csv|pickle))?(?<!passwords\.csv)"
+)
+# With the key's first characters, so that code which only names the header is no key.
+_KEY = re.compile(rb"PRIVATE KEY( BLOCK)?-----(\s|\\[rn])+([\w+/]{20}|[\w-]+: )|^PuTTY-User-Key-File")
+# In JSON, a line begins after the letter of "\n".
+_TOKEN = re.compile(
+    rb"(?:\b|(?<=\\n))(?:(?:hf_|api_org_|gh[pousr]_|gsk_|rpa_|KGAT_)([A-Za-z0-9]{32,})\b"
+    rb"|(?:sk-|AIza|github_pat_|wandb_v1_|xox[abp]-)([\w-]{32,})|glpat-([\w-]{20,})"
+    rb"|AKIA([A-Z2-7]{16})\b(?<!EXAMPLE))"
+)
+# Keys without a prefix, as wandb's, are known only by what stands before them.
+_NAMED_KEY = re.compile(rb"(?i)(?:api[-_]?key|login\(key|wandb login)[\\\"' :=]{1,6}([0-9a-f]{32,})\b")
+_DATA_SUFFIXES = (".jsonl", ".csv", ".tsv", ".parquet", ".arrow")
+_CODE_SUFFIXES = (
+    ".py",
+    ".ipynb",
+    ".sh",
+    ".sbatch",
+    ".slurm",
+    ".ps1",
+    ".yaml",
+    ".yml",
+    ".toml",
+    ".md",
+    ".log",
+)
+_FEWEST_CHARACTERS, _LONGER_THAN_A_WORD = 8, 16
+_SMALL, _LARGEST_KEY, _LARGEST_CODE = 1 << 12, 1 << 15, 1 << 25
+
+
+def is_credential(path: str | Path) -> bool:
+    """Return whether a file's name or content looks like a key, token or password.
+
+    Tokens are looked for in code, configurations and small files only: training data may quote a stranger's.
+    """
+    name, size = _COPY.sub("", os.path.basename(path).lower()), os.path.getsize(path)
+    if _NAMES.fullmatch(name) or (size <= _SMALL and _SMALL_FILES_NAMES.fullmatch(name)):
+        return True
+    is_code = name.endswith(_CODE_SUFFIXES) or "config" in name
+    with open(path, "rb") as file:  # also a large one, to find out that it is unreadable
+        content = file.read() if size <= (_LARGEST_CODE if is_code else _LARGEST_KEY) else b""
+    content = content.replace(b"\0", b"")  # Windows saves in UTF-16
+    may_hold_token = is_code or (size <= _SMALL and not name.endswith(_DATA_SUFFIXES))
+    return bool(_KEY.search(content)) or (may_hold_token and holds_token(content))
+
+
+def holds_token(text: bytes) -> bool:
+    """Return whether a text holds the token of a well-known service."""
+    return any(_is_random(found) for pattern in (_TOKEN, _NAMED_KEY) for found in pattern.finditer(text))
+
+
+def _is_random(token: re.Match[bytes]) -> bool:
+    """Return whether a match is neither a placeholder such as ``hf_xxx``, nor words joined by dashes."""
+    rest = token[token.lastindex or 0]
+    return (
+        len(set(rest)) >= _FEWEST_CHARACTERS
+        and max(map(len, re.split(rb"[-_]", rest))) >= _LONGER_THAN_A_WORD
+    )
