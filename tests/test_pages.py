@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from hf_decentral import averaging, errors
 from hf_decentral.cli.app import VERBS, build_app
-from hf_decentral.codecs.gradients.formats import FORMATS
+from hf_decentral.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.launch.settings import make_settings_environment
@@ -139,7 +139,7 @@ def read_first_column(page: str, member: str) -> set[str]:
 
 
 def test_the_tables_have_every_format_error_and_flag_of_the_trainer() -> None:
-    assert read_first_column("averaging.md", "int1") == set(FORMATS)
+    assert read_first_column("averaging.md", "int1") == {*FORMATS, *ADAPTER_CHOICES}
     codecs = {name.partition("(")[0] for name in read_first_column("averaging.md", "fp16")}
     assert codecs == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
     assert codecs <= set(averaging.names())

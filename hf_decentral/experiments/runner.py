@@ -17,7 +17,6 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.errors import LaunchError
 from hf_decentral.experiments import catalog, launchers, report
-from hf_decentral.experiments.data_notes import list_data_notes
 from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.results import read_last_metrics, read_run
@@ -73,6 +72,8 @@ class ExperimentRunner:
 
     def dry_run(self) -> None:
         """Print the commands of the unfinished runs and the problems of their data, and write nothing."""
+        from hf_decentral.experiments.data_notes import list_data_notes  # numpy would slow --help
+
         self._warn_about_edited_scripts()
         for note in list_data_notes(self.experiment):
             self._print(f"# {note}")

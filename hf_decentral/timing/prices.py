@@ -23,6 +23,7 @@ from hf_decentral.codecs.gradients.formats import (
     get_step_ratio,
     is_gradient_only,
     strip_arguments,
+    uses_adapter_format,
 )
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, TopologyError, out_of_range_error, unknown_name_error
@@ -70,7 +71,7 @@ def get_steps_to_loss_ratio(
     family = strip_arguments(averaging) if topology == ALLREDUCE else averaging
     names = [_strip_whitespace(kind + end) for kind in kinds for end in (f"+{averaging}", f"+{family}", "")]
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
-    if topology == ALLREDUCE:
+    if topology == ALLREDUCE and uses_adapter_format(averaging, rank):
         defaults[f"{ALLREDUCE}+{family}"] = get_step_ratio(averaging, rank, hosts).steps
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 

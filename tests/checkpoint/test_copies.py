@@ -64,7 +64,7 @@ def _add_a_machine(rank, root):
         trainer = train(mode, "auto", max_steps=3)
         assert trainer._globalstep_last_logged == 2 and is_equal_everywhere(trainer)
         assert sorted(os.listdir(mode)) == ["checkpoint-2", "checkpoint-3"]
-    return count("by 2 workers and is loaded by 3"), count("any one of them")
+    return count("by 2 workers and is loaded by 3"), count("each gets every checkpoint")
 
 
 def _change_two_machines(rank, root):

@@ -43,7 +43,9 @@ def _hosts(rank):
         with pytest.raises(SettingsError, match="2 in all"):
             QuantizedAllReduce("int4", hosts)
     with patch.object(all_reduce.logger, "warning") as warning:
-        QuantizedAllReduce("int4", [1, 1]).close()
+        reducer = QuantizedAllReduce("int4", [1, 1])
+    torch.distributed.barrier()  # the other worker may still be connecting
+    reducer.close()
     return warning.call_count
 
 

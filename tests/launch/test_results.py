@@ -151,7 +151,9 @@ warnings.warn("on every machine")
 if os.environ["RANK"] == "1":
     warnings.warn("only there")
 seen = [open(path).read() for path in sys.argv[1:]] + [os.environ[name] for name in ("ALPHA", "BETA")]
-json.dump(seen, open("data/seen" + os.environ["RANK"], "w"))
+with open("data/seen" + os.environ["RANK"], "w") as file:
+    json.dump(seen, file)
+os._exit(0)  # or the runner would import transformers, in a Python that is not warm
 """
 
 

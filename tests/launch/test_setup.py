@@ -29,7 +29,8 @@ trainer.save_model()
 """
 RECORDS = """
 import json, os, time
-json.dump(dict(os.environ), open(".seen", "w"))
+with open(".seen", "w") as file:
+    json.dump(dict(os.environ), file)
 print("recorded", os.environ["RANK"], flush=True)
 while os.path.exists(".wait"):
     time.sleep(0.05)
@@ -150,7 +151,8 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
     image.add_to_bashrc(f"export PATH={conda.parent}:$PATH")
     image.add_to_bashrc("export HF_HOME=~/workspace")
     image.rent(two, PIP_FIND_LINKS=str(tmp_path / "fewer"))
-    (two.folders[0] / "train.py").write_text(RECORDS)
+    # It exits at once, or the runner would import transformers, in Pythons that are not warm.
+    (two.folders[0] / "train.py").write_text(f"{RECORDS}os._exit(0)")
     first = two.launch_by_ssh("--setup --tunnel train.py")
     first.expect("Setting up")
     wait_until(lambda: "Checking the environment" in two.read_log())

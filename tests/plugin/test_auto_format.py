@@ -147,7 +147,8 @@ def train_and_resume(rank, folder):
         trainer = runs.trainer(output_dir, save_strategy="steps", save_steps=5, max_steps=7, **how)
         with redirect_stderr(io.StringIO()) as output:
             trainer.train(resume_from_checkpoint=checkpoint)
-        assert rank or output.getvalue().count(" plain, ") >= 2  # in the choice's line and in the report
+        assert rank or " step in plain" in output.getvalue(), output.getvalue()  # the report
+        assert rank or checkpoint or "auto chose plain, " in output.getvalue()
         results.append(weights(trainer.model))
         if checkpoint:  # near hosts use torch's ring
             assert (trainer.plugin.handler.quantized_all_reduces[0].sent_bytes == 0) == is_near

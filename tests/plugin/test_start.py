@@ -6,6 +6,7 @@ import os
 from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import psutil
 import pytest
@@ -95,7 +96,7 @@ def _weights_in_loops(rank):
             model = add_base(nn.Linear(2, 1), changed and rank)
             model.original_module = nn.Linear(2, 1).requires_grad_(False)  # as PEFT keeps of a fresh head
             model.register_buffer("mask", torch.full((3, 2), bool(rank)).t())
-            with observe() as seen:
+            with patch("hf_decentral.plugin.figures._LONG_TRANSFER", 1e-9), observe() as seen:
                 train_loop(model, settings)
             if rank:
                 gc.collect()  # workers need not forget an earlier run at the same time
@@ -104,7 +105,7 @@ def _weights_in_loops(rank):
             if rank == 0:
                 assert round(seen.sent / BASE_BYTES, 1) == changed, (settings, seen.sent)
                 assert ("weights on rented" in seen.text) == ("'base'" in seen.text) == changed
-                assert f"start     {'2 MB' if changed else '30 B'}" in seen.text
+                assert f"start     {'2 MB' if changed else '30 B'}" in seen.text, seen.text
     _check_ddp_options(rank)
     return results
 

@@ -20,6 +20,7 @@ from hf_decentral.launch.setup.remote.results import identify_save
 
 # A resume on other machines does without a worker's random state and quantization residuals.
 _DISPENSABLE = re.compile(r"rng_state_\d+\.pth|decentral_owed_\d+\.pt")
+_ARGUMENTS = "training_args.bin"
 
 
 class Transfer(NamedTuple):
@@ -82,6 +83,8 @@ class Placement:
 
     def _list_single_files(self, files: Sequence[FarFile]) -> Iterator[Transfer]:
         for file in files:
+            if file.path.name == _ARGUMENTS and file.usual_path != file.path and file.usual_path.exists():
+                continue  # a slot's copy differs only in its folder and rank
             destination = self.locate(file.path)
             if destination.is_dir() or (os.path.lexists(destination) and not self.is_first):
                 destination = self.locate_aside(file.path)
