@@ -11,6 +11,7 @@ from hf_decentral.bench import sshd
 from tests.launch.images import mount_empty_disk
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
 from tests.launch.test_results import TRAINS
+from tests.launch.test_setup_parts import TOKEN
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 LAUNCH = "--setup --processes 0"
@@ -19,6 +20,7 @@ SENDS = """
 torch.distributed.all_reduce(torch.rand(1_000_000))
 seen = os.environ.get("SSH_AUTH_SOCK", "") + os.environ["ALPHA"]
 Path(f"runs/a/agent {args.process_index}").write_text(seen)
+Path(f"runs/a/token {args.process_index}").write_text(os.environ["MY_TOKEN"][::-1])
 """
 
 
@@ -31,7 +33,8 @@ def wait_for_the_end_on(machines, host):
 
 
 @pytest.mark.timeout(600)
-def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_them(tmp_path):
+def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_them(tmp_path, monkeypatch):
+    monkeypatch.setenv("MY_TOKEN", TOKEN)
     with Machines(tmp_path, 3, "50mbit") as machines:
         (home, first, _), _ = machines.folders, machines.rent_with_own_homes()
         (keys := machines.home(2) / ".ssh/authorized_keys").parent.mkdir()
@@ -42,7 +45,8 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         (home / "train.py").write_text(TRAINS)
         (home / "after.py").write_text(SENDS)
         line = (
-            f"{LAUNCH} --env ALPHA=64 --averaging int4 --balance equal --on-finish 'echo >>stopped' train.py"
+            f"{LAUNCH} --env ALPHA=64 --secret MY_TOKEN --averaging int4 --balance equal "
+            "--on-finish 'echo >>stopped' train.py"
         )
 
         machines.firewall(1, f"ip daddr {machines.address(2)} reject", hook="output")
@@ -61,6 +65,8 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         sent = [machines.network.read_sent_bytes(host) - before[host] for host in range(3)]
         assert sent[0] < 1_000_000 and min(sent[1:]) > 4_000_000  # home only asks for output and files
         assert [(home / f"runs/a/agent {rank}").read_text() for rank in (0, 1)] == ["64", "64"]
+        assert [(home / f"runs/a/token {rank}").read_text()[::-1] for rank in (0, 1)] == [TOKEN, TOKEN]
+        assert TOKEN not in undisturbed.output
         assert (home / "runs/a/checkpoint-4/decentral_owed_1.pt").exists() and (home / "stopped").exists()
         shutil.move(home / "runs", tmp_path / "undisturbed")
         (home / "stopped").unlink()

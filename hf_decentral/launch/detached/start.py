@@ -91,11 +91,10 @@ class RunRequest:
         }
         variables |= {**shared, DETACHED_VARIABLE: "1", ENVIRONMENT_VARIABLE: first.environment_key}
         # Its launcher passes these on to the others, as this one does to it.
-        passed = (
-            [word for name in [*first.variables, *shared] for word in ("--env", name)]
-            if run.targets[1:]
-            else []
-        )
+        passed: list[str] = []
+        if run.targets[1:]:
+            for name in [*first.variables, *shared]:
+                passed += ["--secret" if name in self._options.secret else "--env", name]
         variables |= {
             name: os.environ[name] for name in (RESUME_VARIABLE, CALL_VARIABLE) if name in os.environ
         }
