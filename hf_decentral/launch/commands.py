@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 
 from hf_decentral.launch.addresses import Endpoint, format_endpoints
-from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions
+from hf_decentral.launch.options import JOIN_SECONDS, RESTARTS, SAVE_SECONDS, LaunchOptions, format_flag
 from hf_decentral.launch.script import find_script
 from hf_decentral.launch.settings import FILES
 
@@ -61,9 +61,7 @@ def make_detached_args(options: LaunchOptions, settings: Mapping[str, str]) -> l
             name: getattr(options, name) for name in ("address", "port", "connections", "remote_python")
         }
         values["allow_different"] = ",".join(options.allow_different)
-        words += [
-            f"--{name.replace('_', '-')}={own}" for name, own in values.items() if own not in (None, "")
-        ]
+        words += [f"{format_flag(name)}={own}" for name, own in values.items() if own not in (None, "")]
     return [*words, *_make_common_args(options, settings)]
 
 
@@ -73,7 +71,7 @@ def _make_common_args(options: LaunchOptions, settings: Mapping[str, str]) -> li
     defaults = {"max_restarts": RESTARTS, "join_timeout": JOIN_SECONDS, "save_timeout": SAVE_SECONDS}
     for name, default in defaults.items():
         if getattr(options, name) != default:
-            words += [f"--{name.replace('_', '-')}", f"{getattr(options, name):.12g}"]
+            words += [format_flag(name), f"{getattr(options, name):.12g}"]
     if options.config_file:
         words += ["--config_file", options.config_file]
     for name, value in sorted(settings.items()):

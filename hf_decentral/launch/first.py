@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import threading
 import time
@@ -34,7 +33,7 @@ from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.tunnel import Tunnel
-from hf_decentral.utils.launched import DETACHED_VARIABLE
+from hf_decentral.utils.launched import is_in_detached_run
 from hf_decentral.utils.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
 
 _LEAST_SILENCE_SECONDS = 3.0
@@ -75,7 +74,7 @@ class FirstLauncher(MachineLauncher):
         if self._options.elastic:
             lighthouse.require_torchft()
         # The machine that has started a detached launcher fetches the results itself.
-        fetches = bool(self._standbys) and not os.environ.get(DETACHED_VARIABLE)
+        fetches = bool(self._standbys) and not is_in_detached_run()
         with self._offer_setup_after_errors(), self._resources:
             status, unasked = self._train(reason_to_tunnel)
             ending = RunEnding(self._options, self._record, self._began)

@@ -34,7 +34,7 @@ from hf_decentral.launch.ssh import SshRole, SshTarget
 from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.store import import_torch_quietly
 from hf_decentral.launch.versions import compute_text_checksum
-from hf_decentral.utils.launched import DETACHED_VARIABLE
+from hf_decentral.utils.launched import is_in_detached_run
 
 
 def launch(options: LaunchOptions) -> int:
@@ -62,7 +62,7 @@ def launch(options: LaunchOptions) -> int:
     inside = inputs.split_python_path()[0] if options.setup else []
     targets = options.parse_ssh_targets({IMPORT_PATH_VARIABLE: os.pathsep.join(inside)} if inside else {})
     # A launcher that another machine has started prints to that one's log.
-    keeps_log = not (options.dry_run or options.attached or os.environ.get(DETACHED_VARIABLE))
+    keeps_log = not (options.dry_run or options.attached or is_in_detached_run())
     record = LaunchRecord()
     with record.keep_output(options.command) if keeps_log else nullcontext():
         if options.secret:

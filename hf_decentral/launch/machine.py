@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import secrets
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -21,7 +20,7 @@ from hf_decentral.launch.silence import SilenceReporter
 from hf_decentral.launch.store import serve_tcp_store
 from hf_decentral.launch.supervisor import WorkerSupervisor, poll_until
 from hf_decentral.launch.workers import LocalWorkerProcesses
-from hf_decentral.utils.launched import DETACHED_VARIABLE, LaunchInfo
+from hf_decentral.utils.launched import LaunchInfo, is_in_detached_run
 from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host
 
 _SHUTDOWN_SECONDS = 3.0
@@ -86,7 +85,7 @@ class MachineLauncher:
             variables |= environment.make_watchdog_variables(offer.silence_seconds + options.save_timeout)
         if not options.attached:
             where = "" if offer.elastic or not options.join else f" The progress is shown on {first}."
-            if not options.ssh and not os.environ.get(DETACHED_VARIABLE):
+            if not options.ssh and not is_in_detached_run():
                 print_message(f"Starting {format_count(me.processes, 'worker')} here.{where}")
             session.callbacks.append(SilenceReporter(session, offer))
         if not offer.elastic:

@@ -76,7 +76,7 @@ class LaunchOptions:
             value = getattr(self, name)
             if value is not None and not least <= value <= most:
                 expected = f"{least} or more" if most == math.inf else f"{least} to {most}"
-                raise out_of_range_error(_format_flag(name), value, expected, "give another number")
+                raise out_of_range_error(format_flag(name), value, expected, "give another number")
         if self.num_machines <= len(self.ssh):
             expected = f"at least {len(self.ssh) + 1}: this machine and those of --ssh"
             raise out_of_range_error("--machines", self.machines, expected, "leave it out")
@@ -133,7 +133,7 @@ class LaunchOptions:
         instead.
         """
         given = {word.partition("=")[0] for word in self.command[1:]}
-        return [flag for flag in map(_format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
+        return [flag for flag in map(format_flag, _LAUNCHER_ONLY_FLAGS) if flag in given]
 
     def parse_ssh_targets(self, variables: Mapping[str, str]) -> list[SshTarget]:
         """Return the machines of ``--ssh``, which get these variables and those that the flags name."""
@@ -152,7 +152,7 @@ class LaunchOptions:
         for name, needed in _NEEDED_FLAGS.items():
             if getattr(self, name) and not getattr(self, needed):
                 raise SettingsError(
-                    f"{_format_flag(name)} was given without {_format_flag(needed)}",
+                    f"{format_flag(name)} was given without {format_flag(needed)}",
                     "alone it has no effect",
                     "write `hf-decentral launch --setup --ssh HOST SCRIPT`, or leave it out",
                 )
@@ -179,7 +179,7 @@ class LaunchOptions:
 
     def _check_tunnel(self) -> None:
         conflicts = [
-            f"with {_format_flag(n)}" for n in ("no_tunnel", "address", "dry_run") if getattr(self, n)
+            f"with {format_flag(n)}" for n in ("no_tunnel", "address", "dry_run") if getattr(self, n)
         ]
         if not self.starts_all_machines:
             conflicts.append("without all other machines in --ssh")
@@ -201,7 +201,7 @@ class LaunchOptions:
         given = [name for name in (*first_only, "tunnel", "no_tunnel", "connections") if getattr(self, name)]
         if self.join and given:
             raise SettingsError(
-                f"{_format_flag(given[0])} was given with --join",
+                f"{format_flag(given[0])} was given with --join",
                 "it is a flag of the first machine, and holds for the whole run",
                 "give it there, with --machines",
             )
@@ -252,5 +252,6 @@ def _is_ip_address(text: str) -> bool:
         return False
 
 
-def _format_flag(name: str) -> str:
+def format_flag(name: str) -> str:
+    """Return the flag of an option, such as ``--dry-run`` for ``dry_run``."""
     return f"--{name.replace('_', '-')}"

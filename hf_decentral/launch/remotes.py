@@ -15,12 +15,12 @@ from hf_decentral.launch.output import print_message
 from hf_decentral.launch.relay import OutputRelay
 from hf_decentral.launch.session import LauncherSession
 from hf_decentral.launch.shell import NO_FOLDER, NO_PACKAGE
-from hf_decentral.launch.ssh import DISCONNECTED, SSH_FAILED, SshTarget, end_client
+from hf_decentral.launch.ssh import DISCONNECTED, REDIAL_SECONDS, SSH_FAILED, SshTarget, end_client
 from hf_decentral.launch.standby import Standby
 from hf_decentral.launch.tunnel import Tunnel
 
 _POLL_SECONDS, _LAST_OUTPUT_SECONDS = 0.1, 3.0
-_REDIAL_SECONDS, _REFUSED_SECONDS = 8.0, 60.0  # firewalls commonly allow six logins in 30 s
+_REFUSED_SECONDS = 60.0
 _SILENT_SECONDS = 2.0
 _REFUSED = 2  # the exit status after an error of this package
 
@@ -153,7 +153,7 @@ class RemoteLauncher:
                 if (problem := str(error).splitlines()[0]) not in problems:
                     print_message(f"{problem} Still trying.")
                 problems.add(problem)
-            pause = _REDIAL_SECONDS
+            pause = REDIAL_SECONDS
         return False
 
     def _reconnect(self) -> None:

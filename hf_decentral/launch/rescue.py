@@ -22,7 +22,7 @@ from hf_decentral.launch.commands import format_shell_command
 from hf_decentral.launch.messages import CheckpointNotice, MachineInfo, RunAnnouncement
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import escape_control_characters, print_message
-from hf_decentral.utils.launched import DETACHED_VARIABLE
+from hf_decentral.utils.launched import is_in_detached_run
 
 HOME_COMMAND = "<the launch command>"
 """What a detached launcher prints for the user's command, which may hold secrets and so is not sent to it."""
@@ -118,7 +118,7 @@ def describe_checkpoints(
 
 def format_resume_command(path: str, call: int, offer: RunAnnouncement, options: LaunchOptions) -> str:
     """Return this launcher's own command line, made that of a first machine, with the checkpoint."""
-    if os.environ.get(DETACHED_VARIABLE):
+    if is_in_detached_run():
         return f"{format_shell_command([], make_resume_variables(path, call))}{HOME_COMMAND}"
     words = sys.argv[1:]
     if options.join:

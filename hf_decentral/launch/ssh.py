@@ -25,6 +25,7 @@ from hf_decentral.launch.versions import TORCH_FAMILY, compute_text_checksum, fi
 
 SSH_FAILED, DISCONNECTED = 255, 75  # exit statuses
 KEY_REFUSED = "Permission denied"  # ssh's words
+REDIAL_SECONDS = 8.0  # firewalls commonly allow six logins in 30 s
 ROLE_VARIABLE = "HF_DECENTRAL_SSH"
 ENVIRONMENT_VARIABLE = "HF_DECENTRAL_ENVIRONMENT"
 """For a launcher that another machine has started: the name of the environments that it has set up."""

@@ -5,22 +5,16 @@ That machine is the planner's baseline too: the passes shrink with its speed, an
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.utils.launched import DETACHED_VARIABLE
+from hf_decentral.utils.launched import is_in_detached_run
 
 WORTHWHILE = 1.2  # a smaller gain gets advice
 NOTICEABLE = 1.1  # a smaller ratio of two times is called level
 _WEAK = 2.0  # among many machines each adds little, so only one that is this much slower is pointed out
 _WITHOUT_HOME = "hf-decentral launch --setup --processes 0 --ssh HOST ..."
-
-
-def is_detached() -> bool:
-    """Return whether this machine's output is read on another one, which does not train."""
-    return bool(os.environ.get(DETACHED_VARIABLE))
 
 
 def compute_pass_share(step: JobTimes, scale: float) -> float:
@@ -47,7 +41,7 @@ class Baselines:
     @property
     def own_name(self) -> str:
         """What the reader calls the machine that reports."""
-        return self.names[self.own] if is_detached() else "this machine"
+        return self.names[self.own] if is_in_detached_run() else "this machine"
 
     @property
     def faster_name(self) -> str:
@@ -81,4 +75,6 @@ class Baselines:
             finding = f"{self.own_name} adds little"
         else:
             return ""
-        return f"{finding}, so leave {whom} out{' of --ssh' if is_detached() else f': {_WITHOUT_HOME}'}"
+        return (
+            f"{finding}, so leave {whom} out{' of --ssh' if is_in_detached_run() else f': {_WITHOUT_HOME}'}"
+        )

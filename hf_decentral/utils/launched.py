@@ -75,6 +75,11 @@ def read_launch_info() -> LaunchInfo:
     return LaunchInfo(**json.loads(os.environ.get(VARIABLE) or "{}"))
 
 
+def is_in_detached_run() -> bool:
+    """Return whether this machine's output is read on another one, which does not train."""
+    return bool(os.environ.get(DETACHED_VARIABLE))
+
+
 def declare_output_folder(folder: str | os.PathLike[str]) -> None:
     """Tell the launcher, if there is one, that the script writes its results to a folder."""
     entry = {"path": os.path.abspath(folder), "is_relative": not os.path.isabs(folder)}

@@ -29,11 +29,10 @@ from hf_decentral.launch.results.placement import Placement
 from hf_decentral.launch.setup.connection import SetupConnection
 from hf_decentral.launch.setup.remote.runs import close_run, interrupt_run, read_run
 from hf_decentral.launch.signals import StopSignalRecorder
-from hf_decentral.launch.ssh import KEY_REFUSED, SshTarget
+from hf_decentral.launch.ssh import KEY_REFUSED, REDIAL_SECONDS, SshTarget
 from hf_decentral.launch.supervisor import FAILED
 
 _CHECKPOINT_SECONDS = 10.0
-_REDIAL_SECONDS = 8.0  # firewalls commonly allow six logins in 30 s
 _BETWEEN_INTERRUPTS = 0.5  # or the launcher would take the second for a duplicate
 
 
@@ -136,7 +135,7 @@ class RunFollower:
                 if self._run.is_open():
                     raise
                 error = latest
-            time.sleep(_REDIAL_SECONDS)
+            time.sleep(REDIAL_SECONDS)
         error.args = (f"{error}\n{self._describe_return()}",)
         raise error
 

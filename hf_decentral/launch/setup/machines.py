@@ -26,7 +26,7 @@ from hf_decentral.launch.setup.remote.results import CHECKPOINT_NAME, mark_start
 from hf_decentral.launch.setup.remote.runs import read_run
 from hf_decentral.launch.ssh import SshTarget
 from hf_decentral.launch.versions import TORCH_FAMILY
-from hf_decentral.utils.launched import DETACHED_VARIABLE
+from hf_decentral.utils.launched import is_in_detached_run
 
 
 class MachineSetup:
@@ -223,7 +223,7 @@ def describe_what_is_missing(
     options: LaunchOptions, program: ScriptDescription, targets: Sequence[SshTarget]
 ) -> str:
     """Return what ``--setup`` would give the machines, or "" if they lack nothing."""
-    if options.setup or os.environ.get(DETACHED_VARIABLE):
+    if options.setup or is_in_detached_run():
         return ""
     try:
         with closing(MachineSetup(options, program, targets)) as setup:
