@@ -1,9 +1,9 @@
-"""Decentralized (gossip) data-parallel training for Hugging Face Accelerate and plain PyTorch.
+"""Data-parallel training on slow networks, with gradient compression or gossip, for Accelerate and PyTorch.
 
     from hf_decentral import AccumAdamW, decentralize, gossip
 
     optimizer = decentralize(AccumAdamW(model.parameters(), lr=1e-3), topology="aer", model=model)
-    ...                                        # the training loop is the user's own
+    ...                                        # your training loop
     with gossip(optimizer).averaged(model):    # the mean of all workers
         evaluate(model)
 

@@ -12,7 +12,7 @@ from hf_decentral.bench import launch
 from hf_decentral.cli.app import errors
 from hf_decentral.errors import LaunchError, not_writable_error
 from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.runner import poll_training_progress
+from hf_decentral.experiments.progress import poll_training_progress
 
 EVALUATIONS = 20
 RUNS: dict[str, tuple[str, dict[str, Any]]] = {

@@ -102,7 +102,7 @@ NAMES: dict[str, str] = {
     "bench.report.page": "utils.files.make_console",
     "bench.report.write_json": "_former.removed.write_json",
     "cli.demo.EVALUATIONS": "_former.demo.EVALUATIONS",
-    "cli.demo.LOOK_SECONDS": "experiments.runner.POLL_SECONDS",
+    "cli.demo.LOOK_SECONDS": "experiments.progress.POLL_SECONDS",
     "cli.demo.PACKAGE": "experiments.catalog.PACKAGE",
     "cli.demo.RUNS": "_former.demo.RUNS",
     "cli.demo.SHARED": "_former.demo.SHARED",

@@ -189,7 +189,10 @@ TABLE = NameRegistry(
         ),
     },
 )
-"""In a row's defaults, a string names the default codec, and None means the gamma that suits the codec."""
+"""The registry of all averaging methods, by name.
+
+In an entry's defaults, a string names the default codec, and None means the gamma that suits the codec.
+"""
 
 OPTIONAL_CODECS = dict.fromkeys(("diloco", "streaming_diloco"), ("int4", "int8", "bf16", "fp16"))
 """The codecs that a method accepts in addition to its numeric arguments: ``diloco(int4, 0.7, 0.9)``."""
@@ -219,6 +222,7 @@ __getattr__ = make_lazy_getattr(
     __name__, dict.fromkeys({*__all__} - {"TABLE", "Entry", "build", "names"}, "base")
 )
 names = TABLE.names
+"""A function that returns the names of all averaging methods."""
 
 
 def build(name: str) -> Averaging:

@@ -4,35 +4,37 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
-
-from accelerate import DistributedType
 
 from hf_decentral.checkpoint import edits, workers
 from hf_decentral.checkpoint.directory import CheckpointDir
 from hf_decentral.checkpoint.disks import find_writer_of_each_rank
 from hf_decentral.checkpoint.folder import (
     MANIFEST,
+    RECEIVED,
     REPLACED_SUFFIX,
     RESCUED,
     SHARDS,
+    TRAINER_STATE,
     WORKER,
     is_checkpoint_complete,
     parse_file_rank,
     read_manifest,
 )
-from hf_decentral.checkpoint.missing import MISSING_NOTE, list_missing_files
+from hf_decentral.checkpoint.missing import is_local_file, list_missing_files
+from hf_decentral.checkpoint.model_saves import SHARDING
 from hf_decentral.checkpoint.position import read_position, read_state_entry
+from hf_decentral.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.checkpoint.transfer import FileSource, is_sendable, send_checkpoint_files
+from hf_decentral.checkpoint.user_files import list_received_files
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.errors import CheckpointError
 from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)
-_SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 
 
 @dataclass(frozen=True)
@@ -45,7 +47,7 @@ class _LocalCopy:
         step: the Trainer's, which a renamed folder does not show.
         missing: the files that the script wrote only on another disk.
         edited: the CRC-32 of each file that was rewritten since.
-        contents: a checksum of each file that all workers load; empty unless this rank compares them.
+        contents: a checksum of each file that workers may load; empty unless this rank compares them.
     """
 
     name: str
@@ -66,10 +68,7 @@ class _LocalCopy:
             contents = edits.compute_contents(folder, edited) if sizes and compares else {}
         except OSError:  # loading reports it, on every rank
             sizes, edited, contents = {}, {}, {}
-        # These concern only their own disk.
-        sizes = {
-            n: size for n, size in sizes.items() if n != MISSING_NOTE and not n.endswith(REPLACED_SUFFIX)
-        }
+        sizes = {n: size for n, size in sizes.items() if not is_local_file(n)}
         position, step = read_position(folder), read_state_entry(folder, "global_step")
         origin, missing = (position.run, position.call or 1), list_missing_files(folder)
         return cls(folder.name, read_manifest(folder), sizes, origin, step, missing, edited, contents)
@@ -77,11 +76,21 @@ class _LocalCopy:
     def get_checksum(self, name: str) -> int | None:
         """Return the CRC-32 that a file must have, if that is known."""
         saved: int | None = self.manifest.get("crc32", {}).get(name)
-        return self.edited.get(name, saved)
+        compared = None if name == TRAINER_STATE else self.contents.get(name)  # that one covers only a part
+        return self.edited.get(name, saved or compared)
 
     def includes(self, name: str) -> bool:
         """Return whether a file was saved on this disk. If it is gone, the copy is damaged, not partial."""
         return name in self.sizes or name in self.manifest.get("files", ())
+
+
+def _fill_in_state(copy: _LocalCopy, copies: Sequence[_LocalCopy]) -> _LocalCopy:
+    """Give a copy the step and origin of its save, if only another disk has the Trainer's state."""
+    if copy.step is None and (token := copy.manifest.get("token")):
+        for other in copies:
+            if other.step is not None and other.manifest.get("token") == token:
+                return replace(copy, step=other.step, origin=other.origin)
+    return copy
 
 
 def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
@@ -89,6 +98,7 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
 
     After a cut link, each half may hold its own save of a step. That of the lowest rank then wins.
     """
+    copies = [_fill_in_state(copy, copies) for copy in copies]
     # An earlier train() may have used this name too.
     origin = max((copy.origin for copy in copies if copy.sizes), default=None)
     held = {rank: copy for rank, copy in enumerate(copies) if copy.sizes and copy.origin == origin}
@@ -104,7 +114,7 @@ def _select_one_save(copies: Sequence[_LocalCopy]) -> dict[int, _LocalCopy]:
 
 def _is_foreign(plugin: CheckpointablePlugin, held: dict[int, _LocalCopy]) -> bool:
     """Return whether a checkpoint is in a sharding library's format, which is loaded by unpickling."""
-    return plugin.accelerator.distributed_type in _SHARDING and SHARDS not in held[min(held)].manifest
+    return plugin.accelerator.distributed_type in SHARDING and SHARDS not in held[min(held)].manifest
 
 
 def _lacks_worker_files(held: dict[int, _LocalCopy]) -> bool:
@@ -121,8 +131,10 @@ def find_latest_checkpoint(
     """Return this rank's path for the latest checkpoint that is complete on any disk. Collective.
 
     One that all have is preferred to a later one that lacks a worker's state, as after an interrupted save.
+    Those that were deleted on the first machine do not count.
     """
     gather = plugin.handler.gather
+    deleted = find_deleted_checkpoints(directory, gather)
     common = directory.find_latest_on_all_ranks(gather, is_usable)
     own = [
         (directory.get_recency(path), path.name) for path in directory.list_complete_checkpoints().values()
@@ -131,6 +143,13 @@ def find_latest_checkpoint(
         folder = directory.folder / Path(name).name
         if common and recency <= directory.get_recency(common):
             break
+        if name in deleted:
+            if plugin.accelerator.is_main_process:
+                warn_once(
+                    f"{folder} was deleted on {get_machine()[0]}, so an earlier checkpoint is resumed. "
+                    "Another machine still has it; to resume from that copy, give its path."
+                )
+            continue
         held = _select_one_save(gather(_LocalCopy.read(folder)))
         if held and not (common and (_lacks_worker_files(held) or _is_foreign(plugin, held))):
             return folder
@@ -162,6 +181,24 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
     needed = [_list_needed_files(rank, held, is_exact) for rank in ranks]
     if any(needed):
         _send_needed_files(plugin, folder, held, needed)
+    if 0 in held and held[0].contents:  # the disks are compared
+        if compares and (own := held.get(plugin.accelerator.process_index)):
+            _set_aside_deleted_files(folder, own, held[0])
+        gather(None)  # before another rank on that disk reads them
+
+
+def _set_aside_deleted_files(folder: Path, own: _LocalCopy, first: _LocalCopy) -> None:
+    """Rename the optional files that were deleted on the first disk, so that no worker loads them."""
+    received = {*own.manifest.get(RECEIVED, ()), *list_received_files(folder)}
+    expected = {*first.manifest.get("files", ()), *received, edits.SCALER}
+    for name in expected.intersection(own.contents).difference(first.sizes, first.missing):
+        # Loading deals with missing weights and a missing optimizer.
+        if name == edits.SCALER or not edits.is_loaded_by_trainer(name):
+            (folder / name).replace(folder / (name + REPLACED_SUFFIX))
+            warn_once(
+                f"{folder / name} was deleted on the first machine, so {get_machine()[0]} keeps its copy "
+                f"as *{REPLACED_SUFFIX}."
+            )
 
 
 def warn_of_missing_files(folder: Path) -> None:
@@ -184,7 +221,8 @@ def _send_needed_files(
         names = {name for files in needed for name in files} - {MANIFEST, "training_args.bin"}
         if unsent := sorted(name for name in names if not is_sendable(name)):
             logger.warning("Pickles and hidden files of %s are not sent: %s.", folder, ", ".join(unsent))
-        if replaced := sorted({n for rank, copy in held.items() for n in needed[rank] if n in copy.sizes}):
+        differing = {name for rank, copy in held.items() for name in needed[rank] if name in copy.sizes}
+        if replaced := sorted(filter(is_sendable, differing)):
             logger.warning(
                 "The machines' copies of %s differ in %s. All take the first one's, and keep theirs as *%s.",
                 *(folder, ", ".join(replaced), REPLACED_SUFFIX),

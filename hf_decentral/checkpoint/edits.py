@@ -14,6 +14,7 @@ from pathlib import Path, PurePosixPath
 from safetensors import SafetensorError, safe_open
 
 from hf_decentral.checkpoint.folder import (
+    DESCRIPTIONS,
     MANIFEST,
     OWN_PREFIX,
     TRAINER_STATE,
@@ -21,9 +22,11 @@ from hf_decentral.checkpoint.folder import (
     compute_checksum,
     read_manifest,
 )
+from hf_decentral.checkpoint.missing import list_shared_files
 from hf_decentral.checkpoint.position import read_state_entry
 
-OPTIMIZER_FILES = ("optimizer.pt", "scheduler.pt", "scaler.pt")
+SCALER, FSDP_OPTIMIZER = "scaler.pt", "optimizer.bin"
+OPTIMIZER_FILES = ("optimizer.pt", "scheduler.pt", SCALER)
 _SCHEDULE = ("epoch", "logging_steps", "eval_steps", "save_steps", "best_global_step", "best_metric")
 
 
@@ -63,12 +66,12 @@ def find_edited_files(folder: Path) -> dict[str, int]:
 
 
 def compute_contents(folder: Path, edited: dict[str, int]) -> dict[str, int]:
-    """Return a checksum of each file that all workers of a Trainer load, to compare it between disks."""
+    """Return a checksum of each file that a Trainer or its script may load, to compare it between disks."""
     if not (folder / TRAINER_STATE).is_file():
         return {}
     known = read_manifest(folder).get("crc32", {}) | edited
-    names = (path.relative_to(folder).as_posix() for path in folder.rglob("*") if path.is_file())
-    sums = {n: known.get(n) or compute_checksum(folder / n) for n in names if is_loaded_by_trainer(n)}
+    names = (name for name in list_shared_files(folder) if not DESCRIPTIONS.fullmatch(name))
+    sums = {name: known.get(name) or compute_checksum(folder / name) for name in names}
     # The rest of the state holds each disk's own times and paths.
     state = read_state_entry(folder)
     schedule = [state.get(key) if isinstance(state, dict) else None for key in _SCHEDULE]
@@ -85,6 +88,18 @@ def list_deleted_files(folder: Path) -> list[str]:
     has_weights = any(holds_weights(path.name) for path in folder.rglob("*"))
     has_index = any(folder.glob("*.index.json"))
     return [name for name in gone if not holds_weights(name) or (has_weights and not has_index)]
+
+
+def list_changed_state_files(folder: Path) -> list[str]:
+    """Return the edited or deleted files whose former content the workers' own files still hold."""
+    state = (*OPTIMIZER_FILES, FSDP_OPTIMIZER)
+    edited = [name for name in find_edited_files(folder) if name in state or holds_weights(name)]
+    return sorted(edited + [name for name in list_deleted_files(folder) if name in state])
+
+
+def has_lost_optimizer(folder: Path) -> bool:
+    """Return whether the optimizer or the schedule was deleted. The stock Trainer then loads neither."""
+    return not {*OPTIMIZER_FILES[:2], FSDP_OPTIMIZER}.isdisjoint(list_deleted_files(folder))
 
 
 def _is_whole(path: Path) -> bool:

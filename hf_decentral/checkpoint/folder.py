@@ -31,6 +31,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from hf_decentral.checkpoint import user_files
 from hf_decentral.checkpoint.disks import Gather, elect_one_writer_per_disk
 from hf_decentral.errors import CheckpointError, DecentralizedError, join_worker_messages
 
@@ -48,6 +49,10 @@ REPLACED_SUFFIX = ".replaced"  # of a file in whose place another disk's copy wa
 NO_MODEL_NOTE = "NO_MODEL_HERE.txt"  # in a checkpoint without the mean
 TRAINER_STATE = "trainer_state.json"
 WEIGHTS = re.compile(r"(adapter_|pytorch_)?model.*\.(safetensors|bin)(\.index\.json)?")
+# A resume does not load these, and they hold each machine's paths or its order of a set.
+DESCRIPTIONS = re.compile(
+    r"(.*/)?(((adapter|generation|tokenizer)_)?config\.json|tokenizer\.json|README\.md|training_args\.bin)"
+)
 _RANK_FILE = re.compile(r"(?:decentral_[a-z]+|rng_state)_([0-9]+)\.[a-z]+")
 _TOKEN_GLOB = "[0-9a-f]" * 32
 T = TypeVar("T")
@@ -276,8 +281,6 @@ class CheckpointWriter:
             self._previous.unlink(missing_ok=True)
         if not self._previous.exists():
             return
-        from hf_decentral.checkpoint import user_files  # few runs replace a checkpoint
-
         manifest, names = read_manifest(self._previous), set(user_files.list_entries(self._previous))
         ours = {MANIFEST, JIT_MARKER, *manifest.get("files", {})}
         if lacks_averaged_weights(self.target):  # older weights would pass for those of this step
@@ -286,6 +289,7 @@ class CheckpointWriter:
         was_stock = not manifest and {TRAINER_STATE, JIT_MARKER} & names
         if was_stock and (self.target / TRAINER_STATE).exists():
             ours |= user_files.select_stock_files(names, self.target)
+            ours |= user_files.list_received_files(self._previous)
         user_files.move_entries(names - ours, self._previous, self.target)
         while self._previous.exists():
             with suppress(FileNotFoundError):

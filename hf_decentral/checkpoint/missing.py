@@ -12,8 +12,7 @@ from pathlib import Path
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.folder import JIT_MARKER, OWN_PREFIX, REPLACED_SUFFIX, parse_file_rank
-
-MISSING_NOTE = "decentral_missing.txt"
+from hf_decentral.checkpoint.user_files import MISSING_NOTE, RECEIVED_NOTE, read_note
 
 
 def list_shared_files(folder: Path) -> set[str]:
@@ -51,6 +50,9 @@ def note_missing_files(folder: Path, everywhere: set[str]) -> list[str]:
 
 def list_missing_files(folder: Path) -> list[str]:
     """Return the files that only another disk had after the save, and that this one still lacks."""
-    with suppress(OSError, ValueError):
-        return [n for n in json.loads((folder / MISSING_NOTE).read_bytes()) if not (folder / n).is_file()]
-    return []
+    return [name for name in read_note(folder / MISSING_NOTE) if not (folder / name).is_file()]
+
+
+def is_local_file(name: str) -> bool:
+    """Return whether a checkpoint's file concerns only its own disk, so that it is never copied."""
+    return name in (MISSING_NOTE, RECEIVED_NOTE) or name.endswith(REPLACED_SUFFIX)

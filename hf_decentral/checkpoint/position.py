@@ -7,6 +7,8 @@ a stock Trainer ignores it.
 from __future__ import annotations
 
 import json
+import socket
+import zlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +30,7 @@ class ScriptPosition(NamedTuple):
         unrecorded_step: the highest step without such a number when that call began. A higher one is of
             this run too, since a stock Trainer or a subclass has saved it later.
         stages: a checksum of the settings of each counted call, up to its own.
+        hosts: :func:`hash_hostname` of each machine of that call.
     """
 
     call: int = 0
@@ -37,10 +40,16 @@ class ScriptPosition(NamedTuple):
     run: int = 0
     unrecorded_step: int = 0
     stages: Sequence[str] = ()
+    hosts: Sequence[str] = ()
 
     def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:
         """Return the result of ``TrainerControl.state()`` with this record."""
         return control_state | {"attributes": {_KEY: self._asdict()}}
+
+
+def hash_hostname() -> str:
+    """Return a checksum of this machine's name, which a published checkpoint should not show."""
+    return f"{zlib.crc32(socket.gethostname().encode()):08x}"
 
 
 def read_position(folder: Path) -> ScriptPosition:

@@ -15,7 +15,9 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar, NoReturn
 
 import torch.distributed as dist
@@ -26,6 +28,7 @@ from hf_decentral.engine import last_round, stopping
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
 from hf_decentral.transport.lost import summarize_distributed_error
+from hf_decentral.utils.launched import SAVED_VARIABLE, get_shutdown_timeout
 
 logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
@@ -47,8 +50,7 @@ def _get_timeout_after_signal() -> float:
 
     This is a third of the time that the launcher grants before it kills the process.
     """
-    given = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "")
-    return (int(given) if given.isdecimal() else 30) / 3
+    return get_shutdown_timeout() / 3
 
 
 def _gather_from_ranks(value: Any) -> list[Any]:
@@ -137,6 +139,9 @@ class StopSignalCoordinator:
                 name, where = signal.Signals(number).name, folder or "the checkpoint"
                 logger.warning("Stopped by %s on worker %d. Resume from %s.", name, rank, where)
             _gather_from_ranks(None)  # a launcher ends the other processes as soon as one exits
+            if marker := os.environ.get(SAVED_VARIABLE):
+                with suppress(OSError):  # the stop then counts as unsaved
+                    Path(marker).touch()
         finally:
             self.close()
         raise (PreemptedByKeyboardInterrupt if number == signal.SIGINT else Preempted)(128 + number)

@@ -117,13 +117,20 @@ def load_model_and_optimizer_states(
     """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
     from hf_decentral.checkpoint.shards import place_shards
 
+    load_model_states(accelerator, gossip_handles, state)
+    for optimizer, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
+        optimizer.load_state_dict(place_shards(get_models(accelerator), values))
+
+
+def load_model_states(accelerator: Accelerator, gossip_handles: list[Gossip], state: State) -> None:
+    """Load only the weights of a worker's saved state."""
+    from hf_decentral.checkpoint.shards import place_shards
+
     for handle in gossip_handles:
         handle.discard_exchange()
     models = get_models(accelerator)
     for model, values in zip(models, state["models"], strict=True):
         load_weights_non_strict(model, place_shards(models, values))
-    for optimizer, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
-        optimizer.load_state_dict(place_shards(models, values))
 
 
 def load_training_loop_state(accelerator: Accelerator, state: State) -> None:

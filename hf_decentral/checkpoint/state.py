@@ -61,6 +61,7 @@ from hf_decentral.checkpoint.workers import (
     write_worker_file,
 )
 from hf_decentral.errors import CheckpointError
+from hf_decentral.utils.launched import declare_checkpoint_folder
 
 _HOOKS = "decentral_hooks"  # without the mean, save hooks see one replica, and write it here
 logger = logging.getLogger(__name__)
@@ -100,6 +101,7 @@ def save_state(
     metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
     if project.automatic_checkpoint_naming and saving.is_writer:
+        declare_checkpoint_folder(target.parent, project.total_limit)
         _get_checkpoint_dir(plugin).rotate_checkpoints(project.total_limit)
     project.iteration += 1
     report_loop_checkpoint(target)

@@ -23,6 +23,7 @@ from hf_decentral.checkpoint.folder import (
     run_on_all_ranks,
     verify_file_checksums,
 )
+from hf_decentral.checkpoint.user_files import note_received_files
 from hf_decentral.checkpoint.workers import CUSTOM_OBJECTS
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.groups import get_backend_string_with_gloo
@@ -166,3 +167,5 @@ def _verify_and_install(
             unsent = content["files"].keys() - files.keys()  # loading decides whether they are needed
             verify_file_checksums(staged, files, True, unsent)
     install_checkpoint(staged, folder, is_addition)
+    if not manifest:
+        note_received_files(folder, files)

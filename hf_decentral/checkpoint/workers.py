@@ -157,11 +157,7 @@ def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     edited, deleted = sorted(edits.find_edited_files(folder)), edits.list_deleted_files(folder)
     verify_file_checksums(folder, own, plugin.accelerator.is_local_main_process, [*edited, *deleted])
     if edited:
-        is_ignored = plugin.handler.replicas_differ and any(map(edits.is_loaded_by_trainer, edited))
-        warn_once(
-            f"{folder} was edited after its save, and is loaded as it is now: {', '.join(edited)}."
-            + " Workers that gossip take their weights and optimizer from their own files." * is_ignored
-        )
+        warn_once(f"{folder} was edited after its save, and is loaded as it is now: {', '.join(edited)}.")
     if deleted:
         warn_once(f"{folder} has lost files since its save, and is loaded without {', '.join(deleted)}.")
 

@@ -44,6 +44,8 @@ def resolve_interdependent_settings(
     if values["topology"] == ALLREDUCE:
         drop_gossip_settings(values, sources)
     _complete_fault_tolerance_settings(values, sources)
+    if not values["same_batch"] or sources["script_seed"] == "argument":
+        _drop("script_seed", values, sources, "it needs same_batch, and both before the script starts")
 
 
 def drop_gossip_settings(values: dict[str, Any], sources: dict[str, str]) -> None:

@@ -22,6 +22,7 @@ from hf_decentral.config.values import (
     make_positive_float_parser,
     parse_averaging,
     parse_batch_balance_setting,
+    parse_seed,
     parse_share,
     parse_string_setting,
     parse_switch,
@@ -51,27 +52,29 @@ class Settings:
     """
 
     topology: str = option(
-        "Who averages parameters with whom: aer, hierarchical, complete, one_peer_exponential, base_graph or "
-        "ring; a schedule such as 'every(8, ring)' or 'then(complete, 500, aer)'; auto, chosen after "
-        "measuring the first steps; or allreduce, to average gradients. See `hf-decentral topology show`.",
+        "How workers synchronize. `allreduce` averages gradients. On any other topology workers gossip: each "
+        "averages its weights with a few others. These include aer, hierarchical, complete, "
+        "one_peer_exponential, base_graph and ring, and schedules such as `every(8, ring)` or "
+        "`then(complete, 500, aer)`; `hf-decentral topology show` draws them. `auto` chooses a gossip "
+        "topology after measuring the first steps.",
         "aer",
         parse=parse_topology,
     )
     accum: int = option(
-        "Optimizer steps over which accumadam(w) accumulates gradients before it updates its moments.",
+        "The window of accumadam(w): the optimizer steps from one update of its moments to the next.",
         4,
         parse=make_integer_parser("steps"),
     )
     horizon: str = option(
-        "What the betas of accumadam(w) count: windows (as published) or steps. Unless this is given, betas "
-        f"that a script chose for Adam count steps, but windows in a Trainer's run of {LONG_RUN_STEPS} steps "
-        "or more.",
+        "What the betas of accumadam(w) count: windows (as published) or steps. If this is not given, betas "
+        "that a Trainer or an unmodified loop chose for Adam count steps, except in a Trainer's run of "
+        f"{LONG_RUN_STEPS} steps or more.",
         "windows",
         parse=make_choice_parser(lambda: HORIZONS),
     )
     averaging: str = option(
-        f"What is sent. All-Reduce takes {', '.join(FORMATS)}, or auto, which chooses among the first four "
-        "by measurement; gossip takes those four, and methods such as top_k(0.01).",
+        f"The compression format of what workers send. All-Reduce takes {', '.join(FORMATS)}, or `auto`, "
+        "which chooses by measurement. Gossip takes the first four, and methods such as `top_k(0.01)`.",
         PLAIN,
         parse=parse_averaging,
     )
@@ -82,78 +85,92 @@ class Settings:
         parse=make_choice_parser(lambda: [order.value for order in Order]),
     )
     comm_timeout: float = option(
-        f"Seconds to wait for another worker. With a lighthouse the default is {LIGHTHOUSE_COMM_TIMEOUT:g}.",
+        f"Seconds to wait for another worker. The default is `{LIGHTHOUSE_COMM_TIMEOUT:g}` with --elastic or "
+        "a lighthouse. Otherwise it rises to the timeout of the script's process group, such as a Trainer's "
+        "`ddp_timeout`.",
         COMM_TIMEOUT,
         parse=make_positive_float_parser("seconds"),
     )
     hosts: int | tuple[int, ...] | None = option(
-        "Number of hosts, or the workers of each, as 4,4,2. Default: detected.",
+        "Which workers share a machine: the number of machines, or the workers of each, such as 4,4,2. "
+        "Default: detected.",
         parse=lambda name, value: parse_hosts(value),
         flag_type=str,
     )
     workers_per_host: int | None = option(
-        "Workers on each host, beside the number of hosts.", parse=make_integer_parser("workers")
+        "Workers on each machine, if `hosts` is a number. Default: detected.",
+        parse=make_integer_parser("workers"),
     )
     bucket_mb: float = option(
-        "Megabytes of parameters that are exchanged as one bucket.",
+        "The size of the buckets in which data is sent, in megabytes.",
         4.0,
         parse=make_positive_float_parser("megabytes"),
     )
     algorithm: str | None = option(
-        "An algorithm from the literature, such as slowmo, diloco or choco; see `hf-decentral algorithms`. "
+        "A published algorithm, such as slowmo, diloco or choco; see `hf-decentral algorithms`. "
         "It chooses the settings and the optimizer that are not given.",
         parse=make_choice_parser(lambda: import_algorithms_module().names()),
     )
     period: int | None = option(
-        "Steps from one round of the algorithm to the next. Default: its own.",
+        "Steps from one exchange of the algorithm to the next. Default: the algorithm's.",
         parse=make_integer_parser("steps"),
     )
     delay: int | None = option(
-        "Local steps that an exchange may take. Default: that of the order.",
+        "Local steps that a gossip exchange may take. Default: the one that `order` implies.",
         parse=make_integer_parser("steps"),
     )
     cluster: str | None = option(
-        "File of `hf-decentral calibrate`, from which the topology auto chooses without measuring.",
+        "A file of `hf-decentral calibrate`, from which `topology=auto` chooses without measuring.",
         parse=parse_string_setting,
     )
     write_cluster: str | None = option(
-        "File to which the topology auto writes what it measured, for `hf-decentral plan --cluster`.",
+        "A file to which `topology=auto` writes its measurements, for `hf-decentral plan --cluster`.",
         parse=parse_string_setting,
     )
     sources: tuple[tuple[str, str], ...] = ()
     lighthouse: str | None = option(
-        "HOST:PORT of `hf-decentral lighthouse`, with which training survives lost hosts.",
+        "HOST:PORT of the lighthouse, the coordinator with which training survives machine failures. "
+        "`launch --elastic` sets this, `slot` and `slots`.",
         parse=parse_string_setting,
     )
     slot: int | None = option(
-        "With a lighthouse, the number of this host, from 0.", parse=make_integer_parser("", 0)
+        "With a lighthouse, the number of this machine, from 0.", parse=make_integer_parser("", 0)
     )
-    slots: int | None = option("With a lighthouse, the number of hosts.", parse=make_integer_parser("hosts"))
+    slots: int | None = option(
+        "With a lighthouse, the number of machines.", parse=make_integer_parser("hosts")
+    )
     join_timeout: float | None = option(
-        "With a lighthouse, seconds to wait for a majority or for a host that compiles. "
-        f"Default: {JOIN_TIMEOUT:g}.",
+        "With --elastic or a lighthouse, seconds to wait for a majority of the machines, or for one that "
+        f"compiles. Default: {JOIN_TIMEOUT:g}.",
         parse=make_positive_float_parser("seconds"),
     )
     balance: str = option(
-        "How a step's rows are shared among workers: equal; speed, as measured; or fixed, as 3,1.",
+        "How workers share a step's samples: `equal`, by measured `speed`, or in fixed shares such as 3,1.",
         EQUAL,
         parse=parse_batch_balance_setting,
     )
     look_ahead: float | None = option(
-        "Share of a step by which weights lead the optimizer under All-Reduce. Default: 0.5 below 4 bits "
-        "with Adam or AdamW.",
+        "The fraction of a step by which the weights lead the optimizer under All-Reduce. Default: 0.5 for "
+        "Adam and AdamW below 4 bits, and otherwise 0.",
         parse=parse_share,
     )
     balance_loss: str | None = option(
-        "What your own loss is, so that balance may split micro-batches: sum (also if divided by "
-        "num_items_in_batch), mean_over_labels or mean_over_rows; other keeps them whole.",
+        "Declares a custom loss, so that `balance` may split micro-batches: `sum` (also if divided by "
+        "`num_items_in_batch`), `mean_over_labels`, or `mean_over_rows` for a mean over samples. `other` "
+        "keeps micro-batches whole.",
         parse=make_choice_parser(lambda: ("sum", "mean_over_labels", "mean_over_rows", "other")),
     )
     same_batch: bool = option(
-        "Whether a Trainer's workers share the batch of one worker alone, and so keep its rows, steps and "
-        "schedule. Otherwise each worker adds a batch, as in DDP.",
+        "Whether a Trainer's workers split the batch of a single-GPU run, so that samples, steps and the "
+        "learning rate schedule stay the same. Otherwise each worker adds a batch, as in DDP.",
         False,
         parse=parse_switch,
+    )
+    script_seed: int = option(
+        "Under `same_batch`, the seed of whatever the script does not seed itself. Give both settings to the "
+        "launcher; this one cannot be an argument of the script.",
+        42,
+        parse=parse_seed,
     )
 
     @cached_property
@@ -219,6 +236,7 @@ class SettingsKwargs(TypedDict, total=False):
     balance: str | Sequence[float] | None
     balance_loss: str | None
     same_batch: bool | None
+    script_seed: int | None
 
 
 FIELDS = {field.name: field for field in fields(Settings) if field.metadata}

@@ -61,6 +61,12 @@ def make_choice_parser(list_names: Callable[[], Iterable[str]]) -> Parser:
     return parse
 
 
+def parse_seed(name: str, value: Any) -> int:
+    """Convert a seed to an integer that NumPy and PYTHONHASHSEED accept."""
+    parse = _make_number_parser(int, lambda seed: 0 <= seed < 2**32, f"a whole number from 0 to {2**32 - 1}")
+    return int(parse(name, value))
+
+
 def parse_switch(name: str, value: Any) -> bool:
     """Convert a truth value, or its spelling in the environment or a file, to a bool."""
     text = str(value).strip().lower()

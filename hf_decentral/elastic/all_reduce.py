@@ -25,7 +25,8 @@ from hf_decentral.elastic.handler import ElasticHandler
 from hf_decentral.elastic.names import describe_host, describe_hosts, get_elastic_flag
 from hf_decentral.errors import ParameterError
 from hf_decentral.workers import replicas
-from hf_decentral.workers.ddp import call_after_ddp_backward, comm_hook
+from hf_decentral.workers.backward import call_after_gradients_are_averaged
+from hf_decentral.workers.ddp import comm_hook
 
 logger = logging.getLogger(__name__)
 
@@ -181,7 +182,7 @@ class ElasticAllReduce(ElasticHandler):
         if self._in_backward or self._queued or not self._reduced:
             return
         self._queued = True
-        call_after_ddp_backward(self._average_and_broadcast_gradients)
+        call_after_gradients_are_averaged(self._average_and_broadcast_gradients)
 
     def _get_gradient_averager(self) -> GradientAverager:
         group = self._membership.group

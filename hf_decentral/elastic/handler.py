@@ -36,7 +36,7 @@ from hf_decentral.workers.parameters import get_params
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
-_PROTOCOL = "15"  # raise it when messages between hosts change, the quantized ones included
+_PROTOCOL = "16"  # raise it when messages between hosts change, the quantized ones included
 
 
 class HostDataCheck(Protocol):
@@ -203,6 +203,8 @@ class ElasticHandler(SyncHandler):
 
     @_disable_dynamo
     def _on_optimizer_pre_step(self, *_: object) -> None:
+        if self._get_trained_param_ids().difference(map(id, self._params.values())):
+            self._check_same_parameters_are_trained("during a step")  # their gradients were not averaged
         self._prepare_optimizer_step()
 
     def _prepare_optimizer_step(self) -> None:
@@ -254,13 +256,16 @@ class ElasticHandler(SyncHandler):
         """Admit hosts that wait to join. Call it before a step reads its data, while the training state is
         consistent.
         """
+        self._check_same_parameters_are_trained(f"before step {step}")
+        self._run_on_first_process(lambda: self._begin_step_on_first_process(step))
+
+    def _check_same_parameters_are_trained(self, when: str) -> None:
         if self._get_trained_param_ids() != set(map(id, self._params.values())):
             raise ParameterError(
-                f"parameters were frozen, unfrozen or added before step {step}",
+                f"parameters were frozen, unfrozen or added {when}",
                 f"with {get_elastic_flag()} the same parameters are trained throughout, for hosts that join",
                 "train each phase as a run of its own",
             )
-        self._run_on_first_process(lambda: self._begin_step_on_first_process(step))
 
     def _begin_step_on_first_process(self, step: int) -> None:
         self._membership.begin_step(step)

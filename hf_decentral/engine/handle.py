@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral.averaging.base import GossipPlan
-from hf_decentral.engine import consensus, registry
+from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import ParameterBuckets
 from hf_decentral.engine.method_state import LoadStateDictDetector
 from hf_decentral.engine.step import GossipExchangeStatus, GossipStep
@@ -53,6 +53,26 @@ class Gossip(GossipStep):
         the next optimizer step.
         """
         self.average_with_received_params()
+
+    @contextmanager
+    def postpone_exchange(self) -> Iterator[None]:
+        """Return a context that sends the parameters of an ``optimizer.step()`` inside it only on exit.
+        Collective.
+
+        Put a step and the logging and evaluation that follow it inside. Their collectives then do not queue
+        behind the parameters, and the exchange overlaps with the next step's compute. Results do not change.
+        Methods that cannot start late, such as push-sum and adaptive topologies, send at once.
+        """
+        if self._postponed is not None:  # the outermost context sends
+            yield
+            return
+        self._postponed = []
+        try:
+            yield
+        finally:
+            self._postponed = None
+        if self.lost is None and not stopping.is_stop_requested():
+            self._start_postponed_transfers_and_wait(())
 
     # ---- the mean of all workers ----
 

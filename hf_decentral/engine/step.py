@@ -102,6 +102,7 @@ class GossipStep:
         self._synchronized: dict[int, Tensor] = {}
         self._to_resend: dict[int, dict[str, Any]] = {}  # in flight in a loaded checkpoint, by bucket
         self._suspended = self._retired = False
+        self._postponed: list[BucketTransfer] | None = None  # a list only inside postpone_exchange()
         self._fsdp_modules: list[FSDPModule] = []
         self.set_plan(plan)
 
@@ -186,9 +187,13 @@ class GossipStep:
     def wait_for_exchange(self) -> None:
         """Wait until all pending gossip messages are sent and received, without changing the parameters.
 
+        An exchange that ``postpone_exchange`` holds back has no pending messages.
+
         Raises:
             PeerLost: a neighbour sent nothing within the deadline.
         """
+        if self._postponed and all(each in self._postponed for each in self.in_flight_transfers.values()):
+            return
         self._start_postponed_transfers_and_wait(self._buckets or ())
         with self._handle_peer_lost():
             for transfer in self.in_flight_transfers.values():
@@ -281,10 +286,13 @@ class GossipStep:
             state.local.loss, state.local.rate = self.loss, self._rates.get_learning_rate(bucket, index, step)
         exchange = plan.method(bucket.x, round, state)
         # After a signal the round may never be used, and the resumed run sends it again.
-        held = stopping.probe is not None and stopping.probe() and self._can_stop_early
+        is_stopping = stopping.probe is not None and stopping.probe()
+        held = self._can_stop_early and (is_stopping or self._postponed is not None)
         bucket.transfer = BucketTransfer(
             exchange, bucket.x, self.transport, step, index, plan.method.background, held
         )
+        if held and self._postponed is not None:
+            self._postponed.append(bucket.transfer)
         if plan.method.scales:
             bucket.copy_to_params(bucket.x)
 
@@ -443,12 +451,14 @@ class GossipStep:
             self.abandon_exchanges()
 
     def _start_postponed_transfers_and_wait(self, due_buckets: Sequence[Bucket]) -> None:
-        """Start the parameter transfers that a stop signal had postponed.
+        """Start the parameter transfers that a stop signal or ``postpone_exchange`` had postponed.
 
         If the run handles stop signals, also wait for the buckets in ``due_buckets``, in a way that another
         thread can abort.
         """
         transfers = [bucket.transfer for bucket in due_buckets if bucket.transfer is not None]
+        if self._postponed:
+            self._postponed.clear()
 
         def wait() -> None:
             for transfer in transfers:

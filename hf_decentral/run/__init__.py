@@ -22,10 +22,11 @@ import runpy
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from threading import Event
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -34,11 +35,13 @@ from hf_decentral.run.deferred import FirstLibraryImport, call_after_import
 from hf_decentral.run.failure import record_failure
 from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
 from hf_decentral.run.methods import Method, wrap_method
+from hf_decentral.run.outputs import declare_saved_paths
 from hf_decentral.run.process_groups import patch_process_groups
 from hf_decentral.startup import WorkerMarker, mark_as_training_process, mark_worker
 
 if TYPE_CHECKING:
     from hf_decentral.run.patches import ScriptPatches
+    from hf_decentral.run.single_gpu.script import SingleGpuPatches
 
 # The modules of transformers from which scripts import these names.
 _REPLACED_CLASSES = {
@@ -89,12 +92,26 @@ def _parse_args_allowing_decentral_flags(
     return parsed
 
 
-def _patch_torch() -> None:
+def _patch_argparse() -> list[argparse.ArgumentParser]:
+    """Let parsers accept our flags, and return a list that gets each parser that the script uses."""
+    parsers: list[argparse.ArgumentParser] = []
+
+    def record(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+        parsers.append(parser)
+        return original(parser, *args, **kwargs)
+
+    wrap_method(argparse.ArgumentParser, "parse_known_args", record)
+    wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
+    return parsers
+
+
+def _patch_torch(has_had_group: Event) -> None:
     """Patch the process groups, and let this process hold its rank while it has a default group."""
 
     def update(original: Method, group: object) -> None:
         original(group)
         mark_as_training_process(group is not None)
+        has_had_group.set()
 
     patch_process_groups()
     if (dist := sys.modules["torch.distributed"]).is_available():
@@ -107,6 +124,24 @@ def _must_use_settings(marker: WorkerMarker) -> bool:
 
 
 @contextmanager
+def _adapt_to_same_batch(options: Mapping[str, str]) -> Iterator[SingleGpuPatches | None]:
+    """Yield the patches for a script that was written for one GPU; None without ``same_batch``."""
+    from hf_decentral.run.single_gpu.seeds import find_script_seed
+
+    if (seed := find_script_seed(options)) is None:
+        yield None
+        return
+    from hf_decentral.run.single_gpu.script import SingleGpuPatches
+
+    patches = SingleGpuPatches(seed, options)
+    try:
+        yield patches
+    except Exception as error:
+        if not patches.role.excuse(error):
+            raise
+
+
+@contextmanager
 def _patch_libraries_for_script(
     options: Mapping[str, str], script_args: Sequence[str], script_dir: Path
 ) -> Iterator[None]:
@@ -114,11 +149,7 @@ def _patch_libraries_for_script(
 
     Patching waits for the first import of a library. If the script succeeds, warn of unused settings.
     """
-    parsers: list[argparse.ArgumentParser] = []
-
-    def record(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
-        parsers.append(parser)
-        return original(parser, *args, **kwargs)
+    parsers = _patch_argparse()
 
     @cache
     def patch() -> ScriptPatches:
@@ -127,20 +158,26 @@ def _patch_libraries_for_script(
         from hf_decentral.run.patches import ScriptPatches
 
         patch_trainer_classes()
+        if single_gpu:
+            single_gpu.patch_libraries()
         with exit_without_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
             return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
 
     def finish() -> None:
         if (must_use := _must_use_settings(marker)) or not first_import.is_pending:
             patch().finish_run(must_use)
+        if must_use and not has_had_group.is_set():
+            with exit_without_traceback():
+                patch().fail_if_workers_trained_apart()
 
     marker = mark_worker(options)
-    call_after_import("torch", _patch_torch)
-    wrap_method(argparse.ArgumentParser, "parse_known_args", record)
-    wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
-    first_import = FirstLibraryImport(str(script_dir), patch)
+    declare_saved_paths()
+    has_had_group = Event()
+    call_after_import("torch", partial(_patch_torch, has_had_group))
     try:
-        yield
+        with _adapt_to_same_batch(options) as single_gpu:
+            first_import = FirstLibraryImport(str(script_dir), patch)
+            yield
     except SystemExit as end:
         if not end.code and not {"-h", "--help"} & {*script_args}:
             finish()
@@ -198,6 +235,9 @@ def main(words: Sequence[str] | None = None) -> None:
 
     hf_decentral's own errors are shown without a traceback.
     """
+    from hf_decentral.run.single_gpu.seeds import find_script_seed, restart_with_hash_seed
+
+    is_command_line = words is None
     words = list(sys.argv[1:] if words is None else words)
     parser = argparse.ArgumentParser(
         prog="python -m hf_decentral.run",
@@ -218,6 +258,8 @@ def main(words: Sequence[str] | None = None) -> None:
     log_to_stderr()
     try:
         with exit_without_traceback():
+            if is_command_line and (seed := find_script_seed(options)) is not None:
+                restart_with_hash_seed(seed, sys.argv[1:])
             if chosen.m:
                 run_module(chosen.SCRIPT, words[own:], options)
             else:

@@ -89,6 +89,11 @@ class DecentralFlagExtractor:
             os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
 
 
+def read_launch_settings(options: Mapping[str, str]) -> dict[str, object]:
+    """Return the unchecked settings that are known before a script starts, given the flags before it."""
+    return {name: value for name, (value, _) in read_raw_settings_with_sources().items()} | dict(options)
+
+
 def _find_flags(argv: Sequence[str]) -> dict[str, str]:
     """Return the value of each flag that has the name of one of ours."""
     found = {}

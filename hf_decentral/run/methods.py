@@ -21,3 +21,9 @@ def wrap_method(owner: type | ModuleType, name: str, wrapper: Method) -> None:
         return wrapper(original, *args, **kwargs)
 
     setattr(owner, name, method)
+
+
+def wrap_function(module: ModuleType, name: str, wrapper: Method) -> None:
+    """Replace a module's function as :func:`wrap_method` does, so that pickle still finds it by its name."""
+    wrap_method(module, name, wrapper)
+    getattr(module, name).__module__ = module.__name__

@@ -6,6 +6,7 @@ import mmap
 import os
 import threading
 import weakref
+from collections import Counter
 from collections.abc import Iterator, MutableMapping
 from multiprocessing.process import BaseProcess
 from pathlib import Path
@@ -18,17 +19,22 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config import settings
-from hf_decentral.config.sources import default_to_all_reduce, read_raw_settings_with_sources
+from hf_decentral.config.sources import (
+    default_to_all_reduce,
+    read_raw_settings_with_sources,
+    resolve_settings,
+)
 from hf_decentral.engine.registry import list_gossip_handles
-from hf_decentral.errors import CheckpointError
+from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.handlers.base import make_loop_not_fault_tolerant_error
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.plugin import _PLUGIN
 from hf_decentral.plugin.report import finish_reports
 from hf_decentral.run.ddp import DDPPatches
@@ -40,6 +46,8 @@ from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.startup import mark_as_training_process
 from hf_decentral.trainer.arguments import DecentralizedArguments
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.progress_file import ProgressFile
+from hf_decentral.workers.parameters import get_params
 
 
 class ScriptPatches:
@@ -70,6 +78,9 @@ class ScriptPatches:
         wrap_method(BaseProcess, "run", self._run_forked_process)
         self._ddp = DDPPatches(flags)
         self._hub_variables = _read_hub_env_variables()
+        self._has_stepped_alone = False
+        self._progress, self._steps = ProgressFile(), Counter[int]()  # by the id of an optimizer
+        register_optimizer_step_pre_hook(self._refuse_same_batch_without_trainer)
         register_optimizer_step_post_hook(self._on_optimizer_step)
 
     def finish_run(self, must_use_settings: bool = True) -> None:
@@ -81,6 +92,18 @@ class ScriptPatches:
             self._warn_if_settings_unused()
         for plugin in self._list_live_plugins():
             plugin.warn_if_never_averaged()
+
+    def fail_if_workers_trained_apart(self) -> None:
+        """Raise at the end of a script that has created no process group, if several workers have trained.
+
+        The first step only warns, since a script may fit something small before its real training.
+        """
+        if self._has_stepped_alone:
+            raise LaunchError(
+                "each worker has trained a separate model, since the script created no process group",
+                "workers train together under a Trainer, an Accelerator or DistributedDataParallel",
+                "pass the model, optimizer and loader through accelerator.prepare(), or use one worker",
+            )
 
     def _run_forked_process(self, original: Method, process: BaseProcess) -> None:
         """Run a forked process, and call :meth:`finish_run` in it if it trained.
@@ -204,7 +227,19 @@ class ScriptPatches:
             )
 
     @_disable_dynamo
-    def _on_optimizer_step(self, *_: Any) -> None:
+    def _refuse_same_batch_without_trainer(self, optimizer: Optimizer, *_: Any) -> None:
+        """Stop a plain PyTorch loop before its first step, whose workers would all compute the same."""
+        if self._checked or self._has_training_args or dist.is_initialized():
+            return
+        # Anything but a model of transformers may be a small fit that comes before the Trainer.
+        if any(hasattr(p, "_is_hf_initialized") for p in get_params(optimizer)):
+            refuse_same_batch_in_loop(resolve_settings({}), int(os.environ.get("WORLD_SIZE") or 1))
+
+    @_disable_dynamo
+    def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if not self._has_training_args:  # a Trainer reports more
+            self._steps[id(optimizer)] += 1
+            self._progress.write(max(self._steps.values()))
         self._trained_in = os.getpid()
         for plugin in self._list_live_plugins():
             plugin.search_for_weight_copies()
@@ -213,6 +248,7 @@ class ScriptPatches:
         self._warn_if_settings_unused()
         workers = int(os.environ.get("WORLD_SIZE") or 1)
         if workers > 1 and not dist.is_initialized():
+            self._has_stepped_alone = True
             warn_once(
                 f"The {workers} workers do not train together: the script has created no process group, so "
                 "each trains a model of its own."

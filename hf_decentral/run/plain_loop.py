@@ -18,9 +18,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk, warn_if_disks_not_shared
+from hf_decentral.checkpoint.model_saves import model_saver
 from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.wrapping import send_only_differing_weights
@@ -48,6 +50,7 @@ class PlainDDPLoopPatches:
         self._unsharded = not launch.get_sharding_backend_name(accelerator)
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
+        GradientSyncPatches(accelerator, self._handler, settings)
         names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
@@ -55,6 +58,7 @@ class PlainDDPLoopPatches:
             self._rendezvous.track_collectives(accelerator, self._handler)
             accelerator.register_load_state_pre_hook(self._check_hosts_load_same_checkpoint)
             names.append("save_state")
+        model_saver.attach(accelerator)
         for name in names:
             method = getattr(self, f"_{name}", self._prepare)
             setattr(accelerator, name, partial(method, getattr(accelerator, name)))

@@ -131,6 +131,7 @@ TABLE = NameRegistry(
         ),
     },
 )
+"""The registry of all topologies, by name."""
 
 __all__ = [
     "TABLE",
@@ -154,6 +155,7 @@ __all__ = [
 
 
 names = TABLE.names
+"""A function that returns the names of all topologies."""
 
 
 def build(name: str, workers: int, hosts: Hosts = None, seed: int = 0) -> Topology:

@@ -84,14 +84,18 @@ class DecentralizedArguments(SettingFlags):
 
 @dataclass(repr=False)
 class DecentralizedTrainingArguments(DecentralizedArguments, TrainingArguments):  # type: ignore[misc]
-    """``transformers.TrainingArguments`` with the settings of :class:`DecentralizedArguments`."""
+    """``transformers.TrainingArguments`` with a keyword argument for every setting in docs/settings.md.
+
+    It also takes ``embedding_scale``, ``save_workers`` and ``log_consensus``. ``optim`` also accepts this
+    package's optimizers, such as ``"accumadamw"``.
+    """
 
 
 @dataclass(repr=False)
 class DecentralizedSeq2SeqTrainingArguments(  # type: ignore[misc]
     Seq2SeqTrainingArguments, DecentralizedTrainingArguments
 ):
-    """``transformers.Seq2SeqTrainingArguments`` with the settings of :class:`DecentralizedArguments`.
+    """``transformers.Seq2SeqTrainingArguments`` with what :class:`DecentralizedTrainingArguments` adds.
 
     Like the stock class, it is a child of the plain arguments, and its own methods come before theirs.
     """

@@ -23,6 +23,7 @@ from hf_decentral.balance.collectives import PassInterrupted
 from hf_decentral.balance.losses import SplitRule, count_labels
 from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
+from hf_decentral.gradients.sharded import explain_call_of_sharded_layer
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
@@ -31,12 +32,15 @@ from hf_decentral.plugin.balance import (
 )
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.known_loss import TrainerLoss
+from hf_decentral.trainer.one_worker import OneWorkerRegrouping, create_regrouping
 from hf_decentral.trainer.own_code import name_own_callback
+from hf_decentral.trainer.padding import PaddingWatch
 from hf_decentral.trainer.same_batch import (
-    check_step_can_be_shared,
     count_weights_outside_model,
+    describe_loss,
+    find_same_batch_refusal,
     warn_of_communication,
+    warn_of_limits_to_sharing,
 )
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
 from hf_decentral.utils.log import warn_for_all_machines
@@ -66,6 +70,7 @@ class BalancedTrainerPatches:
         self._loader: object = None
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
+        self._alone: OneWorkerRegrouping | None = None
         for name in _WRAPPED:
             setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
 
@@ -81,7 +86,7 @@ class BalancedTrainerPatches:
             balancer, reader = self._started
             accumulation = args.gradient_accumulation_steps
             self._steps = reader.iterate_global_batches(
-                loop["epoch"], skip, accumulation, balancer.get_own_row_ranges
+                loop["epoch"], skip, accumulation, balancer.list_ranges_to_load
             )
         try:
             run_epoch(**loop)
@@ -93,20 +98,25 @@ class BalancedTrainerPatches:
     ) -> tuple[BatchBalancer, GlobalBatchReader] | None:
         trainer = self._trainer
         if is_training_alone(trainer.plugin):
+            self._alone = create_regrouping(trainer)
             return None
+        if self._is_same_batch and (refusal := find_same_batch_refusal(trainer, loader)):
+            raise refusal
         try:
-            metrics = getattr(trainer, "_deferred_metrics", None)
-            if metrics is not None and (cause := metrics.explain_equal_shares()):
-                raise CannotBalanceError(cause)
-            self._loss = loss = TrainerLoss(trainer, trainer.model, trainer.plugin.settings.balance_loss)
+            self._loss = loss = describe_loss(trainer)
             rule, accumulation = loss.rule, trainer.args.gradient_accumulation_steps
             if accumulation > 1:
                 self._check_no_callback_between_passes()
             self._check_no_weights_outside_model()
             if trainer._train_batch_size == accumulation == 1 and not rule.reason:
                 rule = SplitRule(rule.limits, "a worker has only one row in a step")
+            find_rule = PaddingWatch(trainer, loss).find_rule
             script = TrainingScript(
-                rule, loss.count_labels, self._warn_of_equal_passes, is_interruptible=True
+                rule,
+                loss.count_labels,
+                self._warn_of_equal_passes,
+                is_interruptible=True,
+                find_padding_rule=find_rule,
             )
             gather = trainer._make_desync_detecting_gather("the next batches of the data")
             started = create_batch_balancer(trainer.plugin, loader, gather, script, accumulation)
@@ -114,7 +124,7 @@ class BalancedTrainerPatches:
             fall_back_to_equal_batch_sizes(trainer.plugin, reason)
             return None
         if self._is_same_batch:
-            check_step_can_be_shared(trainer, loader, rule)
+            warn_of_limits_to_sharing(trainer, loader, rule)
         return started
 
     def _warn_of_equal_passes(self, reason: str) -> None:
@@ -125,16 +135,14 @@ class BalancedTrainerPatches:
     def _check_no_weights_outside_model(self) -> None:
         """Keep DDP's rows if weights are trained whose gradients nobody averages. Collective."""
         trainer = self._trainer
-        # Gossip averages all of the optimizer's weights, and survivors must take a lost host's rows.
-        if trainer.plugin.handler.replicas_differ or (
-            self._membership.can_change and not self._is_same_batch
-        ):
+        # Gossip and same_batch average all optimized weights, and survivors must take a lost host's rows.
+        if trainer.plugin.handler.replicas_differ or self._is_same_batch or self._membership.can_change:
             return
         count = count_weights_outside_model(trainer)
         if count := max(trainer._make_desync_detecting_gather("the next batches of the data")(count)):
             raise CannotBalanceError(
                 f"the optimizer has {count:,} parameters outside the model, which each worker trains on its "
-                "own rows, as under DDP. To average them, make them part of the model"
+                "own rows, as under DDP. To average them, make them part of the model, or give " + SAME_BATCH
             )
 
     def _check_no_callback_between_passes(self) -> None:
@@ -163,20 +171,24 @@ class BalancedTrainerPatches:
             fall_back_to_equal_batch_sizes(self._trainer.plugin, reason)
             self._started = self._steps = None
         if self._steps is None:
-            return original(iterator, number, device)
+            loaded = original(iterator, number, device)
+            if self._alone is not None:
+                self._alone.begin_step(loaded[0])
+            return loaded
         if step is None:
             return [], None
         if self._is_same_batch and self._started is not None:
             # At a stream's end they are fewer. One worker then takes no step, and keeps the gradient.
             number = len(step.batches) // self._started[1].workers
         batches = [
-            MicroBatchPlaceholder({self._get_main_input_name(): torch.empty(0)}) for _ in range(number)
+            MicroBatchPlaceholder(dict.fromkeys(self._list_counted_columns(), torch.empty(0)))
+            for _ in range(number)
         ]
         batches[-1].step = step
         return batches, None
 
-    def _get_main_input_name(self) -> str:
-        return getattr(self._trainer.model, "main_input_name", "input_ids")
+    def _list_counted_columns(self) -> tuple[str, str]:
+        return getattr(self._trainer.model, "main_input_name", "input_ids"), "attention_mask"
 
     def _training_step(
         self,
@@ -187,6 +199,8 @@ class BalancedTrainerPatches:
         **kwargs: object,
     ) -> Tensor:
         """Run this worker's micro-batches at a step's last placeholder, and return their weighted loss."""
+        if self._alone is not None:
+            return self._alone.run_pass(lambda group: original(model, group, *args, **kwargs), model, inputs)
         if not isinstance(inputs, MicroBatchPlaceholder) or self._started is None:
             return original(model, inputs, *args, **kwargs)
         trainer, (balancer, reader) = self._trainer, self._started
@@ -199,12 +213,19 @@ class BalancedTrainerPatches:
             if batch.is_first:
                 total, computed = zero, []
             items = self._compute_num_items_in_batch(batch, reader)
-            with suppress(PassInterrupted), self._attribute_metrics(batch), self._compute_loss_as_alone():
-                loss = original(model, batch.inputs, items)
+            with (
+                suppress(PassInterrupted),
+                self._attribute_metrics(model, batch),
+                self._compute_loss_as_alone(),
+            ):
+                with explain_call_of_sharded_layer():
+                    loss = original(model, batch.inputs, items)
                 if batch.weight:
                     total = total + batch.weight * loss
-                    computed.append(batch.inputs)
-        inputs.update(_concatenate_inputs(computed, (self._get_main_input_name(), "attention_mask")))
+                computed += batch.counted
+        if computed:
+            del inputs["attention_mask"]  # if the script has none, the Trainer counts in another way
+        inputs.update(_concatenate_inputs(computed, self._list_counted_columns()))
         if not trainer.plugin.handler.replicas_differ and self._launches == 1:
             trainer._worker_metrics.record_tokens(balancer.labels_by_worker)
         return total
@@ -215,14 +236,16 @@ class BalancedTrainerPatches:
             return nullcontext()
         return temporarily_set_attributes(self._trainer.args, average_tokens_across_devices=False)
 
-    def _attribute_metrics(self, batch: WeightedMicroBatch) -> AbstractContextManager[None]:
+    def _attribute_metrics(self, model: nn.Module, batch: WeightedMicroBatch) -> AbstractContextManager[None]:
         """Return a context in which TRL's metrics count for the round that these rows have under DDP."""
         if (metrics := self._trainer._deferred_metrics) is None:
             return nullcontext()
         if batch.is_first:
             metrics.forget_step()
+        if len(set(batch.rounds)) > 1:
+            return metrics.attribute_samples_to(batch.rounds, model)
         labels = count_labels(batch.inputs, skip_first_label=True) or 0.0
-        return metrics.attribute_to(batch.round, rank=0, keep=bool(batch.weight), labels=labels)
+        return metrics.attribute_to(batch.rounds[0], rank=0, keep=bool(batch.weight), labels=labels)
 
     def _finalize_training(
         self, original: Callable[..., TrainOutput], *args: object, **kwargs: object
@@ -232,6 +255,8 @@ class BalancedTrainerPatches:
         if self._started is not None and not trainer.plugin.handler.replicas_differ:
             gathered = trainer._make_desync_detecting_gather("the end of training")(trainer._tr_loss.item())
             trainer._tr_loss.fill_(fmean(gathered))
+        if self._alone is not None:
+            self._alone.print_saving()
         return original(*args, **kwargs)
 
     def _compute_num_items_in_batch(

@@ -20,7 +20,12 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import DataError
-from hf_decentral.plugin.global_batch import describe_global_batch, get_batch_size
+from hf_decentral.plugin.global_batch import (
+    BatchFactors,
+    count_readers,
+    describe_global_batch,
+    get_batch_size,
+)
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
@@ -75,23 +80,30 @@ def compare_data_between_machines(trainer: Trainer) -> None:
     plugin.report.data.compare(datasets, tokenizers, check.add_to(plugin.handler.gather, describe))
 
 
-def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
-    """Have the report state the rows of a step over all workers, unless a script's own loader hides them."""
+def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | None:
+    """Return the factors of a step's samples over all workers, unless a custom loader hides them."""
     plugin, args = trainer.plugin, trainer.args
     # GRPO's loader reads the rows of several steps at once.
     is_own = is_overridden(trainer, "get_train_dataloader", ("trl.",))
     if not (size := get_batch_size(loader) if is_own else trainer._train_batch_size):
-        return
+        return None
     accumulation = args.gradient_accumulation_steps
     readers = trainer.get_total_train_batch_size(args) // (trainer._train_batch_size * accumulation)
+    readers = count_readers(trainer.accelerator, plugin.settings, readers, plugin.settings.same_batch)
+    return BatchFactors(size, accumulation, readers)
+
+
+def state_global_batch(trainer: PluginTrainer, loader: object) -> None:
+    """Have the report state the global batch, if it is known."""
+    if (factors := find_global_batch(trainer, loader)) is None:
+        return
+    plugin = trainer.plugin
     can_keep = plugin.settings.same_batch
     if not can_keep and not plugin.settings.has_one_worker(plugin.processes):
         from hf_decentral.trainer.same_batch import would_accept_same_batch  # it loads balance/
 
         can_keep = would_accept_same_batch(trainer, loader)
-    batch = describe_global_batch(
-        trainer.accelerator, plugin.settings, size * accumulation, readers, plugin.workers, can_keep
-    )
+    batch = describe_global_batch(plugin.settings, factors, plugin.workers, can_keep)
     plugin.report.state_batch(f"Global batch: {batch}.")
 
 
@@ -106,6 +118,20 @@ def average_token_count_over_shards(token_count: torch.Tensor, accelerator: Acce
 def check_same_eval_data(loader: Any, gather: Gather) -> None:
     """Check that the evaluation data has the same size on all workers, before it is split. Collective."""
     check_same_on_all_workers("the data to evaluate", gather(_describe_loader_size(loader)))
+
+
+def gather_and_compare_eval_data(trainer: PluginTrainer, loader: Any, value: object) -> list[Any]:
+    """Return all workers' values, and check in the same message that their data has one size. Collective."""
+    gather = trainer._make_desync_detecting_gather("evaluate() or predict()")
+    values: list[Any] = []
+
+    def gather_sizes(size: str) -> list[str]:
+        sizes, gathered = zip(*gather((size, value)), strict=True)
+        values.extend(gathered)
+        return list(sizes)
+
+    check_same_eval_data(loader, gather_sizes)
+    return values
 
 
 def _describe_loader_size(loader: Any) -> str:
@@ -196,6 +222,8 @@ def find_stream_resume_position(checkpoint: str, accumulation_steps: int, max_st
         return 0, max_steps * accumulation_steps
     # Trainer._run_epoch: epoch + batches / (max_steps * accumulation), of the run that was saved.
     epoch, part = divmod(state.epoch or 0, 1)
+    if epoch and not part:  # the saved run took all of its steps before the stream ended
+        epoch, part = epoch - 1, 1
     return int(epoch), round(part * state.max_steps * accumulation_steps)
 
 

@@ -33,7 +33,7 @@ from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.checkpoints.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, REFUSED, SAME_BATCH
-from hf_decentral.utils.launched import declare_output_folder, read_launch_info
+from hf_decentral.utils.launched import declare_checkpoint_folder, read_launch_info
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ class ElasticTrainerPatches:
         self._slot_checkpoints.restore_backups(trainer.args.process_index, handler.gather)
         self._saved = self._find_last_saved_step()
         check_dataset_is_indexable(trainer.train_dataset)
-        declare_output_folder(self._output)
+        declare_checkpoint_folder(self._output, trainer.args.save_total_limit)
         trainer.args.output_dir = self._slot_folder
         try:
             self._rows = (

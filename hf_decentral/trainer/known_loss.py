@@ -21,6 +21,7 @@ class TrainerLoss:
 
     Attributes:
         uses_num_items: whether the Trainer passes ``num_items_in_batch`` for the inputs last counted.
+        has_pairs: whether a sample is a chosen and a rejected answer.
 
     Raises:
         CannotBalanceError: the script or a subclass, such as GRPOTrainer, builds steps itself.
@@ -29,17 +30,24 @@ class TrainerLoss:
     def __init__(self, trainer: Trainer, model: torch.nn.Module, declared: str | None) -> None:
         self._trainer, self._model, self.uses_num_items = trainer, model, False
         self._own_count: losses.LabelCounter | None = getattr(trainer, "balance_count_labels", None)
-        self._shifts_labels = losses.has_causal_lm_loss(model)
+        self._count_model_labels = losses.make_label_counter(model)
         metrics = getattr(trainer, "_deferred_metrics", None)
         if metrics is not None and (reason := metrics.explain_untested_pairs()):
             raise CannotBalanceError(reason)
         has_pairs = metrics is not None and metrics.is_tested and metrics.row.is_mean_over_rows
         self._trl: trl_table.KnownTrainer = metrics.row if metrics and has_pairs else trl_table.SFT
+        self.has_pairs = has_pairs
         self._check_steps_are_stock(is_declared=bool(declared or self._own_count))
         if getattr(trainer, "aux_loss_enabled", False):  # TRL asks for it in each call, not in the config
             self.rule = losses.ROUTER_RULE
         else:
             self.rule = losses.choose_split_rule([model], declared, self._find_reduction())
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the loss is a library's, and not only declared."""
+        is_custom = self._own_count is not None or self._overrides("training_step")
+        return not is_custom and not isinstance(self._find_reduction(), str)
 
     def count_labels(self, inputs: object) -> float | None:
         """Return the divisor of a mean; for other losses, these inputs' part of ``num_items_in_batch``."""
@@ -50,7 +58,7 @@ class TrainerLoss:
             return float(items)
         if self._own_count is not None:
             return self._own_count(inputs)
-        return losses.count_labels(inputs, self._shifts_labels)
+        return self._count_model_labels(inputs)
 
     def _find_reduction(self) -> LossReduction | str:
         """Return the reduction of the loss, or why it is not known."""

@@ -72,7 +72,9 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
     model = trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
     model = model.get_base_model() if hasattr(model, "get_base_model") else model
     if ignores_num_items_in_batch(model):
-        here = "This run logs the true mean" if gossips else "That holds for this run"
+        here = "Gossip has no such factor" if gossips else "That holds for this run"
+        if (steps := args.gradient_accumulation_steps) > 1:
+            here += f". As in one process, the loss is also the sum of {steps} micro-batches, not their mean"
         warn_for_all_machines(
             f"{type(model).__name__} ignores num_items_in_batch, so under All-Reduce transformers multiplies "
             f"its training loss and gradients by the {plugin.processes} processes. {here}. To compare "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 from transformers import Trainer
 
@@ -19,9 +20,17 @@ def name_own_callback(trainer: Trainer, *events: str) -> str:
     return ""
 
 
+def join_models(trainer: Trainer) -> nn.Module:
+    """Return one module that holds the trained model and any reference model."""
+    models = trainer.model, getattr(trainer, "ref_model", None)
+    return nn.ModuleList(model for model in models if isinstance(model, nn.Module))
+
+
 def name_own_layer(model: nn.Module) -> str:
     """Return the first ``forward`` or forward hook that no library defines, or an empty string."""
     for layer in model.modules():
+        if isinstance(layer, torch.jit.ScriptModule):
+            return "a TorchScript layer"
         # The package kernels marks a layer whose forward it has taken from the Hub. Those have no state.
         if "_kernel_repo" not in vars(layer) and not is_defined_in(layer.forward, LIBRARIES):
             return f"{type(layer).__name__}.forward()"

@@ -21,21 +21,27 @@ from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from hf_decentral.balance.losses import SplitRule
+from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.reader import GlobalBatchReader
 from hf_decentral.balance.shares import count_units
+from hf_decentral.errors import DecentralizedError
+from hf_decentral.gradients.wrapper import name_feature_of_torch_reducer
 from hf_decentral.plugin.balance import (
     check_run_can_share_rows,
     count_processes_of_worker,
+    make_same_batch_refusal,
     warn_of_whole_micro_batches,
 )
 from hf_decentral.plugin.global_batch import get_batch_size
+from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.upstream import wrap_instance_method
-from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
+from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import PREFIX, print_status, warn_for_all_machines
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.workers.parameters import find_fsdp_modules, reshard_fsdp_modules
 
 _WRAPPED = ("get_train_dataloader", "_get_train_sampler", "get_total_train_batch_size")
 
@@ -88,41 +94,76 @@ def _count_batches_for(loader: DataLoaderDispatcher, processes: int) -> None:
 
 
 def would_accept_same_batch(trainer: PluginTrainer, loader: object) -> bool:
-    """Return whether this worker knows of no cause to refuse ``same_batch``. It does not communicate."""
+    """Return whether a run without ``same_batch`` knows of no cause to refuse it. Collective."""
+    refusal = find_same_batch_refusal(trainer, loader)
+    if trainer._deferred_metrics is not None:
+        trainer._deferred_metrics.forget_training_plan()  # it was made before the optimizer and schedule
+    return refusal is None
+
+
+def find_same_batch_refusal(trainer: PluginTrainer, loader: object) -> DecentralizedError | None:
+    """Return why a Trainer cannot keep one worker's batch, whatever its data is. Collective."""
     plugin, args = trainer.plugin, trainer.args
     readers = plugin.processes * Membership.from_settings(plugin.settings).launches
     try:
+        rule = describe_loss(trainer).rule
         check_run_can_share_rows(plugin, [trainer.model], same_batch=True)
-        rule = TrainerLoss(cast(Trainer, trainer), trainer.model, plugin.settings.balance_loss).rule
-        GlobalBatchReader(loader, readers, plugin.handler.gather)
-    except Exception:  # usually CannotBalanceError; but a suggestion must never end a run
-        return False
-    if getattr(args, "ddp_static_graph", None):  # the model is not wrapped yet
-        return False
-    if not plugin.handler.replicas_differ and count_weights_outside_model(trainer):
-        return False
+        _check_all_weights_are_averaged(trainer)
+        GlobalBatchReader(
+            loader,
+            count_processes_of_worker(plugin) if plugin.settings.same_batch else readers,
+            plugin.handler.gather,
+        )
+    except CannotBalanceError as reason:
+        return make_same_batch_refusal(reason)
     size = get_batch_size(loader) or trainer._train_batch_size
-    return sum(count_units([size] * args.gradient_accumulation_steps, rule.limits)) > 1
+    if sum(count_units([size] * args.gradient_accumulation_steps, rule.limits)) > 1:
+        return None
+    cause = f"that cannot be split, because {rule.reason}" if size > 1 else "of one row"
+    cure = f". To split it, {rule.advice}" if size > 1 and rule.advice else ""
+    given = f"{SAME_BATCH} was given, and a step is one micro-batch {cause}{cure}"
+    return make_refusal(SAME_BATCH, "a step of one indivisible micro-batch", given)
+
+
+def describe_loss(trainer: PluginTrainer) -> TrainerLoss:
+    """Return how a Trainer's loss may be split; raise CannotBalanceError if no pass may move. Collective."""
+    metrics = trainer._deferred_metrics
+    if metrics is not None and (cause := metrics.explain_equal_shares()):
+        raise CannotBalanceError(cause)
+    return TrainerLoss(cast(Trainer, trainer), trainer.model, trainer.plugin.settings.balance_loss)
+
+
+def _check_all_weights_are_averaged(trainer: PluginTrainer) -> None:
+    """Raise CannotBalanceError for weights outside the model, where no synchronizer would average them."""
+    plugin = trainer.plugin
+    if plugin.handler.replicas_differ or not (count := count_weights_outside_model(trainer)):
+        return
+    obstacles = (
+        get_sharding_backend_name(trainer.accelerator),
+        plugin.elastic and ELASTIC,
+        name_feature_of_torch_reducer(trainer.model),
+    )
+    if obstacle := next(filter(None, obstacles), ""):
+        raise CannotBalanceError(
+            f"the optimizer has {count:,} parameters outside the model, which are not averaged with "
+            f"{obstacle}. Make them part of the model"
+        )
 
 
 def count_weights_outside_model(trainer: PluginTrainer) -> int:
     """Return how many of the optimizer's trained parameters the model does not hold."""
+    reshard_fsdp_modules(find_fsdp_modules(trainer.model))  # a forward pass leaves other parameters in it
     groups = trainer.optimizer.param_groups if trainer.optimizer else []
     outside = {weight for group in groups for weight in group["params"]} - {*trainer.model.parameters()}
     return sum(weight.numel() for weight in outside if weight.requires_grad)
 
 
-def check_step_can_be_shared(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:
-    """Refuse a step of which a second worker could take nothing, and warn of what limits the shares."""
+def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object], rule: SplitRule) -> None:
+    """Warn of what limits the shares of a step."""
     plugin, size = trainer.plugin, get_batch_size(loader) or trainer._train_batch_size
     accumulation = trainer.args.gradient_accumulation_steps
     parts = sum(count_units([size] * accumulation, rule.limits))
     workers = plugin.workers * Membership.from_settings(plugin.settings).launches
-    if parts == 1:
-        cause = f"that cannot be split, because {rule.reason}" if size > 1 else "of one row"
-        cure = f". To split it, {rule.advice}" if size > 1 and rule.advice else ""
-        given = f"{SAME_BATCH} was given, and a step is one micro-batch {cause}{cure}"
-        raise make_refusal(SAME_BATCH, "a step of one indivisible micro-batch", given)
     if rule.limits.lockstep:
         warn_of_communication(rule.reason)
     elif rule.reason:

@@ -17,7 +17,10 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 
 
 def run_search(trainer: PluginTrainer, search: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Run ``hyperparameter_search``. Collective."""
+    """Run ``hyperparameter_search``. Collective.
+
+    Under ``same_batch`` all workers return the best run. Otherwise only worker 0 does, as under DDP.
+    """
     call = inspect.signature(StockTrainer.hyperparameter_search).bind(trainer, *args, **kwargs)
     call.apply_defaults()
     if (
@@ -48,12 +51,16 @@ def run_search(trainer: PluginTrainer, search: Callable[..., Any], *args: Any, *
             call.arguments["n_trials"] = 1
             while gather(False)[0]:
                 search(*call.args[1:], **call.kwargs)
-            return None
+            return _share_result(trainer, None)
         call.arguments["hp_space"] = announce_and_draw
         best = search(*call.args[1:], **call.kwargs)
     trainer.hp_space = space
     gather(False)
-    return best
+    return _share_result(trainer, best)
+
+
+def _share_result(trainer: PluginTrainer, best: Any) -> Any:
+    return trainer.plugin.handler.gather(best)[0] if trainer.plugin.settings.same_batch else best
 
 
 @contextmanager

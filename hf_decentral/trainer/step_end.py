@@ -21,6 +21,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.upstream import StockTrainer, is_overridden
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.progress_file import ProgressFile
 
 
 class StepEnd:
@@ -28,13 +29,20 @@ class StepEnd:
 
     def __init__(self, trainer: PluginTrainer, stops: TrainerStops, original: Callable[..., None]) -> None:
         self._trainer, self._stops, self._original = trainer, stops, original
+        self._progress = ProgressFile()
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         with self._trainer.plugin.report.time_part("logging"):
             self._stops.begin_step_end()
             self._log_save_evaluate(*args, **kwargs)
+            self._report_progress()
             self._stops.exit_if_signalled()
+
+    def _report_progress(self) -> None:
+        state = self._trainer.state
+        loss = next((line["loss"] for line in reversed(state.log_history) if "loss" in line), None)
+        self._progress.write(int(state.global_step), int(state.max_steps), loss)
 
     def run_outside_loop(self, ignore_keys_for_eval: list[str] | None) -> None:
         """Do what the Trainer's control asks for, at a step that was resumed. Collective."""

@@ -33,9 +33,9 @@ from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.step_end import StepEnd
-from hf_decentral.trainer.unused_warning import silence_unused_parameters_warning
+from hf_decentral.trainer.stream_position import keep_stream_position
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
-from hf_decentral.utils.launched import declare_output_folder
+from hf_decentral.utils.launched import declare_checkpoint_folder, declare_output_folder
 
 if TYPE_CHECKING:
     from hf_decentral.trainer.trl.interface import TrlTrainer
@@ -226,6 +226,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
                 str(checkpoint), self.args.gradient_accumulation_steps, max_steps
             )
             self._stream_end.trained = True
+        self._data_start = place
         return place
 
     def _prepare_for_training(
@@ -235,14 +236,16 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         from hf_decentral.trainer.optimizer import announce_optimizer  # it loads AccumAdam
 
         data.state_global_batch(cast(PluginTrainer, self), train_dataloader)
-        if self.args.ddp_find_unused_parameters is None and torch.distributed.is_initialized():
-            silence_unused_parameters_warning()
+        keep_stream_position(
+            cast(PluginTrainer, self), train_dataloader, resume_from_checkpoint, self._data_start
+        )
         if self.accelerator.device.type == "cuda" and not self._is_plain_ddp:
             from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 
             use_bucket_views_if_safe(self)
         with announce_optimizer(cast(PluginTrainer, self), resumes=resume_from_checkpoint is not None):
             prepared = super()._prepare_for_training(max_steps, train_dataloader, resume_from_checkpoint)
+        self.plugin.handler.tally.planned_steps = max_steps
         self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
@@ -250,10 +253,12 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._worker_metrics.reset(self.plugin)
         return prepared
 
-    @_skip_override_under_plain_ddp
     def _get_dataloader(self, dataset: Any, *args: Any, **kwargs: Any) -> Any:
         """Build a loader that splits a streaming data set evenly among the workers, by shard or by row."""
-        dataset = data.make_dataset_evenly_shardable(dataset, self.plugin.processes)
+        if self.plugin.settings.same_batch and not kwargs.get("is_training") and hasattr(dataset, "n_shards"):
+            dataset = data.RowShardedStream(dataset)  # an evaluation could not undo a split by file
+        elif not self._is_plain_ddp:
+            dataset = data.make_dataset_evenly_shardable(dataset, self.plugin.processes)
         return super()._get_dataloader(dataset, *args, **kwargs)
 
     def _get_batches_in_lockstep(
@@ -378,7 +383,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             else self._make_desync_detecting_gather("train()")
         )
         data.check_data_and_output_dir(self.args, self.train_dataset, gather)
-        declare_output_folder(str(self.args.output_dir))
+        declare_checkpoint_folder(str(self.args.output_dir), self.args.save_total_limit)
         if self.model_init is not None:
             self.plugin.handler.close()  # the stock Trainer replaces the model and the optimizer
         try:
@@ -442,7 +447,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self._decentral_checkpoints.write_stock_files(partial(super()._save_checkpoint, *args, **kwargs))
 
     def _save(self, output_dir: str | None = None, state_dict: dict[str, Any] | None = None) -> None:
-        if output_dir and not Path(output_dir).is_relative_to(str(self.args.output_dir)):
+        if output_dir:
             declare_output_folder(output_dir)  # as by save_model("/workspace/final")
         self._decentral_checkpoints.write_model(super()._save, output_dir, state_dict)
 

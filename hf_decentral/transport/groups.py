@@ -11,9 +11,11 @@ import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
+import torch
 import torch.distributed as dist
 
 from hf_decentral.transport.layout import (
@@ -31,6 +33,7 @@ from hf_decentral.utils import network
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
+    from torch.nn.parallel import DistributedDataParallel
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -148,6 +151,16 @@ def create_and_track_process_groups(create_groups: Callable[[], T], owner: objec
     groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in before]
     _owned.append((ref(result if owner is None else owner), groups))
     return result
+
+
+def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> Any:
+    """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective."""
+    timeout = timedelta(seconds=comm_timeout)
+    create = partial(dist.new_group, timeout=timeout, backend=get_staged_backend())
+    group = create_and_track_process_groups(create, owner=model)
+    if model.device_type == "cuda":  # or NCCL would allocate its buffers during backward
+        dist.all_reduce(torch.zeros(1, device=model.device), group=group)
+    return group
 
 
 def destroy_unused_groups(gather: Callable[[Any], list[Any]]) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from pathlib import Path
 
 VARIABLE = "HF_DECENTRAL_LAUNCH"
 FOLDER_VARIABLE = "HF_DECENTRAL_LAUNCH_FOLDER"
@@ -15,9 +17,15 @@ DETACHED_VARIABLE = "HF_DECENTRAL_DETACHED"
 """Is not empty if the first machine's output is read elsewhere, so that "this machine" would mislead."""
 OUTPUTS_VARIABLE = "HF_DECENTRAL_OUTPUTS"
 """Names the file in which the workers list their output folders, for the launcher to fetch."""
+RUN_VARIABLE = "HF_DECENTRAL_RUN_ID"
+"""For a launcher on a machine of ``--ssh``: the id of its run, whose record lies in the working folder."""
+SAVED_VARIABLE = "HF_DECENTRAL_SAVED"
+"""Names a file that the workers create once the save after a signal is complete. A Slurm job sets it."""
+SHUTDOWN_SECONDS = 30  # the default of torch's launcher
 FORWARD_ATTEMPTS = 8
 FORWARD_REQUESTS = "hf_decentral/launch/forwards"
 """The store's key for lines of ``SSH_INDEX PORT ID STRIPE``. ``KEY/LINE`` gets a problem, or nothing."""
+_declared: set[Path] = set()
 
 
 @dataclass(frozen=True)
@@ -75,6 +83,12 @@ def read_launch_info() -> LaunchInfo:
     return LaunchInfo(**json.loads(os.environ.get(VARIABLE) or "{}"))
 
 
+def get_shutdown_timeout() -> int:
+    """Return the seconds that torch's launcher grants its workers after a signal, before it kills them."""
+    given = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", "")
+    return int(given) if given.isdecimal() else SHUTDOWN_SECONDS
+
+
 def is_in_detached_run() -> bool:
     """Return whether this machine's output is read on another one, which does not train."""
     return bool(os.environ.get(DETACHED_VARIABLE))
@@ -82,6 +96,34 @@ def is_in_detached_run() -> bool:
 
 def declare_output_folder(folder: str | os.PathLike[str]) -> None:
     """Tell the launcher, if there is one, that the script writes its results to a folder."""
-    entry = {"path": os.path.abspath(folder), "is_relative": not os.path.isabs(folder)}
-    with suppress(KeyError, OSError), open(os.environ[OUTPUTS_VARIABLE], "a", encoding="utf-8") as file:
-        file.write(f"{json.dumps(entry)}\n")
+    if not _is_declared(folder):
+        _declare(folder)
+
+
+def declare_checkpoint_folder(folder: str | os.PathLike[str], keep: int | None) -> None:
+    """Declare an output folder in which the script keeps at most ``keep`` checkpoints; None or 0 for all."""
+    _declare(folder, keep=int(keep) if keep and keep > 0 else None)
+
+
+def declare_output_file(path: str | os.PathLike[str]) -> None:
+    """Tell the launcher, if there is one, that the script writes a file."""
+    if not _is_declared(path):
+        _declare(path, is_file=True)
+
+
+def _is_declared(path: str | os.PathLike[str]) -> bool:
+    real = Path(os.path.realpath(path))  # a link may lead out of a declared folder
+    return not _declared.isdisjoint((real, *real.parents))
+
+
+def _declare(path: str | os.PathLike[str], **details: object) -> None:
+    if outputs := os.environ.get(OUTPUTS_VARIABLE):
+        _declared.add(Path(os.path.realpath(path)))
+        append_output(Path(outputs), path, **details)
+
+
+def append_output(outputs: Path, path: str | os.PathLike[str], **details: object) -> None:
+    """Add a path to a run's list of outputs. A full disk must not end the run."""
+    entry = {"path": os.path.abspath(path), "is_relative": not os.path.isabs(path), **details}
+    with suppress(OSError), io.FileIO(outputs, "a") as file:  # past the patches of a script's open()
+        file.write(f"{json.dumps(entry)}\n".encode())

@@ -28,6 +28,8 @@ _LATENCY = "these collectives take one round trip together"
 _DISKS = "the library saves atomically on every disk"
 _UNEVEN = "the library lets ranks take unequal batches"
 _EQUAL = "the library skips weights that are equal"
+_ANY_GRADIENT = "DDP averages gradients however they were computed"
+_OUTPUTS = "the libraries report where they save"
 _TUNNEL = "torch connects through forwarded ports"
 
 # By the patched module, or module:Class.
@@ -51,8 +53,14 @@ PATCHES = {
         Patch("workers.ddp", "_pre_forward", "DDP's own collectives have a hook"),
         Patch("allreduce.ddp_messages", "_distributed_broadcast_coalesced", _LATENCY),
         Patch("plugin.wrapping", "forward no_sync", _PLUGINS),  # on the model that stands in for DDP
+        Patch("gradients.wrapper", "_post_forward _ddp_init_helper __getattr__ __setattr__", _ANY_GRADIENT),
+        Patch("gradients.wrapper", "will_sync_module_buffers _sync_buffers join_hook", _ANY_GRADIENT),
+        Patch("gradients.wrapper", "_set_static_graph _register_builtin_comm_hook", _ANY_GRADIENT),
+        Patch("gradients.wrapper", "_register_fused_optim _register_buffer_comm_hook", _ANY_GRADIENT),
+        Patch("gradients.wrapper", "_update_process_group", _ANY_GRADIENT),
         Patch("run.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
+    "torch.autograd": [Patch("workers.backward", "backward", "torch has a hook for the outermost pass")],
     "torch.nn:Module": [
         Patch("run.patches", "eval state_dict __getstate__", _SCRIPTS),
         Patch("trainer.consensus", "state_dict", "torch has a global hook for it"),
@@ -66,6 +74,8 @@ PATCHES = {
         Patch("plugin", "prepare prepare_model prepare_optimizer backward free_memory", _PLUGINS),
         Patch("plugin", "end_training wait_for_everyone join_uneven_inputs", _PLUGINS),
         Patch("plugin", "save_state load_state get_state_dict save_model", _DISKS),
+        Patch("checkpoint.model_saves", "save", _DISKS),
+        Patch("plugin.gradient_sync", "unscale_gradients", _ANY_GRADIENT),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
         Patch("trainer.search", "clear", "a search calls it on all ranks"),
         Patch("balance.balancer", "_do_sync", _UNEVEN),
@@ -99,13 +109,42 @@ PATCHES = {
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
         Patch("trainer.checkpoints", "TrainerState.save_to_json", "an evaluation marks the best checkpoint"),
-        Patch("trainer.checkpoints.saving", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
+        Patch("checkpoint.model_saves", "PreTrainedModel.save_pretrained", _DISKS),
+        Patch("run.outputs", "PreTrainedModel.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("run.outputs", "PreTrainedTokenizerBase.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("run.outputs", "ProcessorMixin.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("checkpoint.model_saves", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
         Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
     ],
     "transformers.trainer:CallbackHandler": [
         Patch("trainer.search", "on_train_end", "all ranks prune a trial"),
         Patch("trainer.lockstep", "call_event", "all ranks follow a callback's decision"),
         Patch("trainer", "on_epoch_begin on_step_begin on_pre_optimizer_step on_step_end", _PLUGINS),
+    ],
+    "transformers.utils": [Patch("run.single_gpu.services", "PushToHubMixin.push_to_hub", _SCRIPTS)],
+    # And that of its other kinds of data sets.
+    "datasets": [Patch("run.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
+    "huggingface_hub": [
+        Patch("run.single_gpu.services", "login notebook_login interpreter_login", _SCRIPTS, "ignore")
+    ],
+    "huggingface_hub.hf_api:HfApi": [
+        Patch("run.single_gpu.services", "create_repo create_branch create_tag create_commit", _SCRIPTS),
+        Patch("run.single_gpu.services", "upload_file upload_folder", _SCRIPTS),
+    ],
+    "numpy.random": [Patch("run.single_gpu.seeds", "default_rng", _SCRIPTS)],
+    "torch": [
+        Patch("run.single_gpu.files", "save", _SCRIPTS),  # and Python's own functions for files
+        Patch("run.outputs", "save", _OUTPUTS),
+    ],
+    "safetensors.torch": [Patch("run.outputs", "save_file", _OUTPUTS)],
+    "diffusers": [
+        Patch(
+            "run.outputs", "ModelMixin.save_pretrained DiffusionPipeline.save_pretrained", _OUTPUTS, "ignore"
+        )
+    ],
+    "peft": [
+        Patch("checkpoint.model_saves", "PeftModel.save_pretrained", _DISKS),
+        Patch("run.outputs", "PeftModel.save_pretrained", _OUTPUTS, "ignore"),
     ],
     "trl": [
         Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),

@@ -14,8 +14,9 @@ GREY = "0.8"
 _PALETTE = tuple(f"C{number}" for number in range(10))
 # The variants of `hf-decentral bench`, then algorithms of the simulator.
 _FIXED_COLOURS = {
-    "allreduce": "0.3", "ddp": "0.3", "allreduce+int4": "C0", "allreduce+int8": "C9", "ddp_bf16": "0.6",
-    "allreduce+bf16": "0.6", "untouched": "C8", "allreduce+int2": "indigo", "allreduce+int1": "C6",
+    "allreduce": "0.3", "ddp": "0.3", "allreduce+int4": "C0", "allreduce+int8": "C9", "alone": "deeppink",
+    "ddp_bf16": "darkgoldenrod", "allreduce+bf16": "darkgoldenrod", "untouched": "C8",
+    "allreduce+int2": "indigo", "allreduce+int1": "C6",
     "one_peer_exponential": "C1", "aer": "C2", "complete": "C3", "ring": "C4", "hierarchical": "C5",
     "dpsgd": "C1", "gradient_tracking": "C2", "slowmo": "C3", "powergossip": "C4", "dadam": "C5",
     "accumadam": "C0",

@@ -75,12 +75,6 @@ def _comm_hook_conflicts_with_ddp_join(model: Any) -> bool:
     return not getattr(model, "_divide_by_initial_world_size", True) and bool(model._comm_hooks)
 
 
-def call_after_ddp_backward(callback: Callable[[], None]) -> None:
-    """Run ``callback`` at the end of the current backward pass, once DDP has written the mean gradients."""
-    queue = Variable._execution_engine.queue_callback
-    queue(lambda: queue(callback))  # twice, since DDP's own callback may not be queued yet
-
-
 def time_ddp_all_reduce_wait(loss: Tensor, stopwatch: Stopwatch) -> bool:
     """Add to ``stopwatch`` how long DDP waits for its All-Reduce at the end of ``loss.backward()``. Call it
     before backward; it returns False if the wait cannot be timed, as under torch.compile.

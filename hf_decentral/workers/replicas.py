@@ -80,7 +80,7 @@ def find_replica_drift(params: Mapping[str, Tensor], fingerprints: Sequence[Tens
 
 
 def warn_replicas_resynchronized(
-    drift: ReplicaDrift, step: int, drifted_replicas: str, source_replica: str
+    drift: ReplicaDrift, step: int, drifted_replicas: str, source_replica: str, has_equal_states: bool = False
 ) -> None:
     """Warn that some replicas' weights had drifted apart, naming them and the replica whose weights replaced
     theirs.
@@ -88,6 +88,7 @@ def warn_replicas_resynchronized(
     logger.warning(
         "Step %d: the weights of %s differed from those of %s, and were replaced by them (%d parameters; "
         "most %r, by %.1e of its norm). Unequal hardware can cause this. Otherwise look for what only some "
-        "workers do: skip a step, change weights or gradients, use another learning rate or loss scale.",
+        "workers do: skip a step, change weights or gradients, use another learning rate or loss scale.%s",
         *(step, drifted_replicas, source_replica, len(drift.names), drift.worst, drift.distance),
+        "" if has_equal_states else " The optimizers' states may still differ, so this can recur.",
     )

@@ -14,8 +14,8 @@ def add_scales(tensors: Mapping[str, Tensor], model: nn.Module | None) -> dict[s
     for module in () if model is None else model.modules():
         if isinstance(module, nn.utils.parametrize.ParametrizationList):  # as for the experts of an MoE
             layers[id(module._parameters.get("original"))] = module[0]
-        else:
-            layers[id(module._parameters.get("weight"))] = module
+        else:  # TorchScript's mapping has no get()
+            layers[id(dict(module._parameters.items()).get("weight"))] = module
     return dict(tensors) | {
         f"{name}.{part}": scales
         for name, tensor in tensors.items()

@@ -27,12 +27,10 @@ def find_optimizer_step_frame() -> FrameType:
     Raises:
         LaunchError: torch called the hook from another function, whose frame may not last for the step.
     """
-    frame = next(own for own in _walk_stack(sys._getframe(2)) if _get_module(own) not in _DISABLING)
-    code = frame.f_code  # torch.compile may have copied it, and extended its name
-    is_step = code.co_filename == _STEP.co_filename and _STEP.co_name in code.co_name
-    if not is_step and _get_module(frame).startswith("torch."):
+    frame = next(own for own in _walk_outwards(sys._getframe(2)) if _get_module(own) not in _DISABLING)
+    if not _is_step(frame) and _get_module(frame).startswith("torch."):
         raise LaunchError(
-            f"torch {torch.__version__} calls an optimizer's hooks from {code.co_name}()",
+            f"torch {torch.__version__} calls an optimizer's hooks from {frame.f_code.co_name}()",
             "expected the wrapper of step(), as in torch 2.9 to 2.16",
             "install one of these versions, and keep optimizer.step() out of torch.compile",
         )
@@ -41,17 +39,18 @@ def find_optimizer_step_frame() -> FrameType:
 
 def is_called_from(step: FrameType, outer: FrameType) -> bool:
     """Return whether a step runs inside the step ``outer``."""
-    return outer in _walk_stack(step.f_back)
+    return outer in _walk_outwards(step.f_back)
 
 
-def is_nested_step(step: FrameType) -> bool:
-    """Return whether a step runs inside that of any optimizer."""
-    return any(frame.f_code is step.f_code for frame in _walk_stack(step.f_back))
+def is_nested_step() -> bool:
+    """Return whether the step that runs the calling hook is inside that of any optimizer."""
+    steps = [frame.f_code for frame in _walk_stack() if _is_step(frame)]
+    return any(code is steps[0] for code in steps[1:])
 
 
 def is_dummy_step() -> bool:
     """Return whether torch.distributed.checkpoint takes this step, only to create the optimizer's state."""
-    return any(_get_module(frame) == _CHECKPOINTING for frame in _walk_stack(sys._getframe()))
+    return any(_get_module(frame) == _CHECKPOINTING for frame in _walk_stack())
 
 
 def can_load_state_entry(name: str) -> bool:
@@ -62,7 +61,7 @@ def can_load_state_entry(name: str) -> bool:
     Raises:
         CheckpointError: Accelerate does not show which checkpoint it loads.
     """
-    for frame in _walk_stack(sys._getframe()):
+    for frame in _walk_stack():
         module, function = _get_module(frame), frame.f_code.co_name
         if module == _CHECKPOINTING and function in _SETTERS:  # they accept missing entries
             return True
@@ -80,7 +79,16 @@ def can_load_state_entry(name: str) -> bool:
     return False
 
 
-def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
+def _is_step(frame: FrameType) -> bool:
+    code = frame.f_code  # torch.compile may have copied it, and extended its name
+    return code.co_filename == _STEP.co_filename and _STEP.co_name in code.co_name
+
+
+def _walk_stack() -> Iterator[FrameType]:
+    return _walk_outwards(sys._getframe(1))
+
+
+def _walk_outwards(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back

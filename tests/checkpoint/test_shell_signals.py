@@ -3,13 +3,14 @@
 import os
 import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from hf_decentral.experiments import launchers
 
-SBATCH = Path(__file__).parents[2] / "scripts/slurm/reproduce.sbatch"
+SBATCH = Path(__file__).parents[2] / "scripts/slurm/train.sbatch"
 # Saves only after the test has answered, so a shell that does not wait for it is seen.
 LAUNCHER = """#!/bin/sh
 trap 'echo signalled; read answer <answer; touch saved; exit 1' TERM
@@ -35,10 +36,10 @@ def start(*command, **variables):
     )
 
 
-def check_it_waits(shell):
+def check_it_waits(shell, status=143):
     assert shell.stdout.readline() == "signalled\n" and shell.poll() is None
     Path("answer").write_text("now\n")
-    assert shell.wait() == 143 and Path("saved").exists()
+    assert shell.wait() == status and Path("saved").exists()
     assert shell.stdout.read() == ""  # no further run
 
 
@@ -63,12 +64,17 @@ def test_commands_run_in_turn_until_one_fails(launcher, monkeypatch, code, runs)
 
 
 def test_the_batch_script_outlives_its_step(launcher):
+    """tests/slurm has the same with a real Slurm, which needs root."""
+    for name, answer in (("scontrol", "node"), ("squeue", "COMPLETING")):
+        Path(name).write_text(f"#!/bin/sh\necho {answer}")
+        Path(name).chmod(0o755)
     slurm = {
-        "SLURM_NNODES": "1",
-        "SLURM_GPUS_ON_NODE": "1",
-        "PATH": f"{launcher.parent}:{os.environ['PATH']}",
+        "SLURM_JOB_ID": "1",
+        "SLURM_JOB_NUM_NODES": "1",
+        "SLURM_JOB_NODELIST": "node",
+        "PATH": f"{launcher.parent}:{Path(sys.executable).parent}:{os.environ['PATH']}",
     }
-    with start("bash", SBATCH, "gpt2", **slurm) as shell:
+    with start("bash", SBATCH, "train.py", **slurm) as shell:
         assert shell.stdout.readline() == "started\n"
         os.killpg(shell.pid, signal.SIGTERM)  # as scancel does
-        check_it_waits(shell)
+        check_it_waits(shell, status=1)  # no worker has reported a save

@@ -93,6 +93,13 @@ torch.distributed.init_process_group("gloo")
 torch.nn.parallel.DistributedDataParallel(model)
 torch.distributed.destroy_process_group()
 """
+BYPASSING = """
+import torch
+torch.distributed.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+model.module(torch.ones(2) * torch.distributed.get_rank()).sum().backward()
+torch.optim.SGD(model.parameters()).step()
+"""
 
 
 def test_training_alone_and_separate_disks_are_pointed_out(tmp_path):
@@ -103,6 +110,17 @@ def test_training_alone_and_separate_disks_are_pointed_out(tmp_path):
     assert ended.stderr.count("The 2 workers do not train together") == 1
     assert ended.stderr.count("copy the script's checkpoint to every machine") == 1
     assert not list(tmp_path.glob("[01]/*"))
+
+
+def test_workers_that_never_synchronize_fail_the_run(tmp_path):
+    script = "import torch\ntorch.optim.SGD(torch.nn.Linear(2, 2).parameters()).step()"
+    ended = launch(tmp_path, script, DECENTRAL_AVERAGING="int4")
+    assert ended.returncode and "has trained a separate model" in ended.stderr
+
+
+def test_a_script_that_trains_past_its_wrapper_is_stopped(tmp_path):
+    ended = launch(tmp_path, BYPASSING, DECENTRAL_AVERAGING="int4")
+    assert ended.returncode and "calls the model inside the wrapper" in ended.stderr
 
 
 def test_a_ctrl_c_that_saved_nothing_is_pointed_out(tmp_path):

@@ -7,7 +7,7 @@ import venv
 
 import pytest
 
-from hf_decentral.launch.setup.packages import InstalledPackages
+from hf_decentral.launch.sync.upload.packages import InstalledPackages
 from tests.scripts.launches import ROOT, environment
 
 SCRIPT = "import os, sys; print(*sys.orig_argv[1:], flush=True); os._exit(0)"

@@ -63,8 +63,7 @@ def resume_and_rotation(rank, mode):
     # As a script that calls get_last_checkpoint() on each host; that is taken for True.
     assert same(trained(mode, f"{mode}/{max(os.listdir(mode))}", **how), whole)
     whole.save_model()
-    dist.barrier()
-    assert Path(mode, "model.safetensors").exists() == (DISK[rank] == "a")
+    assert torch.equal(runs.weights(GPT2LMHeadModel.from_pretrained(mode)), runs.weights(whole.model))
 
 
 def best_model(rank, mode):

@@ -23,8 +23,8 @@ from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimize
 from hf_decentral.utils.log import warn_once
 from tests.fixtures.write_runs import SCRIPTS
 from tests.fixtures.write_states import Net
+from tests.manual import ROOT
 from tests.processes import run
-from tests.test_old_runs import RELEASE
 from tests.trainer import runs
 
 CHANGED = {"weight_decay": 0.3, "adam_beta1": 0.7, "adam_beta2": 0.8, "adam_epsilon": 1e-3}
@@ -220,7 +220,7 @@ def resume_released_run(rank, folder):
 @pytest.mark.processes
 @pytest.mark.parametrize("workers", [1, 3])
 def test_a_released_run_keeps_its_horizon_on_another_number_of_workers(tmp_path, workers):
-    shutil.unpack_archive(RELEASE / "accumadam_gossip.zip", tmp_path)
+    shutil.unpack_archive(ROOT / "tests/fixtures/released_e906e03/accumadam_gossip.zip", tmp_path)
     assert run(workers, resume_released_run, tmp_path) == [{"windows"}] * workers
 
 

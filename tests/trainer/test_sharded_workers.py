@@ -175,6 +175,10 @@ def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> list[Tensor]:
     whole, again = (trainer("out", save_strategy="steps", save_steps=2, max_steps=3, **how) for _ in range(2))
     whole.train()
     again.train("out/checkpoint-2")
+    if rank == 0:
+        os.remove("out/checkpoint-2/scheduler.pt")
+    (restarted := trainer("out", max_steps=3, learning_rate=0.005, **how)).train("out/checkpoint-2")
+    assert restarted.lr_scheduler.base_lrs[0] == 0.005
     return [weights(whole.model), weights(again.model)]
 
 

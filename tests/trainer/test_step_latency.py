@@ -51,7 +51,7 @@ class TimedGloo:
         self.store.set(key + kind, str(CLOCK.now + flight))
         work = getattr(self.gloo, kind)(*args)
 
-        def wait():
+        def wait(timeout=None):
             work.wait()
             leaves = max(float(self.store.get(key + side)) for side in ("send", "recv"))
             CLOCK.now = max(CLOCK.now, leaves + flight)

@@ -188,13 +188,14 @@ ROW_LOSSES = {
 }
 ENTROPY = {"use_adaptive_entropy": True, "entropy_coef": 0.1, "top_entropy_quantile": 0.5, "beta": 0.1}
 CLIPPED = {"num_iterations": 2, "epsilon": 1e-4, "learning_rate": 1.0, "mixin": CorrectsForVllm}
-# The trainer, balance and options; then the first worker's share, and a step's exchanges beside the gradient.
+# The trainer, balance and options; then the first worker's share of the tokens, and a step's
+# exchanges beside the gradient.
 CASES = {
     "SFT": ("SFT", "equal", {"rows": 21}, None, 2),
-    "SFT, untested": ("SFT", "7,1", UNTESTED, 7 / 8, 2),
+    "SFT, untested": ("SFT", "7,1", UNTESTED, 0.933, 2),
     "DPO": ("DPO", "equal", {"gradient_accumulation_steps": 4, "rows": 45}, None, 1),
-    "DPO, balanced": ("DPO", "7,1", ROW_LOSSES, 7 / 8, 2),
-    "DPO, sorted": ("DPO", "7,1", {"loss_type": ["aot", "sft"]}, 3 / 4, 2),
+    "DPO, balanced": ("DPO", "7,1", ROW_LOSSES, 0.923, 2),
+    "DPO, sorted": ("DPO", "7,1", {"loss_type": ["aot", "sft"]}, 0.739, 2),
     "DPO, experts": (
         "DPO",
         "equal",
@@ -204,7 +205,7 @@ CASES = {
     ),
     "DPO, untested": ("DPO", "7,1", UNTESTED, None, None),
     "DPO, overridden": ("DPO", "equal", {"mixin": ReadsItsMetrics}, None, 3),
-    "reward": ("Reward", "7,1", {"center_rewards_coefficient": 0.1}, 7 / 8, 2),
+    "reward": ("Reward", "7,1", {"center_rewards_coefficient": 0.1}, 0.921, 2),
     "KTO": ("KTO", "equal", {"rows": 21}, None, 3),
     "KTO without KL": ("KTO", "equal", {"loss_type": "apo_zero_unpaired"}, None, 1),
     "GRPO": ("GRPO", "equal", {"gradient_accumulation_steps": 4}, None, 5),

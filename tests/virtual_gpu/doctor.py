@@ -8,8 +8,8 @@ from hf_decentral.bench import two_gpus, two_gpus_report
 from hf_decentral.cli import main
 
 RAISES, HANGS = "tunnel-full-plain", "tunnel-lora-plain"
-PASS = "direct-full-stock", "direct-lora-stock", "direct-full-int4", "direct-full-killed"
-PASS += "tunnel-lora-gossip", "tunnel-full-resumed"
+PASS = "direct-full-stock", "direct-lora-stock", "direct-lora_bf16-stock", "direct-full-int4"
+PASS += "direct-full-killed", "tunnel-lora-gossip", "tunnel-lora_bf16-subbit-idle", "tunnel-full-resumed"
 
 
 def train_with_faults(run, model, folder):
@@ -32,5 +32,5 @@ if __name__ == "__main__" and "RANK" in os.environ:
 elif __name__ == "__main__":
     two_gpus.WORKER = (sys.argv[0],)
     wait_for, two_gpus._WorkerPair.wait_for = two_gpus._WorkerPair.wait_for, wait_briefly_for_hang
-    two_gpus_report.RUNS = [two_gpus_report.Run(*name.split("-")) for name in (RAISES, *PASS, HANGS)]
+    two_gpus_report.RUNS = [two_gpus_report.Run(*name.split("-", 2)) for name in (RAISES, *PASS, HANGS)]
     main()

@@ -61,14 +61,16 @@ def connect(store: Any, rank: int, size: int, timeout: timedelta, index: int, se
     store = dist.PrefixStore(f"communicator{serial}", store)
     node = None if "NCCL_HOSTID" in os.environ else os.environ.get("GROUP_RANK")  # hosts of one machine
     store.set(f"gpu{rank}", f"{socket.gethostname()}/{node} {list_gpus()[index]}")
-    group = dist.ProcessGroupGloo(store, rank, size, timeout)
-    gpus = {store.get(f"gpu{member}") for member in range(size)}
+    # Refuse before connecting: a rank that drops its group would break another's unfinished connection.
+    keys = [f"gpu{member}" for member in range(size)]
+    store.wait(keys, timeout)
+    gpus = {store.get(key) for key in keys}
     if len(gpus) < size:
         raise dist.DistBackendError("NCCL error: ncclInvalidUsage. Duplicate GPU detected")
     if len({gpu.split()[0] for gpu in gpus}) > 1 and os.environ.get("NCCL_SOCKET_IFNAME") == "=lo":
         raise dist.DistBackendError("NCCL error: ncclSystemError. Connection refused on another machine")
     note("communicator", f"{size} ranks")
-    return group
+    return dist.ProcessGroupGloo(store, rank, size, timeout)
 
 
 def _patch_cuda(torch: Any, native: Any) -> None:

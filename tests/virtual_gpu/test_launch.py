@@ -10,7 +10,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests import warm
+from tests import processes, warm
+from tests.gradients.habits import run_alone
 from tests.launch.images import TOOLS
 from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
 from tests.launch.test_tutorial import save_base_model
@@ -56,10 +57,10 @@ def read_equal_weights(machines):
     return weights[0]
 
 
-def run_on_two_gpus(python, script):
+def run_on_two_gpus(python, script, *arguments):
     torchrun = [python, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     return subprocess.run(
-        [*torchrun, "--nproc-per-node=2", HERE / script],
+        [*torchrun, "--nproc-per-node=2", HERE / script, *arguments],
         env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "0,1", "GLOO_SOCKET_IFNAME": "lo"},
         capture_output=True,
         text=True,
@@ -115,8 +116,25 @@ def test_a_launch_file_starts_sharded_workers_through_ssh(machines):
     assert (machines.folders[0] / "runs/first/model.safetensors").exists()
 
 
+def test_scripts_for_one_gpu_train_on_two(python, tmp_path):
+    (alone,) = processes.run(1, run_alone, str(tmp_path), {})
+    torch.save(alone, tmp_path / "alone.pt")
+    ended = run_on_two_gpus(python, "one_gpu_scripts.py", tmp_path)
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+def test_a_bf16_adapter_uses_the_idle_link_with_solver_handles_from_before_step_1(python):
+    ended = run_on_two_gpus(python, "adapter.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_a_second_pass_needs_free_memory(python):
     ended = run_on_two_gpus(python, "second_pass.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+def test_regrouping_keeps_ddps_steps_and_needs_free_memory(python, tmp_path):
+    ended = run_on_two_gpus(python, "regrouping.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
@@ -140,7 +158,7 @@ def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path
         timeout=240,
     )
     block = ended.stdout
-    assert ended.returncode == 1 and "6 of 8 runs passed" in block, block + ended.stderr
+    assert ended.returncode == 1 and "8 of 10 runs passed" in block, block + ended.stderr
     assert block.startswith("```text\nhf-decentral ") and block.endswith("```\n")
     assert "1| RuntimeError: the planted cause" in block and "FAILED: no result within 1 s" in block
     assert "in train_with_faults" in block.partition("Last output of tunnel-lora-plain")[2]

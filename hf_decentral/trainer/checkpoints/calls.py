@@ -21,8 +21,9 @@ from transformers.trainer_utils import has_length
 
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.position import ScriptPosition, read_position
+from hf_decentral.checkpoint.position import ScriptPosition, hash_hostname, read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.errors import SettingsError
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.trainer.interface import PluginTrainer
@@ -85,6 +86,7 @@ class _WorkerView(NamedTuple):
     stage: str
     last_run: int
     unrecorded_step: int
+    host: str
 
 
 @contextmanager
@@ -100,13 +102,22 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
     variables = os.environ.get(RESUME_VARIABLE, ""), os.environ.get(CALL_VARIABLE, "")
     last_run = max((position.run for position in saved.values()), default=0)
     unrecorded = max((step for step, folder in folders.items() if not saved[folder].run), default=0)
-    own = _WorkerView(*variables, str(output), _make_launch_id(), _hash_stage(trainer), last_run, unrecorded)
+    own = _WorkerView(
+        *variables,
+        str(output),
+        _make_launch_id(),
+        _hash_stage(trainer),
+        last_run,
+        unrecorded,
+        hash_hostname(),
+    )
     views = gather(own)
     position = ScriptPosition(
         call=len(stages) + 1,
         run=1 + max(view.last_run for view in views),
         unrecorded_step=max(view.unrecorded_step for view in views),
         stages=(*stages, views[0].stage),
+        hosts=sorted({view.host for view in views}),
     )
     call = TrainCall(1 + sum(map(len, history.values())), position, str(output))
     call = call._replace(asked=_read_request(gather, views, output, call, saved if follows_records else {}))
@@ -151,10 +162,11 @@ def _read_request(
     if not is_latest and any(Path(path).parent == Path(other.output) for other in views):
         path = str(output / Path(path).name)
     directory = CheckpointDir(output, TRAINER_PREFIX, by_run=True)
+    deleted = find_deleted_checkpoints(directory, gather)
     meant = [
         (directory.get_recency(p), p.name, record.call, tuple(record.stages))
         for p, record in saved.items()
-        if is_latest or str(p) == path
+        if (is_latest and p.name not in deleted) or str(p) == path
     ]
     _, name, last, stages = max(set().union(*gather(meant)), default=((), "", 0, tuple[str, ...]()))
     turn, stage = call.position.call, call.position.stages[-1]

@@ -21,9 +21,9 @@ import torch
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState, TrainerControl
 
+from hf_decentral.checkpoint.model_saves import allow_save_pretrained_on_any_rank, suspend_model_saver
 from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.trainer.checkpoints import unsaved_parameters
-from hf_decentral.trainer.checkpoints.saving import allow_save_pretrained_on_any_rank
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.transport import interception
@@ -92,6 +92,7 @@ def _sample_trained_weights(trainer: PluginTrainer) -> torch.Tensor:
     return torch.cat(samples) if samples else torch.empty(0)
 
 
+@suspend_model_saver()
 def write_model_and_optimizer(trainer: PluginTrainer, folder: Path) -> None:
     """Write the model, optimizer, scheduler and scaler, as the only process of a run would.
 

@@ -7,10 +7,12 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+
+from transformers import Trainer
 
 from hf_decentral.checkpoint import copies, snapshot
-from hf_decentral.checkpoint.edits import OPTIMIZER_FILES
+from hf_decentral.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
 from hf_decentral.checkpoint.folder import has_rescued_shards, lacks_averaged_weights
 from hf_decentral.checkpoint.position import read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
@@ -140,7 +142,7 @@ class CheckpointLoader:
             elif self._checkpoints.is_stock and not lacks_averaged_weights(folder):
                 self._load_stock_optimizer(original, folder)
             elif saving.has_per_worker_states(plugin, folder):
-                saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+                self._load_worker_states(original, folder)
             else:
                 if plugin.handler.replicas_differ:
                     logger.warning(
@@ -149,6 +151,32 @@ class CheckpointLoader:
                 self._load_stock_optimizer(original, folder)
                 saving.load_residuals(plugin, folder)
         unsaved_parameters.load(trainer.optimizer, folder)
+
+    def _load_worker_states(self, original: Method, folder: Path) -> None:
+        """Load each worker's state, unless that would undo a change to the first disk's files. Collective."""
+        trainer, plugin = self._trainer, self._trainer.plugin
+        changed = plugin.handler.gather(trainer.args.process_index == 0 and list_changed_state_files(folder))[
+            0
+        ]
+        if not changed:
+            saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+        elif trainer.is_fsdp_enabled and plugin.handler.gather(has_lost_optimizer(folder))[0]:
+            saving.load_worker_weights(plugin, folder)
+        elif trainer.is_fsdp_enabled:  # it has no other way to load every replica's shards
+            warn_once(
+                f"The changes to {', '.join(changed)} in {folder} have no effect: sharded workers take "
+                "weights, optimizer and schedule from their own files. To start from the weights alone, load "
+                "them with from_pretrained(), and start a new run."
+            )
+            saving.load_worker_states(plugin, folder, trainer.lr_scheduler)
+        else:
+            warn_once(
+                f"{folder} has changed since its save ({', '.join(changed)}). So all workers resume from "
+                "the stock files that it has now, and not from their own states."
+            )
+            self._load_stock_optimizer(original, folder)
+            Trainer._load_scaler(cast(Trainer, trainer), str(folder))
+            saving.load_residuals(plugin, folder)
 
     def _load_stock_optimizer(self, original: Method, folder: Path) -> None:
         """Load the optimizer's state on all workers, or on none if a disk's copy was deleted. Collective."""

@@ -28,6 +28,7 @@ from hf_decentral.checkpoint.folder import (
 )
 from hf_decentral.checkpoint.position import read_state_entry
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.errors import CheckpointError, SettingsError
 from hf_decentral.handlers.base import describe_workers
 from hf_decentral.plugin.plugin import DecentralizedPlugin
@@ -255,9 +256,11 @@ def _warn_of_incomplete_checkpoint(
     plugin: DecentralizedPlugin, directory: CheckpointDir, chosen: Path
 ) -> None:
     """Name the highest step that ``chosen`` passes over, unless that is an earlier run's. Collective."""
+    deleted = find_deleted_checkpoints(directory, plugin.handler.gather)
     own = [
         (number, directory.get_recency(path), is_checkpoint_complete(path))
         for number, path in directory.list_all_checkpoints().items()
+        if path.name not in deleted
     ]
     found, step = set().union(*plugin.handler.gather(own)), directory.parse_checkpoint_number(chosen) or 0
     taken = max(recency for number, recency, _ in found if number == step)

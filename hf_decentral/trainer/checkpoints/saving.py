@@ -19,8 +19,6 @@ optimizer.pt, but:
 from __future__ import annotations
 
 import logging
-import threading
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -54,30 +52,7 @@ logger = logging.getLogger(__name__)
 RESUME_LATEST = (True, "True", "true", "auto")
 # In a stock checkpoint on several disks, none of which shows how many processes saved it.
 WORLD_SIZE_FILE = "decentral_processes.txt"
-# How many saves of each module are in progress; a rescue saves from another thread.
-_saving_parts, _saving_lock = Counter[int](), threading.Lock()
 _FROZEN = "frozen_weights.pt"
-
-
-@contextmanager
-def allow_save_pretrained_on_any_rank(model: torch.nn.Module) -> Iterator[None]:
-    """Make ``save_pretrained(is_main_process=True)`` of a model and its parts write on any rank.
-
-    Transformers writes on rank 0 only, so other disks would get no weights.
-    """
-    parts = [part for part in model.modules() if hasattr(type(part), "should_save_on_this_rank")]
-    with _saving_lock:
-        _saving_parts.update(map(id, parts))
-        for part in parts:
-            vars(part)["should_save_on_this_rank"] = bool
-    try:
-        yield
-    finally:
-        with _saving_lock:
-            _saving_parts.subtract(map(id, parts))
-            for part in parts:
-                if not _saving_parts[id(part)]:
-                    del _saving_parts[id(part)], vars(part)["should_save_on_this_rank"]
 
 
 def collect_worker_state(
@@ -266,6 +241,17 @@ def load_worker_states(plugin: DecentralizedPlugin, folder: Path, scheduler: Any
     topology = read_manifest(folder)["topology"]
     if topology != plugin.topology and accelerator.is_main_process:
         logger.warning("%s was saved with topology %s; this run uses %s", folder, topology, plugin.topology)
+
+
+def load_worker_weights(plugin: DecentralizedPlugin, folder: Path) -> None:
+    """Load each worker's replica without its optimizer, unless the world size has changed. Collective."""
+
+    def load() -> None:
+        if has_state_files_for_world_size(plugin, folder):
+            state = checkpoint.read_worker_file(plugin, folder)
+            snapshot.load_model_states(plugin.accelerator, plugin.handles, state)
+
+    run_on_all_ranks(plugin.handler.gather, load, checkpoint.describe_partly_loaded_checkpoint(folder))
 
 
 def has_adam_state(folder: Path) -> bool:

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum, auto
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -20,11 +20,17 @@ from hf_decentral.checkpoint import disks, missing, replicas, workers
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.edits import OPTIMIZER_FILES
 from hf_decentral.checkpoint.folder import TRAINER_STATE, CheckpointWriter
+from hf_decentral.checkpoint.model_saves import (
+    allow_save_pretrained_on_any_rank,
+    model_saver,
+    suspend_model_saver,
+)
 from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
@@ -90,6 +96,7 @@ class TrainerCheckpoints:
         self._saved: list[Path] = []  # by this train()
         self._save_in_progress: tuple[SaveRequest, CheckpointWriter] | None = None
         self._has_reached_model = self._has_called_stock = self._has_warned_of_missing = False
+        self._has_written_model = False
         self.is_whole_run = True
         self.stock_files = {TRAINER_STATE, *OPTIMIZER_FILES}
 
@@ -145,6 +152,7 @@ class TrainerCheckpoints:
         )
         with (
             self._prepare_trainer(request),
+            suspend_model_saver(),
             temporarily_set_attributes(trainer, _push_from_checkpoint=uploads.append),
             temporarily_set_attributes(self, _save_in_progress=(request, writer)),
         ):
@@ -344,18 +352,30 @@ class TrainerCheckpoints:
         if request.is_overridden and writer.is_writer:  # that code may copy or upload the folder now
             writer.set_marker(False)
 
-    @contextmanager
-    def follow_model_save(self) -> Iterator[None]:
+    def follow_model_save(self) -> Callable[[Method], Method]:
+        """Return a decorator for the Trainer's ``save_model``."""
+        return lambda original: wraps(original)(partial(self._save_model, original))
+
+    def _save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
-        self._has_reached_model = True
+        trainer = self._trainer
+        self._has_reached_model, self._has_written_model = True, False
         with self._allow_save_pretrained(), self.defer_errors():
-            yield
+            result = original(*args, **kwargs)
+            # Older versions of transformers call _save only on the ranks with should_save.
+            if not (
+                self._has_written_model or any(is_overridden(trainer, n) for n in ("save_model", "_save"))
+            ):
+                folder = (args[0] if args else kwargs.get("output_dir")) or trainer.args.output_dir
+                if model_saver.can_save(trainer.model, folder):
+                    cast(Any, trainer)._save(folder)
+            return result
 
     def _allow_save_pretrained(self) -> AbstractContextManager[None]:
         """Return a context in which the model's own saving works on every rank with ``args.should_save``."""
         if not self._trainer.args.should_save or self._name_foreign_writer():
             return nullcontext()
-        return saving.allow_save_pretrained_on_any_rank(self._trainer.model)
+        return allow_save_pretrained_on_any_rank(self._trainer.model)
 
     @contextmanager
     def _record_stock_files(self, folder: str | None) -> Iterator[None]:
@@ -367,7 +387,22 @@ class TrainerCheckpoints:
         self.stock_files |= missing.list_shared_files(Path(folder)) - before
 
     def write_model(self, original: Method, folder: str | None, state_dict: dict[str, Any] | None) -> None:
-        """Write the model on every rank with ``args.should_save``, not only on the first host."""
+        """Write the model on this worker's disk; in a checkpoint or if sharded, with ``args.should_save``."""
+        trainer, self._has_written_model = self._trainer, True
+        target = folder or trainer.args.output_dir
+
+        def write(staged: str) -> None:
+            with self._set_should_save(True):
+                self._write_model_files(original, staged, state_dict)
+
+        if model_saver.can_save(trainer.model, target, state_dict):
+            model_saver.save("Trainer", target, write, trainer.args.should_save)
+        else:
+            self._write_model_files(original, folder, state_dict)
+
+    def _write_model_files(
+        self, original: Method, folder: str | None, state_dict: dict[str, Any] | None
+    ) -> None:
         trainer, args = self._trainer, self._trainer.args
         # The Trainer writes training_args.bin with the model.
         with temporarily_set_attributes(args, **self._given_arguments), ExitStack() as stack:
@@ -407,12 +442,15 @@ class TrainerCheckpoints:
                 raise
             self._errors.append(error)
 
-    @contextmanager
-    def enable_writer_ranks(self) -> Iterator[None]:
+    def enable_writer_ranks(self) -> AbstractContextManager[None]:
         """Make ``args.should_save`` true on the first process of each disk, and on no other."""
+        return nullcontext() if self._writers is None else self._set_should_save(self.is_writer)
+
+    @contextmanager
+    def _set_should_save(self, writes: bool) -> Iterator[None]:
         args = self._trainer.args
         args_class: Any = type(args)
-        if self._writers is None or args.should_save == (writes := self.is_writer):
+        if args.should_save == writes:
             yield
             return
         # A property of the class, so that the pickled training_args.bin stays as the user wrote it.
@@ -431,9 +469,12 @@ class TrainerCheckpoints:
         folder, library = str(args.output_dir), self._name_foreign_writer()
         writers = disks.elect_one_writer_per_disk(Path(folder), args.process_index, handler.gather)
         self._writers = None if library else writers
+        model_saver.shares_disk = not self.is_writer
         if args.process_index == 0 and not library:
             one_suffices = workers.has_identical_replicas(handler)
-            disks.warn_if_disks_not_shared(folder, len(writers), args.save_on_each_node, one_suffices)
+            model = self._trainer.model  # None between the trials of a search
+            is_everywhere = args.save_on_each_node or model is None or model_saver.can_save(model, folder)
+            disks.warn_if_disks_not_shared(folder, len(writers), is_everywhere, one_suffices)
         elif args.process_index == 0 and len(writers) > 1:
             logger.warning(
                 "The machines do not share %r. %s writes its own checkpoints, which may not resume without a "

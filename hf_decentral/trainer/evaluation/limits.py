@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from hf_decentral.balance.heads import is_method_defined_in
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.trainer.own_code import name_own_callback, name_own_layer
+from hf_decentral.trainer.own_code import join_models, name_own_callback, name_own_layer
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 
@@ -21,6 +21,8 @@ _PASS_METHODS = (*_LABEL_METHODS, "compute_loss")
 _SAMPLED = 16
 _WEIGHT_TOLERANCE = 1e-3  # replicas on different hardware differ by rounding
 KEEPS_RESULTS = "This keeps DDP's results, but the slowest worker sets the time"
+_SPECIAL_GENERATION = "generate() samples, waits for other workers, or is given objects"
+_BATCH_NORM = "each worker's BatchNorm has its own running statistics"
 _SHRINK = "If sending logits is slow, shrink them with preprocess_logits_for_metrics"
 
 
@@ -73,9 +75,24 @@ def find_limit(trainer: PluginTrainer, loader: object, is_local_trl: bool) -> Li
     if trainer.preprocess_logits_for_metrics is not None:
         return Limit(Freedom.AHEAD, f"preprocess_logits_for_metrics may keep state. {KEEPS_RESULTS}")
     if _has_special_generation(trainer):
-        cause = "generate() samples, waits for other workers, or is given objects"
-        return Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}")
+        return Limit(Freedom.AHEAD, f"{_SPECIAL_GENERATION}. {KEEPS_RESULTS}")
     return Limit(Freedom.ANYWHERE)
+
+
+def explain_side_effects(trainer: PluginTrainer, is_declared_stateless: bool) -> str:
+    """Return why a worker must run every pass to end as a single process does, or an empty string."""
+    config = getattr(trainer.accelerator, "parallelism_config", None)
+    if config is not None and config.non_data_parallel_size > 1:
+        return "several processes compute each pass together"
+    if is_declared_stateless:
+        return ""
+    if custom := _name_own_code(trainer):
+        return f"{custom} may keep state. If it does not, set trainer.has_stateless_evaluation = True"
+    is_stock = all(is_method_defined_in(trainer, name, ()) for name in _PASS_METHODS)
+    metrics = trainer._deferred_metrics
+    if not (is_stock or (metrics is not None and metrics.is_unchanged("prediction_step"))):
+        return f"{type(trainer).__name__} may keep metrics of each batch"
+    return _SPECIAL_GENERATION if _has_special_generation(trainer) else ""
 
 
 def _name_own_code(trainer: PluginTrainer) -> str:
@@ -83,12 +100,7 @@ def _name_own_code(trainer: PluginTrainer) -> str:
     for name in _PASS_METHODS:
         if not is_method_defined_in(trainer, name, ("trl.",)):
             return f"the trainer's {name}()"
-    return "compute_loss_func" if trainer.compute_loss_func else name_own_layer(_join_models(trainer))
-
-
-def _join_models(trainer: PluginTrainer) -> nn.Module:
-    models = trainer.model, getattr(trainer, "ref_model", None)
-    return nn.ModuleList(model for model in models if isinstance(model, nn.Module))
+    return "compute_loss_func" if trainer.compute_loss_func else name_own_layer(join_models(trainer))
 
 
 def _has_special_generation(trainer: PluginTrainer) -> bool:
@@ -116,7 +128,7 @@ class Replica(NamedTuple):
 
 def describe_replica(trainer: PluginTrainer) -> Replica:
     """Return what to compare with the other workers before batches move."""
-    model = _join_models(trainer)
+    model = join_models(trainer)
     norms = [layer for layer in model.modules() if getattr(layer, "track_running_stats", False)]
     statistics = [buffer for layer in norms for buffer in layer.buffers() if buffer.is_floating_point()]
     return Replica(_sample_weights(model), [compute_tensor_checksum(buffer) for buffer in statistics])
@@ -124,13 +136,19 @@ def describe_replica(trainer: PluginTrainer) -> Replica:
 
 def compare_replicas(replicas: Sequence[Replica]) -> Limit:
     """Return whether every worker's model gives the same result for a batch."""
+    if not (cause := explain_different_replicas(replicas)):
+        return Limit(Freedom.ANYWHERE)
+    return Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}" if cause == _BATCH_NORM else cause)
+
+
+def explain_different_replicas(replicas: Sequence[Replica]) -> str:
+    """Return how the workers' models differ, or an empty string."""
     first = replicas[0]
     if any(own.statistics != first.statistics for own in replicas):
-        cause = "each worker's BatchNorm has its own running statistics"
-        return Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}")
+        return _BATCH_NORM
     if not all((own.weights - first.weights).abs().max() < _WEIGHT_TOLERANCE for own in replicas):
-        return Limit(Freedom.AHEAD, "the workers' weights differ. Call set_seed() before building the model")
-    return Limit(Freedom.ANYWHERE)
+        return "the workers' weights differ. Call set_seed() before building the model"
+    return ""
 
 
 def _sample_weights(model: nn.Module) -> Tensor:

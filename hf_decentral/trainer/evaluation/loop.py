@@ -28,13 +28,37 @@ from hf_decentral.trainer.evaluation.limits import (
     describe_replica,
     find_limit,
 )
-from hf_decentral.trainer.evaluation.rounds import PADDING, Result, SharedRounds, get_main_input, list_leaves
+from hf_decentral.trainer.evaluation.rounds import (
+    PADDING,
+    Result,
+    SharedRounds,
+    agree_on_metrics,
+    get_main_input,
+    list_leaves,
+)
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 
 
 def run_evaluation_loop(
+    trainer: PluginTrainer, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
+) -> Any:
+    """Run ``evaluation_loop`` with the results of DDP, or under ``same_batch`` of a single process."""
+    if not trainer.plugin.settings.same_batch:
+        return _evaluate_as_ddp(trainer, loop, dataloader, *args, **kwargs)
+    if trainer.plugin.processes == 1:
+        return loop(dataloader, *args, **kwargs)
+    from hf_decentral.trainer.evaluation.same_batch import evaluate_as_one_process, find_unsharded_loader
+
+    if (unsharded := find_unsharded_loader(trainer, dataloader, _has_stock_gather(trainer))) is None:
+        return _evaluate_as_ddp(trainer, loop, dataloader, *args, **kwargs)
+    output = evaluate_as_one_process(trainer, lambda loader: loop(loader, *args, **kwargs), unsharded)
+    trainer.callback_handler.eval_dataloader = dataloader  # a callback may gather over it
+    return output
+
+
+def _evaluate_as_ddp(
     trainer: PluginTrainer, loop: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
 ) -> Any:
     """Run ``evaluation_loop`` so that the rows that pad the last batch do not count.
@@ -63,9 +87,8 @@ def run_evaluation_loop(
     if (costs := rounds.costs).batches:
         batches, metrics_seconds = rounds.count / rounds.host_share, time.perf_counter() - rounds.ended_at
         plugin.report.record_evaluation(batches * costs.seconds / costs.batches + metrics_seconds)
-    if rounds.has_recomputed:  # hardware rounds differently, but all must choose the same best checkpoint
-        numbers = {name: value for name, value in output.metrics.items() if isinstance(value, int | float)}
-        output.metrics.update(trainer._make_desync_detecting_gather("an evaluation")(numbers)[0])
+    if rounds.has_recomputed:
+        agree_on_metrics(trainer, output.metrics)
     return output
 
 
@@ -87,12 +110,16 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     """Agree on how far to depart from the stock loop; return None for not at all. Collective."""
     if get_sharding_backend_name(trainer.accelerator):
         if not trainer._is_plain_ddp:
-            _gather_and_compare_data(trainer, loader, None)
+            data.gather_and_compare_eval_data(trainer, loader, None)
         return None
     trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
     own = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
     report = get_machine(), tuple(own), describe_replica(trainer) if own.freedom is Freedom.ANYWHERE else None
-    reports = gather(report) if trainer._is_plain_ddp else _gather_and_compare_data(trainer, loader, report)
+    reports = (
+        gather(report)
+        if trainer._is_plain_ddp
+        else data.gather_and_compare_eval_data(trainer, loader, report)
+    )
     machines, limits, replicas = zip(*reports, strict=True)
     hosts = trainer.plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1:
@@ -107,20 +134,6 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     rounds.trl_metrics = trl_metrics if limit.freedom is Freedom.ANYWHERE else None
     rounds.host_share = hosts.count(hosts[trainer.accelerator.process_index]) / len(hosts)
     return rounds
-
-
-def _gather_and_compare_data(trainer: PluginTrainer, loader: Any, value: object) -> list[Any]:
-    """Return all workers' values, and check in the same message that their data has one size. Collective."""
-    gather = trainer._make_desync_detecting_gather("evaluate() or predict()")
-    values: list[Any] = []
-
-    def gather_sizes(size: str) -> list[str]:
-        sizes, gathered = zip(*gather((size, value)), strict=True)
-        values.extend(gathered)
-        return list(sizes)
-
-    data.check_same_eval_data(loader, gather_sizes)
-    return values
 
 
 class _ReplayingLoader:

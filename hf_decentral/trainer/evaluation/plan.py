@@ -32,6 +32,13 @@ class Costs:
     input_bytes: int = 0
     result_bytes: int = 0
 
+    def add_batch(self, seconds: float, input_bytes: int, result_bytes: int) -> None:
+        """Count one more batch."""
+        self.batches += 1
+        self.seconds += seconds
+        self.input_bytes += input_bytes
+        self.result_bytes += result_bytes
+
 
 @dataclass(frozen=True)
 class Plan:

@@ -63,7 +63,8 @@ def list_leaves(value: Any) -> list[Any]:
     return [] if value is None else [value]
 
 
-def _count_bytes(value: Any) -> int:
+def count_bytes(value: Any) -> int:
+    """Estimate the size of nested tensors; it is never zero."""
     return 1 + sum(getattr(leaf, "nbytes", 8) for leaf in list_leaves(value))
 
 
@@ -132,12 +133,12 @@ class SharedRounds:
 
     def _compute_first(self, first: Batch) -> None:
         """Compute the first batch as the stock loop does, to see its costs and whether batches can move."""
-        random_state, calls = self._get_random_state(), count_backend_calls(self._device)
+        random_state, calls = get_random_state(self._device), count_backend_calls(self._device)
         first.result = self._compute(first)
         self._is_sendable = all(isinstance(leaf, Tensor) for leaf in list_leaves(first.result))
         if not self._obstacle and calls != count_backend_calls(self._device):
             self._obstacle = "the model communicates in its pass"
-        if not random_state.equal(self._get_random_state()):  # ViTMAE draws masks even now
+        if not random_state.equal(get_random_state(self._device)):  # ViTMAE draws masks even now
             self._obstacle = "the model draws random numbers"
         if not all(isinstance(leaf, Tensor | int | str) for leaf in list_leaves(first.inputs)):
             self._obstacle = "the inputs hold more than tensors, integers and strings"
@@ -153,10 +154,6 @@ class SharedRounds:
             self._is_movable = False
             Limit(Freedom.AHEAD, f"{cause}. {KEEPS_RESULTS}").announce()
 
-    def _get_random_state(self) -> Tensor:
-        module = torch if self._device.type == "cpu" else torch.get_device_module(self._device)
-        return cast(Tensor, module.get_rng_state())
-
     def _agree_on_plan(self) -> Plan:
         handler = self._trainer.plugin.handler
         own = (
@@ -168,14 +165,8 @@ class SharedRounds:
         )
         costs, obstacles, sendable, links, round_trips = zip(*self._gather(own), strict=True)
         self._stop_moving_if_hindered(obstacles)
-        link, size = links[0], max(each.result_bytes // each.batches for each in costs)
-        if link is None and self._is_movable and size > _SMALL_BYTES:  # before train()
-            link = handler.tally.link = measure_link_bandwidth(
-                ring_all_reduce_mean_, len(costs), size, get_comm_device(self._device)
-            )
-        rate = link.bits_per_second if link else _ASSUMED_RATE
-        max_seconds = min(_MAX_SECONDS, handler.config.comm_timeout / 4)
-        plan = make_plan(costs, rate, self._is_movable, max_seconds, max(round_trips))
+        bandwidth = find_bandwidth(self._trainer, costs, links[0], self._is_movable)
+        plan = plan_rounds(self._trainer, costs, bandwidth, self._is_movable, max(round_trips))
         return plan if all(sendable) else Plan(Delivery.EACH_ROUND, plan.rounds)
 
     def _gather_by_round(self, values: list[Any]) -> Iterator[tuple[Any, ...]]:
@@ -274,7 +265,7 @@ class SharedRounds:
         trainer, began = self._trainer, time.perf_counter()
         self._loader.end_of_dataloader = batch.is_last
         inputs = batch.copy_inputs_to(self._device)
-        input_bytes = _count_bytes(inputs)
+        input_bytes = count_bytes(inputs)
         with ExitStack() as stack:
             if self._is_movable or not batch.may_communicate:
                 stack.enter_context(watch_collectives(partial(self._handle_collective, batch)))
@@ -290,11 +281,43 @@ class SharedRounds:
             logits, labels = recursively_apply(_widen, (logits, labels), _get_width(labels), batch.width)
             logits = self._preprocess(logits, labels)
         result = loss, logits, labels, get_main_input(trainer, inputs)
-        self.costs.batches += 1
-        self.costs.input_bytes += input_bytes
-        self.costs.seconds += read_clock_after_device_sync(self._device) - began
-        self.costs.result_bytes += _count_bytes(result)
+        seconds = read_clock_after_device_sync(self._device) - began
+        self.costs.add_batch(seconds, input_bytes, count_bytes(result))
         return result
+
+
+def get_random_state(device: torch.device) -> Tensor:
+    """Return the state of a device's global generator."""
+    module = torch if device.type == "cpu" else torch.get_device_module(device)
+    return cast(Tensor, module.get_rng_state())
+
+
+def find_bandwidth(trainer: PluginTrainer, costs: Sequence[Costs], link: Any, is_movable: bool) -> float:
+    """Return the link's bits per second; measure them if they are unknown and matter. Collective."""
+    size = max(each.result_bytes // each.batches for each in costs)
+    if link is None and is_movable and size > _SMALL_BYTES:  # before train()
+        link = trainer.plugin.handler.tally.link = measure_link_bandwidth(
+            ring_all_reduce_mean_, len(costs), size, get_comm_device(trainer.args.device)
+        )
+    return link.bits_per_second if link else _ASSUMED_RATE
+
+
+def plan_rounds(
+    trainer: PluginTrainer, costs: Sequence[Costs], bandwidth: float, is_movable: bool, round_trip: float
+) -> Plan:
+    """Return the quickest plan whose next exchange comes well within the timeout."""
+    return make_plan(costs, bandwidth, is_movable, get_max_seconds_between_exchanges(trainer), round_trip)
+
+
+def get_max_seconds_between_exchanges(trainer: PluginTrainer) -> float:
+    """Return how long a worker may compute while others wait."""
+    return min(_MAX_SECONDS, trainer.plugin.handler.config.comm_timeout / 4)
+
+
+def agree_on_metrics(trainer: PluginTrainer, metrics: dict[str, Any]) -> None:
+    """Take the first worker's numbers, so that unequal hardware chooses one best checkpoint. Collective."""
+    numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
+    metrics.update(trainer._make_desync_detecting_gather("an evaluation")(numbers)[0])
 
 
 def get_main_input(trainer: PluginTrainer, inputs: Any) -> Any:

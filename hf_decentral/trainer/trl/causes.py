@@ -25,8 +25,8 @@ def explain_version(versions: Iterable[str]) -> str:
 def explain_override(method: str) -> str:
     """Return the cause and the cure for a replaced method that gathers, or that calls the one that does."""
     return (
-        f"the script has its own {method}. If possible, move its code to a callback or to another method, "
-        "such as training_step()"
+        f"the script has its own {method}. If that uses neither _metrics nor _total_train_tokens, "
+        "trainer.reads_trl_metrics = False avoids this in balanced training. Or move its code to a callback"
     )
 
 

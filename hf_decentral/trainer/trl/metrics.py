@@ -12,25 +12,26 @@ import json
 import sys
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.balance.collectives import watch_collectives
+from hf_decentral.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.trainer.trl import causes, table
+from hf_decentral.trainer.trl import causes, samples, table
 from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
 from hf_decentral.utils.log import logger
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _Values = dict[str, tuple[float, float]]  # each metric's value and weight
-_Round = tuple[int, str, int]  # the step, "train" or "eval", and the round's number
+_Round = tuple[int, str, int, int]  # the step, "train" or "eval", the round, and the call within its pass
 
 
 class _Place(NamedTuple):
@@ -38,6 +39,7 @@ class _Place(NamedTuple):
     rank: int
     keep: bool = True
     labels: float | None = None
+    call: int = 0
 
 
 class _Plan(NamedTuple):
@@ -95,12 +97,13 @@ class DeferredMetrics:
 
     def __init__(self, trainer: TrlTrainer, row: table.KnownTrainer) -> None:
         self._trainer, self.row = trainer, row
+        self._trl_class = next(kind for kind in type(trainer).__mro__ if kind.__module__ == row.module)
         self._gather: Gather = trainer._make_desync_detecting_gather("the metrics of TRL")
         self._passes: list[tuple[_Round, _Values]] = []
         self._place: _Place | None = None
         self._rounds = itertools.count()  # of the passes that all workers run alike
         self._plan: _Plan | None = None  # without one, TRL's methods gather for themselves
-        self._is_evaluating = False
+        self._is_evaluating = self._is_local = False
         self._training: tuple[object, _Plan] | None = None  # the state of the latest train(), and its plan
         self._has_early_reader = self._has_any_early_reader = False  # on this worker; as last exchanged
         for name in row.methods:
@@ -144,7 +147,7 @@ class DeferredMetrics:
 
     def explain_gathers(self) -> str:
         """Return why TRL gathers for itself in the running training or evaluation, or an empty string."""
-        if self._plan is None:
+        if self._plan is None or self._is_local:
             return ""
         return self._plan.obstacle if self.is_tested else causes.explain_version(self._untested_versions)
 
@@ -206,6 +209,12 @@ class DeferredMetrics:
             if self._plan is not None:
                 self.flush()
 
+    @contextmanager
+    def keep_local(self) -> Iterator[None]:
+        """Leave TRL's methods as they are, in an evaluation whose Accelerator does not communicate."""
+        with temporarily_set_attributes(self, _is_local=True):
+            yield
+
     def notice_use(self, name: str) -> None:
         """Warn if code uses an attribute that lacks some passes, and have the next exchange end that."""
         if self._passes and not self._has_early_reader:
@@ -226,6 +235,17 @@ class DeferredMetrics:
         """
         with temporarily_set_attributes(self, _place=_Place(round, rank, keep, labels)):
             yield
+
+    @contextmanager
+    def attribute_samples_to(self, rounds: Sequence[int], model: nn.Module) -> Iterator[None]:
+        """Count each sample of the training pass inside the context for its own round."""
+        sums = samples.MetricSums()
+        with self.attribute_to(rounds[0], rank=0, keep=True), sums.watch_pass(model, rounds):
+            yield
+        (step, mode, *_), pooled = self._passes[-1]
+        for name in samples.OUTPUTS:
+            del pooled[name]
+        self._passes += [((step, mode, k, 0), values) for k, values in sums.compute_means().items()]
 
     def forget_step(self) -> None:
         """Drop the passes of the current step, which begins again."""
@@ -249,11 +269,15 @@ class DeferredMetrics:
         self._passes, rounds = [], defaultdict[_Round, list[_Values]](list)
         for _, has_early_reader, packed in gathered:
             self._has_any_early_reader |= has_early_reader
-            for (step, mode, number), values in json.loads(zlib.decompress(packed)):
-                rounds[step, mode, number].append(values)
+            for (step, mode, number, call), values in json.loads(zlib.decompress(packed)):
+                rounds[step, mode, number, call].append(values)
         for key in sorted(rounds):
             self._log_round(self._trainer._metrics[key[1]], rounds[key])
         return [other for other, *_ in gathered]
+
+    def forget_training_plan(self) -> None:
+        """Have this ``train()`` agree on its plan again. All workers call it."""
+        self._training = None
 
     def _plan_training(self) -> _Plan:
         """Return the plan of this ``train()``. Collective the first time in each."""
@@ -264,8 +288,7 @@ class DeferredMetrics:
     def _agree(self, is_training: bool) -> _Plan:
         """Return the plan that is safe for every worker's code, and flush. Collective."""
         trainer = self._trainer
-        trl_class = next(kind for kind in type(trainer).__mro__ if kind.__module__ == self.row.module)
-        reader = find_reader(trainer, trl_class, is_training)
+        reader = find_reader(trainer, self._trl_class, is_training)
         own = int(reader.interval), reader.name, self._find_obstacle()
         intervals, names, obstacles = zip(*self.exchange_with(self._gather, own), strict=True)
         interval = Interval(max(intervals))
@@ -273,6 +296,7 @@ class DeferredMetrics:
             interval = Interval.PASS
         plan = _Plan(Reader(interval, names[intervals.index(max(intervals))]), max(obstacles))
         is_extra = interval is Interval.PASS or (interval is Interval.STEP and is_training)
+        is_extra &= is_training or not trainer.plugin.settings.same_batch
         if self.is_tested and is_extra and not plan.obstacle:
             period = "micro-batch" if interval is Interval.PASS else "step"
             cost = f"The workers wait for each other once a {period}"
@@ -288,13 +312,56 @@ class DeferredMetrics:
     def _call(self, name: str, /, *args: object, **kwargs: object) -> object:
         """Run TRL's method. The code that it calls, such as the user's, keeps the real Accelerator."""
         trainer, method = self._trainer, getattr(type(self._trainer), name)
-        mode = "train" if trainer.model.training else "eval"
         place = self._place or _Place(next(self._rounds), trainer.accelerator.process_index)
         if self._is_evaluating and self._plan is None:
-            self._plan = self._agree(is_training=False)
+            with watch_collectives(lambda _: None):  # this one is not the script's
+                self._plan = self._agree(is_training=False)
+        if self._can_defer_inside_override(name, place):
+            with self._defer_base_method(name, place):
+                return method(trainer, *args, **kwargs)
         if (row := self._choose_row(name, place)) is None:
             self.flush()  # TRL's method is collective too
             return method(trainer, *args, **kwargs)
+        result = self._call_locally(lambda alone: method(alone, *args, **kwargs), row, place)
+        # GRPO's rewards follow its generation, which also counts tokens in the state that checkpoints hold.
+        # A pass with a given place is not one that all workers run.
+        if name == "_generate" or (self._interval is Interval.PASS and self._place is None):
+            self.flush()
+        return result
+
+    def _can_defer_inside_override(self, name: str, place: _Place) -> bool:
+        """Return whether a balanced pass runs an override that is declared not to read the metrics."""
+        if self._plan is None or place.labels is None or not self.is_tested:
+            return False
+        has_override = self._plan.obstacle not in ("", causes.TENSOR_PARALLELISM)
+        is_base_stock = is_defined_in(getattr(self._trl_class, name), (self.row.module,))
+        return has_override and is_base_stock and self._plan.reader.interval is Interval.LOG
+
+    @contextmanager
+    def _defer_base_method(self, name: str, place: _Place) -> Iterator[None]:
+        """Defer TRL's method in its class, where ``super()`` finds it. An override may call it repeatedly."""
+        method, calls = getattr(self._trl_class, name), itertools.count()
+
+        def deferred(trainer: object, *args: object, **kwargs: object) -> object:
+            if trainer is not self._trainer:
+                return method(trainer, *args, **kwargs)
+            own = place._replace(call=next(calls))
+            return self._call_locally(lambda alone: method(alone, *args, **kwargs), self.row, own)
+
+        # A worker without any entry would skip the next flush.
+        self._passes.append(((self._trainer.state.global_step, "train", place.round, 0), {}))
+        setattr(self._trl_class, name, deferred)
+        try:
+            yield
+        finally:
+            setattr(self._trl_class, name, method)
+
+    def _call_locally(
+        self, run: Callable[[object], object], row: table.KnownTrainer, place: _Place
+    ) -> object:
+        """Call ``run`` with a trainer that gathers nothing, and keep what it logs."""
+        trainer = self._trainer
+        mode = "train" if trainer.model.training else "eval"
         call = _LocalCall(trainer, row, place.rank)
         collectives = (
             ("gather_for_metrics", "gather", "reduce") if self.is_tested else ("gather_for_metrics",)
@@ -306,18 +373,14 @@ class DeferredMetrics:
             _metrics={mode: call.logged},
             _total_train_tokens=0,
         )
-        result = method(alone, *args, **kwargs)
-        key = trainer.state.global_step, mode, place.round
+        result = run(alone)
+        key = trainer.state.global_step, mode, place.round, place.call
         self._passes.append((key, call.collect_values() if place.keep else {}))
-        # GRPO's rewards follow its generation, which also counts tokens in the state that checkpoints hold.
-        # A pass with a given place is not one that all workers run.
-        if name == "_generate" or (self._interval is Interval.PASS and self._place is None):
-            self.flush()
         return result
 
     def _choose_row(self, name: str, place: _Place) -> table.KnownTrainer | None:
         """Return the row that holds for a call, or None if it must gather for itself."""
-        if self._plan is None or self._plan.obstacle:
+        if self._plan is None or self._plan.obstacle or self._is_local:
             return None
         if self.is_tested:  # a rollout_func is handed the trainer, and may gather with it
             return None if name == "_generate" and self._trainer.rollout_func else self.row

@@ -1,6 +1,6 @@
 """Open the further TCP connections of a link, each a gloo backend of its own.
 
-``launch/bandwidth.py`` chooses their number.
+``launch/cluster/bandwidth.py`` chooses their number.
 """
 
 from __future__ import annotations

@@ -1,0 +1,39 @@
+"""What the averaging of a model's gradients needs from the run that the model belongs to."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from datetime import timedelta
+from typing import Any, Protocol
+
+from torch import Tensor, nn
+
+
+class Run(Protocol):
+    """The workers of a run, and what they train. ``module`` is always the model inside the DDP wrapper."""
+
+    @property
+    def timeout(self) -> timedelta | None:
+        """How long a worker waits for another; None for as long as the process group does."""
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return a value of each worker. Collective."""
+
+    def translate_errors(self) -> AbstractContextManager[None]:
+        """Return a context in which a broken connection raises an error that names the worker."""
+
+    def time_wait(self) -> AbstractContextManager[None]:
+        """Return a context whose duration the report counts as waiting."""
+
+    def averages_gradients(self, module: nn.Module) -> bool:
+        """Return whether gradients are averaged in this step, which they are not while workers gossip."""
+
+    def list_optimized(self) -> Sequence[Tensor]:
+        """Return the parameters of the run's optimizers."""
+
+    def find_outside_weights(self, module: nn.Module) -> Mapping[str, Tensor]:
+        """Return, by name, the weights outside all wrapped models that are averaged with this one's."""
+
+    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+        """Prepare the model's communication hook for buckets of these parameters. Collective."""

@@ -1,0 +1,32 @@
+"""Apply the parts of this package to one run of a script."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hf_decentral.config.settings import parse_setting
+from hf_decentral.run.flags import read_launch_settings
+from hf_decentral.run.single_gpu.files import FilePatches, find_shared_folder
+from hf_decentral.run.single_gpu.role import WorkerRole
+from hf_decentral.run.single_gpu.seeds import seed_generators
+from hf_decentral.run.single_gpu.services import HubPatches, disable_wandb
+from hf_decentral.utils.log import PREFIX, print_status
+
+
+class SingleGpuPatches:
+    """The patches under ``same_batch``. Create it before the script's first line; it imports no library."""
+
+    def __init__(self, seed: int, options: Mapping[str, str]) -> None:
+        self.role = WorkerRole(parse_setting("slot", read_launch_settings(options).get("slot")) or 0)
+        seed_generators(seed)
+        if self.role.is_first:
+            print_status(f"{PREFIX} What the script does not seed is drawn from script_seed={seed}.")
+        else:
+            disable_wandb()
+        if folder := find_shared_folder():
+            FilePatches(self.role, folder)
+
+    def patch_libraries(self) -> None:
+        """Import and patch transformers and the Hub's client."""
+        self.role.watch_trainers()
+        HubPatches(self.role)

@@ -1,0 +1,65 @@
+"""Scripts that were written for one GPU train on two machines as they do alone."""
+
+import os
+from functools import partial
+from itertools import product
+
+import pytest
+
+from tests import warm
+from tests.clients.alone import (
+    EXACT,
+    SCRIPTS,
+    compare_exactly,
+    compare_roughly,
+    compute_move,
+    require_none,
+    run_script,
+)
+from tests.clients.downloads import write_downloads
+from tests.launch.rig import needs_namespaces
+
+pytestmark = needs_namespaces
+# What the refusal of --same-batch must name. Without the flag, both need DDP's habits.
+REFUSED = {"course_loop": "--same-batch", "book_distillation": "balance_loss"}
+TRAINERS = [name for name in SCRIPTS if name not in REFUSED]
+INEXACT = {"defaults": "", "gossip": "--same-batch --optim accumadam"}
+# Without --same-batch only the first worker gets the result of a search, as under DDP.
+DIRECTIONS = [case for case in product(INEXACT, TRAINERS) if case != ("defaults", "pitfall_search")]
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    python = warm.write_program(warm.FOLDER / f"habits-{os.getpid()}", "tests.clients.server")
+    return partial(run_script, downloads=write_downloads(tmp_path_factory.mktemp("downloads")), python=python)
+
+
+@pytest.mark.parametrize("name", [name for name in TRAINERS if name != "alpaca"])
+def test_exact(run, name, tmp_path):
+    require_none(compare_exactly(*run(name, EXACT, folder=tmp_path)))
+
+
+def test_exact_mode_shows_the_batch_of_a_script_that_divides_it_by_the_workers(run, tmp_path):
+    """Such a script was written for DDP, and has halved its batch before the launcher can see it."""
+    alone, machines = run("alpaca", EXACT, folder=tmp_path)
+    require_none(compare_roughly(alone, machines))
+    assert "8 samples (batch size 4 x accumulation 2)" in machines[0].output
+    assert "divides its batch by WORLD_SIZE, leave out --same-batch" in machines[0].output
+
+
+def test_exact_once_the_loss_is_declared(run, tmp_path):
+    flags = f"{EXACT} --set balance_loss=mean_over_rows"
+    require_none(compare_exactly(*run("book_distillation", flags, folder=tmp_path)))
+
+
+@pytest.mark.parametrize(("mode", "name"), DIRECTIONS)
+def test_direction(run, mode, name, tmp_path):
+    require_none(compare_roughly(*run(name, INEXACT[mode], folder=tmp_path)))
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_exact_mode_refuses_before_the_first_step(run, name, tmp_path):
+    for machine in run(name, EXACT, folder=tmp_path)[1]:
+        assert machine.status != 0
+        assert REFUSED[name] in machine.output.partition("The run has failed")[2]
+        assert not any(compute_move(training).any() for training in machine.trainings)

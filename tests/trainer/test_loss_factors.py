@@ -1,0 +1,53 @@
+"""A factor on the loss is refused if only some workers have it, and else stated correctly."""
+
+import pytest
+import torch
+from accelerate import Accelerator
+
+from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral.errors import MismatchError
+from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from tests import processes
+from tests.balance.fallbacks import record_fallback_warnings
+from tests.balance.test_heads import build
+from tests.trainer import runs
+
+
+def scale_on_one_worker(rank, folder):
+    def make_trainer(is_scaled, **settings):
+        trainer = runs.shallow_trainer(folder, max_steps=1, **settings)
+        # On a CPU, Accelerate creates none for fp16.
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu") if is_scaled else None
+        return trainer
+
+    message = "(?i)worker 1 scales its loss for fp16, and worker 0 does not"
+    for averaging in ("plain", "int8"):
+        with pytest.raises(MismatchError, match=message):
+            make_trainer(rank, topology="allreduce", averaging=averaging).train()
+    assert make_trainer(True, topology="allreduce").train().global_step == 1
+    assert make_trainer(rank, topology="ring").train().global_step == 1
+    plugin = DecentralizedPlugin("allreduce")
+    for attach in (plugin.attach, lambda accelerator: PlainDDPLoopPatches(accelerator, plugin.settings)):
+        attach(accelerator := Accelerator(cpu=True))
+        accelerator.scaler = torch.amp.GradScaler("cpu", enabled=bool(rank))
+        with pytest.raises(MismatchError, match=message):
+            accelerator.prepare(torch.nn.Linear(1, 1))
+
+
+def test_scaled_and_unscaled_gradients_are_not_averaged(tmp_path):
+    processes.run(2, scale_on_one_worker, str(tmp_path))
+
+
+def gossip_with_accumulation(rank, folder):
+    take_warnings = record_fallback_warnings("ignores num_items_in_batch")
+    script = runs.settings(folder, topology="ring", max_steps=1, gradient_accumulation_steps=2)
+    model, ids = build("BertForSequenceClassification", num_labels=2), runs.Rows().ids[:1]
+    mean = model(ids, labels=torch.tensor([1])).loss.item()
+    samples = [{"input_ids": ids[0], "labels": 1}] * 8
+    trainer = DecentralizedTrainer(model, DecentralizedTrainingArguments(**script), train_dataset=samples)
+    return trainer.train().training_loss / mean, take_warnings()
+
+
+def test_the_warning_states_the_factor_that_gossip_keeps(tmp_path):
+    factor, (warning,) = processes.run(2, gossip_with_accumulation, str(tmp_path))[0]
+    assert factor == pytest.approx(2) and "the sum of 2 micro-batches, not their mean" in warning
