@@ -27,15 +27,16 @@ console = Console()
 errors = Console(stderr=True, highlight=False)
 """Prints errors, warnings and progress to stderr."""
 
-_HELP_PANELS = {
+RUN_VERBS = ("status", "logs", "attach", "stop", "fetch", "clean")
+HELP_PANELS = {
     "Start here": ("demo", "launch", "doctor", "init"),
-    "Before you stop renting a machine": ("fetch", "clean"),
+    "Follow runs, and get their results": RUN_VERBS,
     "Choose a method for your machines": ("plan", "calibrate", "bench"),
     "Compare methods": ("reproduce", "report", "simulate", "algorithms", "topology"),
-    "Survive lost machines without `launch --elastic`": ("lighthouse",),
+    "Survive machine failures without `launch --elastic`": ("lighthouse",),
 }
-VERBS = tuple(verb for verbs in _HELP_PANELS.values() for verb in verbs)
-_HELP = """Train on machines with a slow network between them, by quantized All-Reduce or by gossip.
+VERBS = tuple(verb for verbs in HELP_PANELS.values() for verb in verbs)
+_HELP = """Train on machines with a slow network between them, with gradient compression or gossip.
 
 See the gain on this machine:  hf-decentral demo
 Train your script on two:      hf-decentral launch --setup --ssh HOST train.py
@@ -52,7 +53,8 @@ def _field_to_typer_parameter(field: Field[Any], field_type: Any) -> inspect.Par
         option = typer.Argument(show_default=False, **settings)
     else:
         settings.setdefault("metavar", _METAVARS.get(field_type))
-        option = typer.Option(*filter(None, [short, f"--{field.name.replace('_', '-')}"]), **settings)
+        flag = settings.pop("flag", f"--{field.name.replace('_', '-')}")
+        option = typer.Option(*filter(None, [short, flag]), **settings)
     default = inspect.Parameter.empty if field.default is MISSING else field.default
     annotation = Annotated[field_type, option]
     return inspect.Parameter(
@@ -97,6 +99,7 @@ def add_command(app: typer.Typer, name: str, command: type[Any], usage: str = ""
     parameters = [
         _field_to_typer_parameter(field, hints[field.name]) for field in fields(command) if field.metadata
     ]
+    vars(invoke).update(command_class=command, usage=usage)  # for the manual's generated page of commands
     invoke.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     # Unwrap each paragraph: typer wraps it to the terminal's width.
     paragraphs = (" ".join(paragraph.split()) for paragraph in (command.__doc__ or "").split("\n\n"))
@@ -114,7 +117,7 @@ def _normalize_flag(flag: str) -> str:
 
 def _print_version(requested: bool) -> None:
     if requested:
-        from hf_decentral.launch.nccl import find_nccl_version
+        from hf_decentral.launch.cluster.nccl import find_nccl_version
 
         versions = get_package_versions() | get_library_versions()
         lines = [*(f"{name} {version}" for name, version in versions.items()), find_nccl_version()]
@@ -153,7 +156,7 @@ def build_app(subcommand: str = "") -> typer.Typer:
             module.register_command(app)
         else:
             add_command(app, verb, getattr(module, f"{verb.capitalize()}Command"))
-    panels = {verb: title for title, verbs in _HELP_PANELS.items() for verb in verbs}
+    panels = {verb: title for title, verbs in HELP_PANELS.items() for verb in verbs}
     for command in app.registered_commands:
         command.rich_help_panel = panels[str(command.name)]
     for group in app.registered_groups:

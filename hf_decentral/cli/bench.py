@@ -33,7 +33,7 @@ class BenchCommand(BenchmarkSettings):
     """Measure step times and compare them with DDP, on slow links, on loopback, or in a launched run.
 
     Reports step time, bytes sent, wait time and memory. All methods share one run, in alternating blocks.
-    Without a launcher the workers are started here, on shaped network namespaces or on loopback; under
+    Without a launcher the workers are started locally, on shaped network namespaces or on loopback; under
     torchrun or accelerate launch the workers of that run are measured.
 
     Compare with ddp_tuned, since a small model hardly overlaps in DDP's default buckets. ddp_powersgd:4 sets

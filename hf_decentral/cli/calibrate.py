@@ -21,15 +21,15 @@ class CalibrateCommand(CalibrationSettings):
     """Measure a cluster's links and the compute times of a model on it, and write them for plan.
 
     Under accelerate launch or torchrun the workers of that run are measured; without a launcher they are
-    started here, on loopback or on shaped network namespaces. Under a launcher, your own Accelerate or
+    started locally, on loopback or on shaped network namespaces. Under a launcher, your Accelerate or
     Trainer script may follow --: it is stopped after its first steps. A run with topology auto writes the
     same file if DECENTRAL_WRITE_CLUSTER names one.
 
     The file has step times (cluster.compute, cluster.slow), links (cluster.link, cluster.latency,
     cluster.inside), when gradients are ready (work.pieces), and the cost of compressing them, uncompiled
-    (work.codings, work.gradient_codings). The slowest host's rate counts for all; about.host_bits_per_second
-    has each. How much communication slows computing is measured only without a script. Flags of plan override
-    single values.
+    (work.codings, work.gradient_codings). The slowest host's bandwidth counts for all;
+    about.host_bits_per_second has that of each. How much communication slows computing is measured only
+    without a script. Flags of plan override single values.
 
     If quartiles are over 25 % apart for steps, or 30 % for messages, nothing is written: stop other programs,
     measure longer, or give --force.

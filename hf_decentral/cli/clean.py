@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import MISSING, dataclass
+from dataclasses import dataclass
 
 import typer
 
@@ -11,19 +11,24 @@ from hf_decentral.config.options import option
 
 @dataclass(frozen=True)
 class CleanCommand:
-    """Remove what `launch --setup` has put on a machine.
+    """Remove what `launch --setup` has put on a remote machine.
 
-    Run it in the folder of that launch. It lists the environments and copied files, and asks. A file that is
-    not on this machine stays, and so does what the script wrote or downloaded, which it names.
+    Run it in the folder of that launch. It lists the environments and copied files, and asks before it
+    removes them. It keeps remote files that have no local copy. It also keeps, and names, what the script
+    wrote or downloaded.
     """
 
-    ssh: str = option("The machines and their folders, as for launch.", MISSING, metavar="HOST[:FOLDER],...")
-    ssh_command: str = option("The ssh client, with its flags.", "ssh", metavar="COMMAND")
-    yes: bool = option("Remove without a question.", False)
+    ssh: str = option(
+        "The machines and their folders. Default: the latest run's.", "", metavar="HOST[:FOLDER],..."
+    )
+    ssh_command: str = option("The ssh client, with its flags.", "", metavar="COMMAND")
+    yes: bool = option("Remove without asking.", False)
 
     def run(self) -> None:
         """Exit with status 1 if the removal is not confirmed."""
-        from hf_decentral.launch.cleaning import clean_machines
-        from hf_decentral.launch.ssh import parse_ssh_targets
+        from hf_decentral.launch.job.cleaning import clean_machines
+        from hf_decentral.launch.job.control import choose_machines
 
-        raise typer.Exit(clean_machines(parse_ssh_targets(self.ssh_command, self.ssh.split(",")), self.yes))
+        raise typer.Exit(
+            clean_machines(choose_machines(self.ssh, self.ssh_command).parse_targets(), self.yes)
+        )

@@ -5,38 +5,56 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from hf_decentral.bench.cores import list_cores
 from hf_decentral.config.options import option
-from hf_decentral.experiments.catalog import TASKS
+from hf_decentral.experiments.catalog import ALONE, TASKS
 from hf_decentral.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
 from hf_decentral.experiments.runner import ExperimentRunner
 from hf_decentral.utils.files import make_console
 
-_TINY_SIZE = TASKS["gpt2"].sizes["tiny"]
-DEFAULT_SECONDS = 50
+DEFAULT_SECONDS = 30
+_VARIANTS = (*TASKS["gpt2"].sizes["tiny"].variants, ALONE)
+_GLOBAL_BATCH = 32  # contexts; with more than four workers, eight for each
+_LR = 1.5e-3  # tuned for this model and batch in gpt2_medium.yaml
 
 
 @dataclass(frozen=True)
 class DemoCommand:
-    """Train a small GPT-2 on a slow network with All-Reduce, DDP's bf16 hook, All-Reduce in 4 bits, and
-    gossip (AccumAdam on aer). Each gets the same time: how low does its loss get?
+    """Train a small GPT-2 on one machine, and on two machines with a slow network between them: with DDP,
+    DDP's bf16 hook, 4-bit gradient compression, and gossip with AccumAdam. Which reaches one machine's loss
+    first?
 
-    The network is emulated with iproute2, as root or in a user namespace. Where neither is allowed, times are
-    computed from the counted bytes and labelled so.
+    All runs get the same time and the same global batch. Each machine is emulated by one CPU core, and the
+    network by iproute2, as root or in a user namespace. Where neither is allowed, times are computed from the
+    counted bytes and labelled so. `hf-decentral report OUTPUT_DIR` prints the details.
     """
 
     steps: int | None = option("Give each run this many optimizer steps, instead of the same time.")
-    workers: int = option("Workers of each run, all on this machine.", _TINY_SIZE.workers)
-    link: str = option("Rate of each worker's emulated network link; none: loopback.", "50mbit")
+    workers: int = option("Emulated machines, with one worker and one core each.", 2)
+    link: str = option("Bandwidth of each machine's emulated network link; none: loopback.", "100mbit")
     seed: int = option("Seed of weights and data, the same in all runs.", 0)
     output_dir: Path = option("Folder for the runs and the plot.", Path("runs/demo"))
-    json: Path | None = option("Write the result to this JSON file.")
-    variants: str = option(VARIANTS_HELP, ",".join(_TINY_SIZE.variants))
+    json: Path | None = option("Write the result to this JSON file; default: demo.json in the output folder.")
+    variants: str = option(VARIANTS_HELP, ",".join(_VARIANTS))
     seconds: float | None = option(f"Training time of each run; default: {DEFAULT_SECONDS}.")
 
     def run(self) -> None:
         """Train the small GPT-2 from scratch with each communication method, and compare their losses."""
+        batch = max(_GLOBAL_BATCH, 8 * self.workers)
+        flags = [f"--global_batch_size={batch}", f"--batch_size={batch}", "--one_core=true", f"--lr={_LR}"]
         default = {"seconds": DEFAULT_SECONDS} if self.steps is None and self.seconds is None else {}
-        experiment = ReproduceSettings("gpt2", **vars(self) | default).build_experiment()
-        ExperimentRunner(
-            experiment, make_console(), self.output_dir / "demo.png", self.json, reuse=False, with_paper=False
-        ).run()
+        experiment = ReproduceSettings("gpt2", flags, **vars(self) | default).build_experiment()
+        console = make_console()
+        console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
+        png, json = self.output_dir / "demo.png", self.json or self.output_dir / "demo.json"
+        ExperimentRunner(experiment, console, png, json, reuse=False, with_paper=False, brief=True).run()
+
+
+def _describe_cores(workers: int) -> str:
+    cores = len(list_cores())
+    if workers <= cores:
+        return "Each emulated machine computes on one CPU core, and so does the run on one machine."
+    return (
+        f"There are more emulated machines ({workers}) than CPU cores ({cores}). They share the cores, which "
+        "favours the run on one machine."
+    )

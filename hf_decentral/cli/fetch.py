@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import MISSING, dataclass
+from dataclasses import dataclass
 
 import typer
 
@@ -12,28 +12,26 @@ from hf_decentral.config.options import option
 
 @dataclass(frozen=True)
 class FetchCommand:
-    """Fetch the files below each PATH that exist only on another machine.
+    """Download results that exist only on a remote machine, whatever their size.
 
-    `launch` does that by itself up to a size, and prints this command for the rest. Run it in the folder of
-    that launch. No file here is overwritten: one that differs goes to a folder in .hf-decentral.
+    Run it in the folder of the launch. Without PATH it downloads what `launch` downloads at a run's end. With
+    PATH it downloads the files below that path and overwrites no local file: a remote file that differs from
+    the local one goes to a folder in .hf-decentral.
     """
 
-    paths: list[str] = option(
-        "Files or folders there, as runs/lora.", MISSING, positional=True, metavar="PATH", hidden=True
+    paths: list[str] | None = option("Remote files or folders.", positional=True, metavar="PATH", hidden=True)
+    ssh: str = option(
+        "The machines and their folders. Default: the latest run's.", "", metavar="HOST[:FOLDER],..."
     )
-    ssh: str = option("The machines and their folders, as for launch.", MISSING, metavar="HOST[:FOLDER],...")
-    ssh_command: str = option("The ssh client, with its flags.", "ssh", metavar="COMMAND")
+    ssh_command: str = option("The ssh client, with its flags.", "", metavar="COMMAND")
 
     def run(self) -> None:
         """Exit with status 1 if something could not be fetched."""
-        from hf_decentral.launch.results.ending import fetch_paths
-        from hf_decentral.launch.ssh import parse_ssh_targets
+        from hf_decentral.launch.job.control import choose_machines, fetch
 
-        raise typer.Exit(
-            0 if fetch_paths(parse_ssh_targets(self.ssh_command, self.ssh.split(",")), self.paths) else 1
-        )
+        raise typer.Exit(0 if fetch(choose_machines(self.ssh, self.ssh_command), self.paths or []) else 1)
 
 
 def register_command(app: typer.Typer) -> None:
     """Register ``fetch``."""
-    add_command(app, "fetch", FetchCommand, "[OPTIONS] PATH...")
+    add_command(app, "fetch", FetchCommand, "[OPTIONS] [PATH...]")

@@ -9,10 +9,18 @@ import typer
 from hf_decentral.cli.app import add_command
 from hf_decentral.config.options import option
 from hf_decentral.launch.addresses import PORT
-from hf_decentral.launch.options import JOIN_SECONDS, MAX_COPY_MB, RESTARTS, SAVE_SECONDS, LaunchOptions
+from hf_decentral.launch.options import (
+    JOIN_SECONDS,
+    MAX_COPY_MB,
+    RESTARTS,
+    SAVE_SECONDS,
+    LaunchOptions,
+    parse_duration,
+)
 from hf_decentral.launch.settings import parse_name_value_settings
 
-_SETUP_PANEL = {"rich_help_panel": "What the --ssh machines get"}
+_RENTAL_PANEL = {"rich_help_panel": "Leaving a run, and ending the rental"}
+_SETUP_PANEL = {"rich_help_panel": "What the remote machines get"}
 _SETTINGS_PANEL = {"rich_help_panel": "How all workers synchronize"}
 _NETWORK_PANEL = {"rich_help_panel": "The network"}
 _OTHER_PANEL = {"rich_help_panel": "Scripts and limits"}
@@ -22,12 +30,13 @@ _OTHER_PANEL = {"rich_help_panel": "Scripts and limits"}
 class LaunchCommand:
     """Train an unchanged script on several machines.
 
-    `hf-decentral launch --setup --ssh HOST --same-batch train.py ARGS` copies this folder to HOST, installs
-    your packages there, and trains on both machines. It needs only HOST's ssh port. With --processes 0 only
-    HOST trains, as from a laptop, and the results come here.
+    `hf-decentral launch --setup --ssh HOST --same-batch train.py ARGS` copies the current folder to the
+    remote machine HOST, installs your packages on it, and trains on both machines. It needs only HOST's ssh
+    port. With --processes 0 only HOST trains, so the local machine can be a laptop. The results are
+    downloaded to the local machine.
 
-    Ctrl-C saves a checkpoint and prints the line that resumes, which the log in .hf-decentral keeps.
-    HF_DECENTRAL_RESUME=auto before the command resumes from the latest checkpoint.
+    Ctrl-C saves a checkpoint and prints the command that resumes the run; the log in .hf-decentral keeps that
+    command too. HF_DECENTRAL_RESUME=auto before the command resumes from the latest checkpoint.
 
     Outside the ssh tunnel nothing is authenticated or encrypted: use a private network.
     """
@@ -35,47 +44,91 @@ class LaunchCommand:
     command: list[str] = option(
         "The script, then its own arguments.", MISSING, positional=True, metavar="SCRIPT", hidden=True
     )
-    ssh: str = option("The other machines; HOST:FOLDER names a folder.", "", metavar="HOST,...")
-    setup: bool = option("Copy this folder, and install this machine's packages.", False)
+    ssh: str = option(
+        "The remote machines. HOST:FOLDER also chooses the remote folder.", "", metavar="HOST,..."
+    )
+    setup: bool = option(
+        "Copy the current folder to the remote machines, and install your packages on them.", False
+    )
     same_batch: bool = option(
-        "Share the batch of one worker alone, and keep its rows, steps and schedule. For Trainer scripts.",
+        "Split the batch of a single-GPU run among all workers, so that samples, steps and the learning rate "
+        "schedule stay the same. For Trainer scripts.",
         False,
     )
     processes: int | None = option(
-        "Workers on each machine; by default one for each GPU, or one. With 0, only the others train.",
+        "Workers on each machine; by default one for each GPU, or one. With 0, only remote machines train.",
         metavar="N",
     )
-    on_finish: str = option(
-        "Run this here once the run has succeeded and its results are here.", "", metavar="COMMAND"
+    detach: bool = option(
+        "With --processes 0, return as soon as training has started.", False, **_RENTAL_PANEL
     )
-    elastic: bool = option("Keep training when a machine is lost, and let it rejoin.", False)
+    time_limit: str = option(
+        "Save a checkpoint and stop after this time, such as 90m or 8h.", "", metavar="TIME", **_RENTAL_PANEL
+    )
+    on_finish: str = option(
+        "Run this command locally once the run has succeeded and it is safe to stop renting.",
+        "",
+        metavar="COMMAND",
+        **_RENTAL_PANEL,
+    )
+    on_idle: str = option(
+        "Run this command on each remote machine after its last run, even if the local machine is off.",
+        "",
+        metavar="COMMAND",
+        **_RENTAL_PANEL,
+    )
+    idle_time: str = option("How long --on-idle waits. Default: 10m.", "", metavar="TIME", **_RENTAL_PANEL)
+    peer_address: str = option(
+        "With --processes 0, the addresses at which the first remote machine reaches the others.",
+        "",
+        metavar="HOST[:PORT],...",
+        **_RENTAL_PANEL,
+    )
+    elastic: bool = option("Keep training when a machine fails, and let it rejoin.", False)
     dry_run: bool = option("Print the plan of --setup and the equivalent commands, and start nothing.", False)
     include: list[str] | None = option("Also copy this path or pattern.", metavar="PATH", **_SETUP_PANEL)
     exclude: list[str] | None = option("Do not copy this path or pattern.", metavar="PATH", **_SETUP_PANEL)
+    with_packages: list[str] | None = option(
+        "Also install this package on the remote machines, with its dependencies.",
+        flag="--with",
+        metavar="PACKAGE",
+        **_SETUP_PANEL,
+    )
     env: list[str] | None = option(
-        "Pass on a variable; NAME=VALUE also sets it.", metavar="NAME", **_SETUP_PANEL
+        "Forward an environment variable; NAME=VALUE also sets it.", metavar="NAME", **_SETUP_PANEL
     )
     secret: list[str] | None = option(
-        "Pass on a token, such as HF_TOKEN. The machine's owner can read it.",
+        "Forward a token, such as HF_TOKEN. The remote machine's owner can read it.",
         metavar="NAME",
         **_SETUP_PANEL,
     )
     max_copy_mb: float = option(
-        "Ask before copying or fetching more.", MAX_COPY_MB, metavar="MB", **_SETUP_PANEL
+        "Size limit for each remote machine. A larger upload needs your confirmation. Results beyond the "
+        "limit stay on the remote machine until you run `hf-decentral fetch`. With --processes 0, output "
+        "folders are downloaded whatever their size.",
+        MAX_COPY_MB,
+        metavar="MB",
+        **_SETUP_PANEL,
     )
-    remote_python: str = option("The Python to use there.", "", metavar="PATH", **_SETUP_PANEL)
+    remote_python: str = option(
+        "The Python to use on the remote machines.", "", metavar="PATH", **_SETUP_PANEL
+    )
     topology: str = option(
-        "allreduce (the default), or for gossip aer, ring, ...", "", metavar="NAME", **_SETTINGS_PANEL
+        "allreduce (the default) averages gradients. aer, ring and the other topologies gossip.",
+        "",
+        metavar="NAME",
+        **_SETTINGS_PANEL,
     )
     averaging: str = option(
-        "auto, plain, bf16, int8, int4, int2, int1, subbit, ... Default: auto; plain with a named topology.",
+        "The compression format: auto, plain, bf16, int8, int4, int2, int1, subbit and others. Default: "
+        "auto, but plain (uncompressed) if you name a topology.",
         "",
         metavar="NAME",
         **_SETTINGS_PANEL,
     )
     balance: str = option(
-        "speed (the default): fast machines compute more of each batch; equal; or fixed, as 3,1 if this "
-        "machine is three times as fast as the second.",
+        "How machines share a batch. speed (the default) gives fast machines more samples, and equal gives "
+        "all the same number. 3,1 fixes the shares, for a first machine three times as fast as the second.",
         "",
         metavar="HOW",
         **_SETTINGS_PANEL,
@@ -84,7 +137,7 @@ class LaunchCommand:
         "A Trainer's optimizer, if the script has no such flag.", "", metavar="NAME", **_SETTINGS_PANEL
     )
     set: list[str] | None = option(
-        "Any other setting, as look_ahead=0.", metavar="NAME=VALUE", **_SETTINGS_PANEL
+        "Any other setting, such as look_ahead=0.", metavar="NAME=VALUE", **_SETTINGS_PANEL
     )
     ssh_command: str = option("The ssh client, with its flags.", "ssh", metavar="COMMAND", **_NETWORK_PANEL)
     tunnel: bool = option(
@@ -103,7 +156,9 @@ class LaunchCommand:
         metavar="N",
         **_NETWORK_PANEL,
     )
-    join: str = option("On those others: join the first machine.", "", metavar="HOST:PORT", **_NETWORK_PANEL)
+    join: str = option(
+        "Without ssh: join the first machine from another one.", "", metavar="HOST:PORT", **_NETWORK_PANEL
+    )
     address: str = option("This machine's address on the network to use.", "", metavar="IP", **_NETWORK_PANEL)
     port: int | None = option(
         f"Port to listen on; 0 picks a free one. Default: {PORT}.", metavar="PORT", **_NETWORK_PANEL
@@ -134,7 +189,7 @@ class LaunchCommand:
 
     def run(self) -> None:
         """Start the training script on this machine, and exit with its status."""
-        from hf_decentral.launch.launcher import launch
+        from hf_decentral.launch.job.launcher import launch
 
         flags = dict(vars(self))
         named = {name: flags.pop(name) for name in ("topology", "averaging", "balance", "optim")}
@@ -142,9 +197,14 @@ class LaunchCommand:
         flags["settings"] = parse_name_value_settings(flags.pop("set") or ()) | {
             n: v for n, v in named.items() if v
         }
-        for name in ("ssh", "allow_different"):
+        for name in ("ssh", "allow_different", "peer_address"):
             flags[name] = flags[name].split(",") if flags[name] else []
-        flags |= {name: flags[name] or [] for name in ("include", "exclude", "secret", "env")}
+        flags |= {
+            name: flags[name] or [] for name in ("include", "exclude", "with_packages", "secret", "env")
+        }
+        for name in ("time_limit", "idle_time"):
+            if given := flags.pop(name):
+                flags[name] = parse_duration(name, given)
         raise typer.Exit(launch(LaunchOptions(**flags)))
 
 

@@ -16,7 +16,7 @@ from hf_decentral.utils.network import LIGHTHOUSE_PORT
 
 @dataclass(frozen=True)
 class LighthouseCommand:
-    """Run the coordinator that lets training survive lost hosts.
+    """Run the coordinator that lets training survive machine failures.
 
     It serves one run, keeps nothing on disk, and can be restarted at any time. It has no authentication or
     encryption: use a private network or a VPN tunnel.
@@ -25,7 +25,9 @@ class LighthouseCommand:
     bind: str = option(
         "Address to listen on; port 0 picks a free one.", f"127.0.0.1:{LIGHTHOUSE_PORT}", metavar="HOST:PORT"
     )
-    heartbeat_timeout: float = option("Seconds of silence after which a new group forms without a host.", 1.0)
+    heartbeat_timeout: float = option(
+        "Seconds of silence after which a new group forms without the silent machine.", 1.0
+    )
     json: Path | None = option("Write the address to this JSON file.")
 
     def run(self) -> None:

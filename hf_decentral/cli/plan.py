@@ -25,6 +25,7 @@ from hf_decentral.timing.units import format_number
 from hf_decentral.utils import files
 
 if TYPE_CHECKING:
+    from hf_decentral.timing.measured import ClusterProfile
     from hf_decentral.timing.planning import PlannerResult as PlanResult
     from hf_decentral.timing.predict import Prediction
 
@@ -52,7 +53,7 @@ class PlanCommand(PlanSettings):
     The output begins with the gain over one machine, and with what to launch.
 
     Decentralized configurations need more steps for All-Reduce's loss;
-    --prices replaces the measured step ratios with your own. The most specific name wins: aer+int4, aer,
+    --prices replaces the measured step ratios with custom ones. The most specific name wins: aer+int4, aer,
     gossip+int4, gossip.
 
     The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %
@@ -67,7 +68,6 @@ class PlanCommand(PlanSettings):
         """Print the recommendation and the table, and write the requested files."""
         self.check()
         given, notes = self.load_cluster_profile()
-        from hf_decentral.balance.planning import balance_cluster_profile
         from hf_decentral.timing import prices
         from hf_decentral.timing.adapters import find_rank
         from hf_decentral.timing.planning import (
@@ -77,8 +77,8 @@ class PlanCommand(PlanSettings):
             predict_scaling,
         )
 
-        measured = balance_cluster_profile(given, self.global_batch, notes)
-        topologies, averagings = self.parse_list_flag("topology"), self.parse_list_flag("averaging")
+        measured, averagings = self._balance(given, notes), self.parse_list_flag("averaging")
+        topologies = ["allreduce"] if self.lengths else self.parse_list_flag("topology")
         make_plan = partial(
             plan,
             topologies=topologies,
@@ -89,14 +89,15 @@ class PlanCommand(PlanSettings):
             prices=None if self.prices is None else prices.read_steps_to_loss_ratios(self.prices),
         )
         planned = make_plan(measured)
-        gain = [] if measured is given else [describe_batch_balancing_gain(planned, make_plan(given))]
+        compares = measured is not given and not self.lengths
+        gain = [describe_batch_balancing_gain(planned, make_plan(given))] if compares else []
         # These may raise, so compute them before anything is printed.
         launch = None if self.write is None else format_launch_file(measured, planned.recommendation)
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
         head = [*compare_with_one_machine(given, planned), f"recommended: {planned.recommendation.why}"]
-        show(_wrap_lines([*head, "", format_cluster_summary(given), ""]))
+        show(_wrap_lines([*head, "", format_cluster_summary(measured if self.lengths else given), ""]))
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
         console.print(_build_table(planned, all_formats, self.global_batch is not None), width=WIDTH)
@@ -112,6 +113,13 @@ class PlanCommand(PlanSettings):
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
             show(format_launch_command(measured, self.write))
+
+    def _balance(self, given: ClusterProfile, notes: list[str]) -> ClusterProfile:
+        from hf_decentral.balance.planning import balance_by_tokens, balance_cluster_profile
+
+        if (lengths := self.parse_lengths()) and self.global_batch:
+            return balance_by_tokens(given, self.global_batch, self.accumulation or 1, lengths, notes)
+        return balance_cluster_profile(given, self.global_batch, notes)
 
 
 def _wrap_lines(lines: Sequence[str]) -> str:

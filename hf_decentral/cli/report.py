@@ -19,7 +19,8 @@ class ReportCommand:
     over the test sentences for each seed: it leaves out variation between seeds, and proves no equality.
 
     A step's time is the median over logging intervals. Times leave out validation and checkpoints, but
-    include the gossip exchange that these wait for. Bytes are worker 0's; for DDP, what a ring sends.
+    include any gossip exchange that these wait for. Bytes are those between machines, as a mean over workers;
+    for DDP, what a ring sends. Several folders of reproduce are joined into one report.
 
     The JSON has methods (mean, sd and values of each figure), runs, times (measured or computed), verdict,
     warnings and paper. similar_cluster is the link on which GPT-2 124M on A100s would spend the same share of
@@ -27,14 +28,17 @@ class ReportCommand:
     """
 
     folders: list[Path] = option(
-        "Run folders, the baseline first; or the folder of a reproduce or demo.", MISSING, positional=True
+        "Run folders, the baseline first; or folders of reproduce or demo.", MISSING, positional=True
     )
     png: Path | None = option("Plot the runs to this file.")
     json: Path | None = option("Write the result to this JSON file.")
+    join: bool = option(
+        "Take all finished runs in the folders, and average those of a method over seeds.", False
+    )
 
     def run(self) -> None:
         """Read the finished runs' results, and print them side by side."""
-        comparison = load_comparison(self.folders)
+        comparison = load_comparison(self.folders, self.join)
         comparison.print_tables(make_console())
         write_json(self.json, comparison.as_dict())
         if self.png is not None:

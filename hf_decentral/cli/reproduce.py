@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import shlex
+from dataclasses import dataclass, replace
+from pathlib import Path
 
+from hf_decentral.config.options import option
+from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.experiments.experiment import Experiment
 from hf_decentral.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.experiments.runner import ExperimentRunner
+from hf_decentral.experiments.slurm import SlurmTrainer, Submission
+from hf_decentral.launch.slurm.job import SlurmJob
 from hf_decentral.utils.files import make_console
 
 
@@ -13,17 +20,83 @@ from hf_decentral.utils.files import make_console
 class ReproduceCommand(ReproduceSettings):
     """Train All-Reduce and its alternatives on one task, and compare them with each other and with the paper.
 
-    Repeat the command to continue after an interruption: finished runs are kept. For several hosts it prints
-    the commands to run there, and reports once they have finished. Each run takes a port, from 29500 upwards,
-    and a folder with its log.txt and job.json. With --seconds, each fits its schedule to its measured speed.
+    Repeat the command to continue after an interruption: finished runs are kept. For several machines it
+    prints the command to run on each, and reports once they have finished. Each run takes a port, from 29500
+    upwards, and a folder with its log.txt and job.json. With --seconds, each run fits its learning rate
+    schedule to its measured speed.
+
+    On a Slurm cluster, add --submit.
     """
+
+    drop_checkpoints: bool = option("Delete the checkpoints of finished runs; their models stay.", False)
+    prepare_only: bool = option("Check all flags and prepare the data, without a GPU; train nothing.", False)
+    only: str | None = option("Train just the run with this folder name, such as aer-seed1.", metavar="RUN")
+    submit: bool = option("Check the flags; submit a Slurm job for the data, and one for each run.", False)
+    sbatch: str | None = option("With --submit: flags for the GPU jobs, as '-p gpu -A me'.", metavar="FLAGS")
+    cpu_sbatch: str | None = option("With --submit: flags for the data's job, on CPUs.", metavar="FLAGS")
+    slurm: bool = option("Train on the nodes of this Slurm job; reproduce.sbatch passes this.", False)
 
     def run(self) -> None:
         """Train the unfinished runs, and print the comparison."""
-        experiment = self.build_experiment()
-        png, json = experiment.output_dir / "report.png", self.json or experiment.output_dir / "report.json"
-        runner = ExperimentRunner(experiment, make_console(), png, json, overwrite=self.overwrite)
-        if self.dry_run:
+        self._check_mode()
+        job = SlurmJob.from_environment() if self.slurm else None
+        experiment = (self if job is None else self._fit_to_job(job)).build_experiment()
+        runner = ExperimentRunner(
+            experiment,
+            make_console(),
+            experiment.output_dir / "report.png",
+            self.json or experiment.output_dir / "report.json",
+            overwrite=self.overwrite,
+            only=self.only,
+            drops_checkpoints=self.drop_checkpoints,
+            # Emulated hosts exist only for this process's children, so they cannot be a job step.
+            slurm=SlurmTrainer(job, experiment) if job and experiment.link == "none" else None,
+        )
+        if self.submit:
+            runner.submit(self._build_submission(experiment), self.dry_run)
+        elif self.dry_run:
             runner.dry_run()
+        elif self.prepare_only:
+            runner.prepare()
         else:
             runner.run()
+
+    def _check_mode(self) -> None:
+        if self.submit and (self.slurm or self.prepare_only):
+            raise SettingsError(
+                f"--submit was given {'inside a Slurm job' if self.slurm else 'with --prepare-only'}",
+                "it submits the jobs that prepare and train",
+                "run `hf-decentral reproduce ... --submit` on the login node",
+            )
+        if not self.submit and (self.sbatch or self.cpu_sbatch):
+            given = self.sbatch or self.cpu_sbatch
+            raise out_of_range_error("a flag for sbatch", given, "it only with --submit", "add --submit")
+
+    def _fit_to_job(self, job: SlurmJob) -> ReproduceSettings:
+        hosts = self.hosts or job.nodes
+        # The sbatch file has always written these sizes into the paper's folder, and runs resume there.
+        former = Path("runs", f"{self.task}-paper") if self.size in ("tiny", "small", "long") else None
+        workers = self.workers or hosts * job.workers_per_node
+        return replace(self, hosts=hosts, workers=workers, output_dir=self.output_dir or former)
+
+    def _build_submission(self, experiment: Experiment) -> Submission:
+        """Return the jobs' description. It fixes the defaults, so that all of them use the same."""
+        fixed = replace(
+            self,
+            output_dir=experiment.output_dir,
+            variants=",".join(experiment.variants),
+            hosts=experiment.hosts,
+            workers=experiment.workers,
+            dry_run=False,
+        )
+        task, *flags = fixed.list_arguments()
+        arguments = [task, *["--drop-checkpoints"] * self.drop_checkpoints, *flags]
+        gpu_flags, cpu_flags = _split("--sbatch", self.sbatch), _split("--cpu-sbatch", self.cpu_sbatch)
+        return Submission(experiment, arguments, gpu_flags, cpu_flags)
+
+
+def _split(flag: str, text: str | None) -> list[str]:
+    try:
+        return shlex.split(text or "")
+    except ValueError as error:
+        raise out_of_range_error(flag, text, "words as a shell reads them", "close its quotes") from error

@@ -60,15 +60,15 @@ class ShowTopologyCommand:
 
     For example: hf-decentral topology show aer -n 16 --hosts 4 --png aer.png
 
-    --matrix shows weights of your own: a square matrix, or several of them, in a .json, .csv, .npy or .pt
+    --matrix shows custom weights: a square matrix, or several of them, in a .json, .csv, .npy or .pt
     file; or the Metropolis-Hastings weights of a graph, two workers a line in an .edgelist file.
 
     {i,j}: these workers take their mean. i <- j (0.5): worker i receives from worker j with weight 0.5; the
     rest is the weight of its own parameters. P is the size of the model's parameters.
 
     Learning rates are the largest that stay stable on a quadratic when workers average while they compute
-    (the default order). Compared with topology complete, a ring allows 2/3 of its rate, and stock DDP
-    (All-Reduce) twice as much.
+    (the default order). Compared with topology complete, a ring allows 2/3 of its learning rate, and stock
+    DDP (All-Reduce) twice as much.
     """
 
     name: str | None = option("A name from `hf-decentral topology list`.", positional=True)

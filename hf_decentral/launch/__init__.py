@@ -1,12 +1,15 @@
-"""``hf-decentral launch``: machines find each other, are checked, and start workers. See docs/launch.md.
+"""``hf-decentral launch``, and the commands for its runs. See docs/launch.md and docs/runs.md.
 
-Each machine runs a launcher. The first one hosts a TCPStore, in which all of them append JSON messages to one
-log, so all see the same events in the same order:
+Imports point down this list. The modules beside the folders, such as the options, serve all of them.
 
-    first machine    Offer          Check   Links                Done   Left
-    other machines          Join            Links   (training)   Done   Left
+    job/        the phases of a run: connect, plan, upload, start, follow, collect, release
+    workers/    the worker processes of one machine
+    cluster/    the launchers' shared log, admission, probes and the tunnel
+    sync/       uploads of files and packages, and downloads of results
+    remote/     remote machines and their records of runs
+    ssh/        logins
 
-During training, Stop, Failure and Lost make every launcher end its workers.
+``slurm/`` stands alone: it starts ``accelerate launch`` on the nodes of a Slurm job.
 """
 
-SSH_TASK_FLAG = "--ssh-task"  # of `hf-decentral`; see ssh_tasks.py
+SSH_TASK_FLAG = "--ssh-task"  # of `hf-decentral`; see cluster/ssh_tasks.py

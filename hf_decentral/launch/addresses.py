@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import ipaddress
 import os
+import re
 import socket
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -25,12 +26,19 @@ from hf_decentral.utils.network import (
 )
 
 PORT = 29400
+ADDRESS = re.compile(r"(?P<host>\w[\w.-]*|\[[\w:.]+\])(:(?P<port>\d{1,5}))?")
 NO_ANSWER, REFUSED, NO_ROUTE = "no answer", "connection refused", "no route"
 CONNECT_SECONDS = 4.0  # covers two lost SYN packets
 _LOCAL_INTERFACES = ("docker", "br-", "veth", "virbr", "lxcbr", "lxdbr", "cni", "flannel", "podman")
 _OUTSIDE_ADDRESS = "198.51.100.1"  # reserved for documentation, so only the default route leads there
 
 Endpoint = tuple[str, int]
+
+
+def is_valid_address(text: str) -> bool:
+    """Return whether a text is ``HOST[:PORT]``, with a port that can exist."""
+    parts = ADDRESS.fullmatch(text)
+    return parts is not None and 0 < int(parts["port"] or PORT) < 1 << 16
 
 
 def parse_endpoints(text: str) -> list[Endpoint]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shlex
 from collections.abc import Mapping, Sequence
 
@@ -55,6 +56,8 @@ def make_join_args(
 def make_detached_args(options: LaunchOptions, settings: Mapping[str, str]) -> list[str]:
     """Return the arguments of a detached run's first launcher, except those that name the machines."""
     words = ["--elastic"] * options.elastic
+    if options.time_limit:
+        words.append(f"--time-limit={math.ceil(options.time_limit)}s")
     if options.ssh[1:]:
         words += ["--tunnel"] * options.tunnel + ["--no-tunnel"] * options.no_tunnel
         values = {

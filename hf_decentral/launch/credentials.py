@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 from pathlib import Path
@@ -28,7 +29,12 @@ _TOKEN = re.compile(
 )
 # Keys without a prefix, as wandb's, are known only by what stands before them.
 _NAMED_KEY = re.compile(rb"(?i)(?:api[-_]?key|login\(key|wandb login)[\\\"' :=]{1,6}([0-9a-f]{32,})\b")
-_DATA_SUFFIXES = (".jsonl", ".csv", ".tsv", ".parquet", ".arrow")
+_LONG_WORD = re.compile(rb"[\w+/=-]{20,}")
+_ONLY_KEY = re.compile(rb"(?=.*\d)(?=.*[A-Za-z])[\w+/-]{32,200}=*")
+# A checksum or a commit looks like a key, as in refs/main of a downloaded model.
+_CHECKSUM_PATHS = re.compile(r"(^|/)refs/|(sha\d*|md5|hash|sums?|commit|rev(ision)?|version|etag)(\.txt)?$")
+_SENTENCES = re.compile(rb"([A-Z][a-z']*(,?\s+[A-Za-z][a-z']*){2,}[.!?]\s*)+")
+DATA_SUFFIXES = (".jsonl", ".csv", ".tsv", ".parquet", ".arrow")
 _CODE_SUFFIXES = (
     ".py",
     ".ipynb",
@@ -43,6 +49,7 @@ _CODE_SUFFIXES = (
     ".log",
 )
 _FEWEST_CHARACTERS, _LONGER_THAN_A_WORD = 8, 16
+_ALPHANUMERIC_TO_A = re.sub(rb"[A-Za-z0-9]", b"a", bytes(range(256)))
 _SMALL, _LARGEST_KEY, _LARGEST_CODE = 1 << 12, 1 << 15, 1 << 25
 
 
@@ -52,18 +59,34 @@ def is_credential(path: str | Path) -> bool:
     Tokens are looked for in code, configurations and small files only: training data may quote a stranger's.
     """
     name, size = _COPY.sub("", os.path.basename(path).lower()), os.path.getsize(path)
-    if _NAMES.fullmatch(name) or (size <= _SMALL and _SMALL_FILES_NAMES.fullmatch(name)):
+    if _NAMES.fullmatch(name):
         return True
     is_code = name.endswith(_CODE_SUFFIXES) or "config" in name
     with open(path, "rb") as file:  # also a large one, to find out that it is unreadable
         content = file.read() if size <= (_LARGEST_CODE if is_code else _LARGEST_KEY) else b""
     content = content.replace(b"\0", b"")  # Windows saves in UTF-16
-    may_hold_token = is_code or (size <= _SMALL and not name.endswith(_DATA_SUFFIXES))
+    if size <= _SMALL:
+        text = content.lstrip(codecs.BOM_UTF8 + codecs.BOM_UTF16).strip()
+        if _SMALL_FILES_NAMES.fullmatch(name) and not _belies_name(name, text):
+            return True
+        if (word := _ONLY_KEY.fullmatch(text)) and _is_random(word):
+            return holds_token(text) or not _CHECKSUM_PATHS.search(str(path).lower())
+    may_hold_token = is_code or (size <= _SMALL and not name.endswith(DATA_SUFFIXES))
     return bool(_KEY.search(content)) or (may_hold_token and holds_token(content))
+
+
+def _belies_name(name: str, text: bytes) -> bool:
+    """Return whether a file is a tokenizer's settings or a story, although its name suits a credential."""
+    if len(text.split()) < 2 or _LONG_WORD.search(text):
+        return False
+    return name.startswith("token.") or ("_secret." in name and bool(_SENTENCES.fullmatch(text)))
 
 
 def holds_token(text: bytes) -> bool:
     """Return whether a text holds the token of a well-known service."""
+    # The patterns are slow, and few lines have a word that is long enough.
+    long_word = b"a" * _LONGER_THAN_A_WORD
+    text = b"\n".join(line for line in text.split(b"\n") if long_word in line.translate(_ALPHANUMERIC_TO_A))
     return any(_is_random(found) for pattern in (_TOKEN, _NAMED_KEY) for found in pattern.finditer(text))
 
 
@@ -72,5 +95,5 @@ def _is_random(token: re.Match[bytes]) -> bool:
     rest = token[token.lastindex or 0]
     return (
         len(set(rest)) >= _FEWEST_CHARACTERS
-        and max(map(len, re.split(rb"[-_]", rest))) >= _LONGER_THAN_A_WORD
+        and max(map(len, re.split(rb"[-_/]", rest))) >= _LONGER_THAN_A_WORD
     )

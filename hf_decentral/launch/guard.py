@@ -28,6 +28,7 @@ from contextlib import suppress
 
 SIGNAL_FILE, SUCCESSOR_FILE = "signal", "successor"
 LOG_VARIABLE = "HF_DECENTRAL_LOG"
+RUN_LOCK_VARIABLE = "HF_DECENTRAL_RUN_LOCK"
 _TAIL_BYTES = 16_384
 _POLL_SECONDS = 0.1
 
@@ -106,6 +107,8 @@ def main(folder: str, *command: str) -> None:
     """
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
         signal.signal(number, lambda *_: None)  # unlike SIG_IGN, the worker does not inherit this
+    with suppress(KeyError, OSError):  # the run counts as active while a worker may still save
+        fcntl.flock(os.open(os.environ[RUN_LOCK_VARIABLE], os.O_RDONLY), fcntl.LOCK_SH)
     errors = _OutputRelay(2)
     # One relay keeps the order of the lines.
     output = errors if os.path.sameopenfile(1, 2) else _OutputRelay(1)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field, is_dataclass
-from typing import Any, get_args, get_origin, get_type_hints
+from dataclasses import asdict, dataclass, field
 
 from hf_decentral.launch.output import escape_control_characters
+from hf_decentral.launch.typed_json import convert_json_value
+
+LAUNCHER_ENDED, SSH_ENDED = "its launcher has ended", "its ssh connection has ended"
+"""The reasons for which a machine is gone without any timeout."""
 
 
 @dataclass(frozen=True)
@@ -274,27 +277,7 @@ def decode(line: bytes) -> Message | None:
     """Parse a line of JSON into a message. Return None if it is malformed."""
     try:
         ((name, content),) = json.loads(line).items()
-        message: Message = _convert_json_value(content, _KINDS[name])
+        message: Message = convert_json_value(content, _KINDS[name])
     except (AttributeError, KeyError, RecursionError, TypeError, ValueError):
         return None
     return message
-
-
-def _convert_json_value(value: Any, expected_type: Any) -> Any:
-    """Return a JSON value as the declared type, or raise TypeError or KeyError."""
-    container = get_origin(expected_type)
-    if type(value) is not (dict if is_dataclass(expected_type) else container or expected_type):
-        raise TypeError(f"expected {expected_type}")
-    if container is list:
-        return [_convert_json_value(item, get_args(expected_type)[0]) for item in value]
-    if container is dict:
-        return {key: _convert_json_value(item, get_args(expected_type)[1]) for key, item in value.items()}
-    if isinstance(value, dict):
-        return expected_type(
-            **{
-                name: _convert_json_value(value[name], inner)
-                for name, inner in get_type_hints(expected_type).items()
-                if name in value  # an older launcher lacks some, and must still learn that it is older
-            }
-        )
-    return value

@@ -5,22 +5,28 @@ from __future__ import annotations
 import ipaddress
 import math
 import os
+import re
 import shlex
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from packaging.requirements import InvalidRequirement, Requirement
+
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
-from hf_decentral.launch.addresses import PORT
+from hf_decentral.launch.addresses import PORT, is_valid_address
 from hf_decentral.launch.credentials import holds_token
-from hf_decentral.launch.ssh import SshTarget, parse_ssh_targets
+from hf_decentral.launch.ssh.target import SshTarget, parse_ssh_targets
+from hf_decentral.utils.launched import is_in_detached_run
 
 COMPARED = ("versions", "script", "arguments", "data")
 MAX_MACHINES = 256
 MAX_CONNECTIONS = 64
 MAX_COPY_MB = 500.0
 JOIN_SECONDS, SAVE_SECONDS, RESTARTS = 1800.0, 600.0, 3
+_IDLE_SECONDS = 600.0
+_UNIT_SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 
 
 @dataclass(frozen=True)
@@ -62,12 +68,20 @@ class LaunchOptions:
     secret: list[str] = field(default_factory=list)
     env: list[str] = field(default_factory=list)
     on_finish: str = ""
+    on_idle: str = ""
+    idle_time: float = 0.0
+    detach: bool = False
+    peer_address: list[str] = field(default_factory=list)
+    time_limit: float = 0.0
+    with_packages: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._check_flags_match_machine_role()
         self._check_tunnel()
         self._check_ssh_flags()
         self._check_detached()
+        self._check_peer_addresses()
+        self._check_packages()
         if self.address and not _is_ip_address(self.address):
             raise out_of_range_error(
                 "--address", self.address, "an IP address of this machine", "`ip addr` lists them"
@@ -114,13 +128,14 @@ class LaunchOptions:
         return [entry.partition("=")[0] for entry in self.env]
 
     @property
-    def on_finish_words(self) -> list[str]:
-        """The words of ``--on-finish`` as a shell splits them; none if its quotes are not closed."""
-        with suppress(ValueError):
-            lexer = shlex.shlex(self.on_finish, posix=True, punctuation_chars=True)
-            lexer.whitespace_split = True
-            return list(lexer)
-        return []
+    def idle_seconds(self) -> float:
+        """How long a machine is idle before the command of ``--on-idle``."""
+        return self.idle_time or _IDLE_SECONDS
+
+    @property
+    def is_typed_by_user(self) -> bool:
+        """Whether no other launcher has started this one, which would keep the log and fetch the results."""
+        return not (self.attached or is_in_detached_run())
 
     @property
     def listen_port(self) -> int:
@@ -141,11 +156,34 @@ class LaunchOptions:
         return parse_ssh_targets(self.ssh_command, self.ssh, self.remote_python, {**variables, **named})
 
     def _check_detached(self) -> None:
+        if self.detach and not self.is_detached:
+            raise SettingsError(
+                "--detach was given without --processes 0",
+                "a run in which this machine trains needs its launcher",
+                "add --processes 0, or start the command with nohup",
+            )
         if self.is_detached and not (self.setup and self.starts_all_machines):
             raise SettingsError(
                 "--processes 0 was given without " + ("all machines in --ssh" if self.setup else "--setup"),
                 "this machine then sets the others up, and only they train",
                 "write `hf-decentral launch --setup --processes 0 --ssh HOST SCRIPT`, or give 1 or more",
+            )
+
+    def _check_packages(self) -> None:
+        for text in self.with_packages:
+            try:
+                Requirement(text)
+            except InvalidRequirement:
+                expected = "one package, as in vllm, 'vllm>=0.11' or 'NAME @ URL'"
+                raise out_of_range_error("--with", text, expected, "repeat the flag for each") from None
+
+    def _check_peer_addresses(self) -> None:
+        given, count = self.peer_address, len(self.ssh) - 1
+        if given and not (self.is_detached and len(given) == count and all(map(is_valid_address, given))):
+            raise SettingsError(
+                f"--peer-address is {','.join(given)!r}",
+                "expected HOST[:PORT] for each machine of --ssh after the first, with --processes 0",
+                "write `--processes 0 --ssh first,second --peer-address 10.0.0.2`, or leave it out",
             )
 
     def _check_ssh_flags(self) -> None:
@@ -154,7 +192,7 @@ class LaunchOptions:
                 raise SettingsError(
                     f"{format_flag(name)} was given without {format_flag(needed)}",
                     "alone it has no effect",
-                    "write `hf-decentral launch --setup --ssh HOST SCRIPT`, or leave it out",
+                    f"add {format_flag(needed)} before the script's name, or leave it out",
                 )
         for number, name in enumerate(self.secret, 1):  # a wrong name is not shown: it may be the value
             if not (name.isascii() and name.isidentifier() and os.environ.get(name)):
@@ -223,6 +261,9 @@ _LAUNCHER_ONLY_FLAGS = (
     "remote_python",
     "secret",
     "on_finish",
+    "on_idle",
+    "detach",
+    "with_packages",
 )
 _NEEDED_FLAGS = {
     "setup": "ssh",
@@ -230,8 +271,11 @@ _NEEDED_FLAGS = {
     "secret": "ssh",
     "env": "ssh",
     "on_finish": "ssh",
+    "on_idle": "setup",
+    "idle_time": "on_idle",
     "include": "setup",
     "exclude": "setup",
+    "with_packages": "setup",
 }
 _RANGES = {
     "machines": (1, MAX_MACHINES),
@@ -252,6 +296,26 @@ def _is_ip_address(text: str) -> bool:
         return False
 
 
+def parse_duration(name: str, text: str) -> float:
+    """Return the seconds of an option such as ``90m`` or ``1h30m``."""
+    part = r"(\d+(?:\.\d+)?)\s*(min|[smhd])\s*"
+    parts = re.findall(part, text.lower()) if re.fullmatch(f"({part})+", text.strip().lower()) else []
+    if not (seconds := sum(float(number) * _UNIT_SECONDS[unit] for number, unit in parts)):
+        raise out_of_range_error(
+            format_flag(name), text, "a time above 0, with its unit", "write 45s, 90m, 8h or 2d"
+        )
+    return seconds
+
+
+def split_command(command: str) -> list[str]:
+    """Return the words of a command as a shell splits them; none if its quotes are not closed."""
+    with suppress(ValueError):
+        lexer = shlex.shlex(command, posix=True, punctuation_chars=True)
+        lexer.whitespace_split = True
+        return list(lexer)
+    return []
+
+
 def format_flag(name: str) -> str:
     """Return the flag of an option, such as ``--dry-run`` for ``dry_run``."""
-    return f"--{name.replace('_', '-')}"
+    return "--with" if name == "with_packages" else f"--{name.replace('_', '-')}"

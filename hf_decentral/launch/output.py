@@ -6,10 +6,11 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 
 from hf_decentral.launch.guard import append_to_log
+from hf_decentral.utils.log import format_with_unit
 
 _CLEAR_LINE = "\r\x1b[K"
 _COLOURS = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
@@ -62,6 +63,11 @@ def get_first_line(error: Exception) -> str:
 def format_count(number: int, noun: str) -> str:
     """Return a number with its noun in singular or plural: ``1 machine``, ``2 machines``."""
     return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def format_files(sizes: Collection[int]) -> str:
+    """Return the number of some files with their size, as ``2 files (1.5 MB)``."""
+    return f"{format_count(len(sizes), 'file')} ({format_with_unit(sum(sizes), 'B')})"
 
 
 def format_names(names: Iterable[str], most: int = MOST_NAMES) -> str:

@@ -103,6 +103,20 @@ def stays_on_one_connection(settings: Mapping[str, str], program: ScriptDescript
     return strategy.uses_one_connection
 
 
+def _choose_script_seed(settings: Mapping[str, str], hash_seed: str = "") -> int | None:
+    if "same_batch" not in settings:
+        return None
+    from hf_decentral.config.script_seed import choose_script_seed
+
+    return choose_script_seed(settings, hash_seed)
+
+
+def add_hash_seed(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings with the seed that this machine's PYTHONHASHSEED implies, which the others lack."""
+    seed = _choose_script_seed(settings, os.environ.get("PYTHONHASHSEED", ""))
+    return dict(settings) if seed == _choose_script_seed(settings) else {**settings, "script_seed": str(seed)}
+
+
 def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
     """Return the settings as ``DECENTRAL_*`` environment variables for the workers.
 
@@ -110,4 +124,6 @@ def make_settings_environment(settings: Mapping[str, str]) -> dict[str, str]:
     """
     variables = {f"{_PREFIX}{name.upper()}": value for name, value in settings.items() if name != "optim"}
     variables = {f"{_PREFIX}BALANCE": "speed"} | variables
+    if (seed := _choose_script_seed(settings)) is not None:
+        variables["PYTHONHASHSEED"] = str(seed)
     return variables if settings.keys() & {"topology", "algorithm"} else _DEFAULT | variables

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import signal
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from hf_decentral.launch.output import print_message
 
 _DUPLICATE_SECONDS = 0.25  # a terminal and a wrapper process may both deliver one Ctrl-C
 
@@ -36,6 +39,22 @@ class StopSignalRecorder:
     def __exit__(self, *error: object) -> None:
         for number, handler in self._previous.items():
             signal.signal(number, handler)
+
+    @contextmanager
+    def limit_time(self, seconds: float) -> Iterator[None]:
+        """Act as on SIGTERM if a ``with`` block lasts longer than this; 0 sets no limit."""
+
+        def stop() -> None:
+            print_message("\nThe run has reached its --time-limit.")
+            signal.raise_signal(signal.SIGTERM)
+
+        timer = threading.Timer(min(seconds, threading.TIMEOUT_MAX), stop)
+        if seconds:
+            timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()
 
     def _record_signal(self, signum: int, frame: object) -> None:
         if not self.received:

@@ -31,8 +31,9 @@ def get_package_versions() -> dict[str, str]:
     hf-decentral's includes a checksum of its code, since commits can share a version number.
     """
     versions = {name: find_version(name) for name in ("torch", "transformers", "accelerate")}
-    bundled = (_PACKAGE / "_scripts", _PACKAGE / "_docs")  # only a wheel has these
-    sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if not any(map(path.is_relative_to, bundled))]
+    bundled = ("_scripts", "_docs")  # only a wheel has these
+    depth = len(_PACKAGE.parts)
+    sources = [path for path in sorted(_PACKAGE.rglob("*.py")) if path.parts[depth] not in bundled]
     # Not the installed metadata's version, which an editable install does not update.
     return {PACKAGE: f"{__version__} (code {compute_files_checksum(*sources)})", **versions}
 

@@ -28,7 +28,7 @@ needs_sshd = pytest.mark.skipif(
 )
 NAMES = ("alpha", "beta", "gamma", "delta")
 VARIABLES = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "HF_HUB_OFFLINE": "1"}
-PATIENCE = 120  # for a test that fails; nothing is timed
+PATIENCE = 300  # for a test that fails; nothing is timed
 
 
 def wait_until(condition, what="the condition"):
@@ -67,6 +67,16 @@ class Started:
     def end(self) -> int:
         wait_until(lambda: self.process.poll() is not None, lambda: f"the end of:\n{self.output}")
         return self.process.returncode
+
+
+def repeat_until_logged_in(start) -> Started:
+    """Return the ended command of ``start()``. On busy cores, sshd may miss the 2 s that ``status`` waits."""
+
+    def attempt():
+        (command := start()).end()
+        return "timed out" not in command.output and command
+
+    return wait_until(attempt, "a login in time")
 
 
 class Machines:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from hf_decentral.bench import sshd
-from hf_decentral.launch.bandwidth import (
+from hf_decentral.launch.cluster.bandwidth import (
     BandwidthTest,
     choose_retest_seconds,
     count_needed_connections,

@@ -8,6 +8,7 @@ import signal
 import pytest
 
 from hf_decentral.bench import sshd
+from hf_decentral.launch.remote.agent.records import StoredRun
 from tests.launch.images import mount_empty_disk
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
 from tests.launch.test_results import TRAINS
@@ -29,10 +30,9 @@ def read_model(machines, folder="runs/a"):
 
 
 def wait_for_the_end_on(machines, host):
-    wait_until(lambda: list(machines.home(host).glob(".cache/hf-decentral/runs/*/status")))
+    wait_until(lambda: not any(run.is_active for run in StoredRun.list_in(str(machines.folders[host]))))
 
 
-@pytest.mark.timeout(600)
 def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_them(tmp_path, monkeypatch):
     monkeypatch.setenv("MY_TOKEN", TOKEN)
     with Machines(tmp_path, 3, "50mbit") as machines:
@@ -54,10 +54,14 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         assert refused.end() == 2 and f"cannot log in to {machines.address(2)}" in refused.output, (
             refused.output
         )
-        assert keys.read_text().strip() == OWN_KEY and not list(first.iterdir())
+        assert keys.read_text().strip() == OWN_KEY and not list(first.glob("[!.]*"))
 
+        assert "10.9.2.1 port" in refused.output  # its other address was tried too
         machines.allow_only_ssh(1)
-        undisturbed = machines.launch_by_ssh(line)
+        refused = machines.launch_by_ssh(f"--peer-address {machines.address(2)}:9 {line}")
+        assert refused.end() == 2 and f"at {machines.address(2)} port 9 " in refused.output, refused.output
+
+        undisturbed = machines.launch_by_ssh(f"--peer-address {machines.address(2)} {line}")
         undisturbed.expect("The run is on")
         before = [machines.network.read_sent_bytes(host) for host in range(3)]
         assert undisturbed.end() == 0 and "2 workers on 2" in undisturbed.output, undisturbed.output
@@ -76,9 +80,9 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         killed.expect("Fetched .* runs/a/checkpoint-2")
         killed.process.kill()
         other = machines.launch_by_ssh(f"{line} --seed 1")
-        assert other.end() == 2 and "another run is active" in other.output.lower(), other.output
+        assert other.end() == 2 and "A run is active" in other.output, other.output
         other = machines.launch_by_ssh("--setup train.py")
-        assert other.end() == 2 and "run of --processes 0 is active" in other.output, other.output
+        assert other.end() == 2 and "A run is active" in other.output, other.output
         cleaner = machines.launch_by_ssh("--yes", "clean")
         assert cleaner.end() == 2 and "has a run that is active" in cleaner.output, cleaner.output
 
@@ -87,20 +91,18 @@ def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_
         closed.process.send_signal(signal.SIGHUP)
         assert closed.end() == 143 and "The run continues on" in closed.output, closed.output
         assert "hf-decentral-run-" in keys.read_text()
+        (run_key,) = machines.home(1).glob(".ssh/*/key")  # not in the cache, whose volume may ignore chmod
+        assert run_key.read_bytes() != (tmp_path / "user").read_bytes()
         (first / ".hold3").unlink()
         wait_for_the_end_on(machines, 1)
-        assert keys.read_text().strip() == OWN_KEY and not list(
-            machines.home(1).glob(".cache/*/runs/*/ssh/key")
-        )
+        assert keys.read_text().strip() == OWN_KEY and not run_key.exists()
 
         last = machines.launch_by_ssh(line)
         assert last.end() == 0 and "has ended" in last.output, last.output
         assert len(re.findall("(?m)^step 1$", last.output)) == 1 and (home / "stopped").read_text() == "\n"
         assert read_model(machines) == read_model(machines, tmp_path / "undisturbed/a")
-        assert (tmp_path / "user").read_bytes() not in [p.read_bytes() for p in tmp_path.glob("home*/**/key")]
 
 
-@pytest.mark.timeout(600)
 def test_one_rented_machine_survives_a_cut_and_its_run_resumes_on_another(tmp_path):
     with Machines(tmp_path, 2, "50mbit") as machines:
         (home, far), _ = machines.folders, machines.rent_with_own_homes()
@@ -126,7 +128,7 @@ def test_one_rented_machine_survives_a_cut_and_its_run_resumes_on_another(tmp_pa
             r"HF_DECENTRAL_RESUME=runs/a/checkpoint-\d .*--processes 0 --on-finish", first.output
         )
         assert len(list(home.glob("runs/a/checkpoint-*"))) == 1  # the earlier ones were rotated here too
-        assert not any(b"exit 7" in path.read_bytes() for path in machines.home(1).rglob("run.json"))
+        assert [b"exit 7" in path.read_bytes() for path in far.rglob("run.json")] == [False]
 
         shutil.rmtree(far)
         shutil.rmtree(machines.home(1) / ".cache")

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from hf_decentral.launch.environment import (
+from hf_decentral.launch.workers.environment import (
     make_default_variables,
     make_rank_variables,
     make_watchdog_variables,

@@ -14,7 +14,7 @@ from tests.launch.images import PYTHON, write_wheel
 
 INSTALLS = """
 import json, pathlib, sys
-from hf_decentral.launch.setup.remote.environment import Order, _Builder
+from hf_decentral.launch.remote.agent.environment import Order, _Builder
 packages = [[name, "1", f"{name}==1", k == 0] for k, name in enumerate(sys.argv[2:])]
 builder = _Builder(Order("key", packages, {}, [], [], None, {}), pathlib.Path.cwd(), pathlib.Path.cwd())
 builder._create([sys.argv[1]])

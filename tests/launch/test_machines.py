@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.launch import signals
-from hf_decentral.launch.environment import make_rank_variables
+from hf_decentral.launch.workers.environment import make_rank_variables
 from tests.launch.rig import Machines, needs_namespaces, wait_until
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
@@ -178,7 +178,7 @@ os._exit(0)
 def test_a_worker_that_exits_early_is_named(two, ending):
     two.write("early.py", LEAVES_EARLY)
     code = (
-        "from hf_decentral.cli import main; from hf_decentral.launch import supervisor\n"
+        "from hf_decentral.cli import main; from hf_decentral.launch.workers import supervisor\n"
         "supervisor._EARLY_SECONDS = 0; supervisor._CAUSE_SECONDS = 0; main()"
     )
     launch = [two.python, "-c", code, "launch"]

@@ -8,10 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from hf_decentral.launch import checks, environment, nccl, probe
 from hf_decentral.launch.addresses import REFUSED, list_ports_of_this_launch
+from hf_decentral.launch.cluster import checks, nccl, probe
+from hf_decentral.launch.cluster.route import crosses_public_network
 from hf_decentral.launch.messages import ConnectionTestResult
-from hf_decentral.launch.route import crosses_public_network
+from hf_decentral.launch.workers import environment
 from tests.launch.test_parts import FIRST, OFFER, OTHER, PROGRAM, problems
 
 ID = "0123456789abcdef"

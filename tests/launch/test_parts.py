@@ -19,7 +19,9 @@ import torch
 from hf_decentral.cli import main
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.launch import addresses, checks, devices, messages, settings
+from hf_decentral.launch import addresses, devices, messages, settings
+from hf_decentral.launch.cluster import checks
+from hf_decentral.launch.cluster.probe import STALLS
 from hf_decentral.launch.messages import (
     ConnectionTestRequest,
     ConnectionTestResult,
@@ -29,10 +31,9 @@ from hf_decentral.launch.messages import (
     WorkerFailureNotice,
 )
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.probe import STALLS
 from hf_decentral.launch.script import build_script_description
-from hf_decentral.launch.supervisor import find_root_failure
-from hf_decentral.launch.workers import LocalWorkerProcesses, ProcessExitInfo
+from hf_decentral.launch.workers.processes import LocalWorkerProcesses, ProcessExitInfo
+from hf_decentral.launch.workers.supervisor import find_root_failure
 from tests import warm
 from tests.launch.rig import wait_until
 
@@ -340,7 +341,7 @@ def test_a_port_with_another_program_is_no_run(typed):
             "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
         )
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr("hf_decentral.launch.rendezvous.SILENT_BEFORE_TRAINING", 0.5)
+            patch.setattr("hf_decentral.launch.cluster.rendezvous.SILENT_BEFORE_TRAINING", 0.5)
             code, output = typed(f"launch --join 127.0.0.1:{stock.port} train.py")
     assert code == 2 and "offers no run" in output
 

@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.launch.options import LaunchOptions
-from hf_decentral.launch.results.listing import FarFile, Listing, is_well_formed
-from hf_decentral.launch.results.outputs import OutputFolders
-from hf_decentral.launch.results.placement import Placement
-from hf_decentral.launch.setup.inputs import list_checkpoints_to_resume
+from hf_decentral.launch.remote.agent.results import Listing, RemoteFile
+from hf_decentral.launch.sync.download.fetching import is_well_formed
+from hf_decentral.launch.sync.download.outputs import OutputFolders
+from hf_decentral.launch.sync.download.placement import Placement
+from hf_decentral.launch.sync.upload.inputs import list_checkpoints_to_resume
 
 SIDE = Path(".hf-decentral/1/far")
 
@@ -36,9 +37,10 @@ def home(tmp_path, monkeypatch):
 def place(path, declared=(), is_first=False):
     outputs = OutputFolders(["out"])
     for name in declared:
-        outputs.admit(name)
-    listing = Listing([FarFile(*os.path.split(path), 1, 1, "")], {})
-    (transfer,) = Placement(outputs, SIDE, is_first).list_transfers(listing, None)
+        outputs.add_output(name)
+        outputs.allow_folder(Path(name))
+    listing = Listing([RemoteFile(*os.path.split(path), 1, 1, "")], {})
+    (transfer,) = Placement(outputs, SIDE, is_first).list_transfers(listing)
     return transfer.destination
 
 
@@ -50,9 +52,9 @@ def write_checkpoint(name, token, **state):
 
 @pytest.mark.parametrize("name", ["../a", "/etc/a", "b/../../a", "", ".", "a\0"])
 def test_a_name_that_leaves_its_root_is_malformed(name):
-    assert not is_well_formed(FarFile("out", name, 1, 1, ""))
-    assert is_well_formed(FarFile("out", "a b/-c", 1, 1, ""))
-    assert not is_well_formed(FarFile("out", "a", 1, 1, "elsewhere"))
+    assert not is_well_formed(RemoteFile("out", name, 1, 1, ""))
+    assert is_well_formed(RemoteFile("out", "a b/-c", 1, 1, ""))
+    assert not is_well_formed(RemoteFile("out", "a", 1, 1, "elsewhere"))
 
 
 @pytest.mark.parametrize("is_first", [False, True])
@@ -76,7 +78,7 @@ def test_only_the_first_workers_files_take_an_earlier_runs_place():
     assert place("out/taken") == SIDE / "out/taken" and place("out/taken", is_first=True) == Path("out/taken")
     for path in ("new/model.safetensors", "old/training_args.bin"):
         assert place(path, ["new", "old"], is_first=True) == Path(path)
-    assert place("results.json", is_first=True) == SIDE / "results.json"
+    assert place("results.json", is_first=True) == Path("results.json")
 
 
 PART = "checkpoint-2/decentral_worker_1.pt"
@@ -98,8 +100,8 @@ def test_a_workers_part_joins_only_the_same_save(folder, save, began, expected):
         ["decentral.json", "rng_state_1.pth", "decentral_owed_1.pt", Path(PART).name],
         f"{folder}/checkpoint-2",
     )
-    listing = Listing([FarFile(checkpoint, name, 1, 1, checkpoint) for name in names], {checkpoint: save})
-    transfers = Placement(OutputFolders(["out"]), SIDE).list_transfers(listing, began)
+    listing = Listing([RemoteFile(checkpoint, name, 1, 1, checkpoint) for name in names], {checkpoint: save})
+    transfers = Placement(OutputFolders(["out"]), SIDE, began=began).list_transfers(listing)
     assert [own.destination for own in transfers] == [Path(expected)]
 
 

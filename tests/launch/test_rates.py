@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from hf_decentral.launch.bandwidth import count_retest_connections
-from hf_decentral.launch.checks import format_machine_table
+from hf_decentral.launch.cluster.bandwidth import count_retest_connections
+from hf_decentral.launch.cluster.checks import format_machine_table
 from hf_decentral.launch.messages import (
     ConnectionTestRequest,
     ConnectionTestResult,

@@ -52,7 +52,8 @@ for output in sys.argv[1:]:
     evaluated = [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
     torch.save((runs.weights(model), evaluated), f"{{output}}.pt")
 if os.path.exists("merge"):
-    trainer.save_model()
+    if trainer.is_world_process_zero():
+        trainer.save_model()
     model.from_pretrained(os.path.abspath("out"))
     while os.path.exists("merge"):
         time.sleep(0.05)
@@ -149,5 +150,5 @@ def test_the_first_machine_finishes_its_script_when_another_lacks_the_final_mode
     for launcher in (first, other):
         assert launcher.end() == 1
         verdict = launcher.output.partition("The run has failed. On beta")[2]
-        assert "--save_on_each_node" in verdict and "has finished on the first machine" in verdict
+        assert "rank 0 alone saves" in verdict and "has finished on the first machine" in verdict
     assert (two.folders[0] / "merged/model.safetensors").exists()

@@ -39,6 +39,10 @@ rank = args.process_index
 Path(f"runs/a/samples {rank}.json").write_text(str(rank))
 Path("runs/a/notes.txt").write_text(f"of {rank}")
 Path("runs/a/same.txt").write_text("same")
+model.from_pretrained("runs/a")
+trainer.save_model(f"final at {time.time_ns()}")
+model.lm_head.weight.data += rank * 1e-6  # as another GPU rounds a merge
+model.save_pretrained("runs/a/merged")
 if rank:
     Path("beside.txt").write_text("1")
     Path("runs/a/large.bin").write_bytes(bytes(2_000_000))
@@ -76,21 +80,25 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
     kept = {str(path.relative_to(side)): path.read_text() for path in side.rglob("*.txt")}
     assert kept == {"runs/a/notes.txt": "of 1", "beside.txt": "1"} and not list(home.rglob("link"))
     assert not list(home.rglob("rng_state_1.pth")) and not list(home.rglob(".hf-decentral-incoming*"))
+    assert len([path for path in side.rglob("*") if path.is_file()]) == 2  # and no copy of a model
+    (final,) = far.glob("final at *")
+    for folder in (final, *home.glob("final at *"), far / "runs/a/merged"):
+        shutil.rmtree(folder)
     assert "2 MB exist only on" in output and "not safe yet" in output and not (home / "stopped").exists()
     assert "step 4" in two.read_log() and "not safe yet" in two.read_log()
 
-    listed = run(two, "", "clean", status=1)
-    assert (
-        "keep what is not here" in listed and "Nothing was removed" in listed and (far / "train.py").exists()
-    )
+    assert (home / "beside.txt").read_text() == "1"
+    assert "2 MB exist only on" in run(two, "--yes", "clean", status=2)
     (home / "nothing.py").write_text("")
-    assert "2 MB exist only on" in run(
-        two, "--setup --max-copy-mb 1 --exclude stop.sh nothing.py"
-    )  # it is not forgotten
+    assert "could overwrite them" in run(
+        two, "--setup --max-copy-mb 1 --exclude stop.sh nothing.py", status=2
+    )
     (line,) = re.findall(r"hf-decentral fetch (.*)", output)
     fetch = two.launch(0, line, "fetch")
     assert fetch.end() == 0 and "It is safe to stop renting" in fetch.output.splitlines()[-1], fetch.output
     assert (home / "runs/a/large.bin").stat().st_size == 2_000_000
+    assert "Nothing was removed" in run(two, "", "clean", status=1) and (far / "train.py").exists()
+    run(two, "--setup --exclude stop.sh nothing.py")
     assert "no runs/b on" in run(two, "runs/b", "fetch", status=2)
     assert "empty path" in run(two, "''", "fetch", status=2)
 
@@ -108,6 +116,7 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
     assert "--setup has another" in run(two, f"--yes --ssh {two.address(1)}:{far}.typo", "clean", status=2)
     assert re.search(r"or differs: 1 file .* edited.py\n", run(two, "--yes", "clean"))
     assert sorted(path.name for path in far.iterdir()) == [
+        ".hf-decentral",  # from which a later set-up learns that a copy was edited
         ".hf-decentral-replaced",
         "beside.txt",
         "edited.py",
@@ -153,7 +162,6 @@ if os.environ["RANK"] == "1":
 seen = [open(path).read() for path in sys.argv[1:]] + [os.environ[name] for name in ("ALPHA", "BETA")]
 with open("data/seen" + os.environ["RANK"], "w") as file:
     json.dump(seen, file)
-os._exit(0)  # or the runner would import transformers, in a Python that is not warm
 """
 
 

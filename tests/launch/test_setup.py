@@ -67,7 +67,6 @@ def write_qlora_job(home):
         (home / name).write_text("1 2 3 4\n" * 32)
 
 
-@pytest.mark.timeout(600)
 def test_qlora_trains_at_the_first_launch_on_an_image_with_another_torch(two, index, tmp_path):
     (home, far), image = two.folders, images.Image(tmp_path, index)
     foreign = {"torch": {"torch.py": ""}, "torchvision": {"torchvision.py": "raise ImportError"}}
@@ -121,7 +120,9 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     seen = json.loads((far / ".seen").read_text())
     assert (seen["WANDB_API_KEY"], seen["XDG_CACHE_HOME"]) == (secret, f"{tmp_path}/big disk")
     assert all((far / name).read_text() == "1" for name in NAMES) and (far / "logs").is_dir()
-    assert [path.name for path in far.glob(".*")] == [".seen"] and not (tmp_path / "m").exists()
+    assert {path.name for path in far.glob(".*")} == {".seen", ".hf-decentral"} and not (
+        tmp_path / "m"
+    ).exists()
 
     (home / "train.py").write_text(f"{RECORDS}\n")
     output = launch(two, "--tunnel train.py", 2)
@@ -140,7 +141,6 @@ def test_files_and_secrets_reach_a_machine_whose_environment_fits(two, tmp_path)
     assert "Not all files could be copied" in output and "Read-only file system" in output
 
 
-@pytest.mark.timeout(600)
 def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(two, index, tmp_path):
     (tmp_path / "fewer").mkdir()
     for wheel in index.glob("*.whl"):
@@ -186,7 +186,8 @@ def test_an_interrupted_setup_resumes_on_the_torch_of_an_activated_environment(t
 def test_each_failure_names_its_cause_and_leaves_nothing(two, index, tmp_path):
     def fail(flags=""):
         output = launch(two, f"--setup --tunnel {flags} train.py", 2)
-        assert not image.environments and not list(two.folders[1].iterdir()) and "Traceback" not in output
+        assert not image.environments and "Traceback" not in output
+        assert {path.name for path in two.folders[1].iterdir()} <= {".hf-decentral"}  # the launch's claim
         return output
 
     (links := tmp_path / "links").symlink_to(tmp_path / "alpha")

@@ -13,15 +13,16 @@ import pytest
 from uv import find_uv_bin
 
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.launch import shell
+from hf_decentral.launch.job.on_finish import check_commands
 from hf_decentral.launch.options import LaunchOptions
 from hf_decentral.launch.output import confirm
-from hf_decentral.launch.results.on_finish import check_on_finish
+from hf_decentral.launch.remote.agent.environment import Survey
 from hf_decentral.launch.script import find_script
-from hf_decentral.launch.setup.folder import WorkingFolder
-from hf_decentral.launch.setup.packages import InstalledPackages
-from hf_decentral.launch.setup.plan import SetupPlan
-from hf_decentral.launch.setup.torch_builds import choose_builds
+from hf_decentral.launch.ssh import shell
+from hf_decentral.launch.sync.upload.folder import WorkingFolder
+from hf_decentral.launch.sync.upload.packages import InstalledPackages
+from hf_decentral.launch.sync.upload.plan import SetupPlan
+from hf_decentral.launch.sync.upload.torch_builds import choose_builds
 from tests.launch.images import PYTHON, write_wheel
 
 HEADER = "-----BEGIN PRIVATE KEY-----"
@@ -74,6 +75,13 @@ def test_a_named_file_beside_the_folder_is_offered_unless_it_is_a_credential(pro
     assert folder.offered == ["../large"] and "../hf_token" in folder.left_out["credentials"]
 
 
+def test_samples_are_copied_although_on_finish_names_them(project):
+    for name in ("valid.jsonl", "stop.sh"):
+        open(name, "w").close()
+    folder = WorkingFolder(private=["valid.jsonl", "stop.sh"])
+    assert folder.leaves_out("stop.sh") and not folder.leaves_out("valid.jsonl")
+
+
 def test_a_launchs_log_is_never_copied(project):
     os.makedirs(".hf-decentral/1")
     open(".hf-decentral/1/launch.log", "w").close()
@@ -90,14 +98,14 @@ def test_a_launchs_log_is_never_copied(project):
 )
 def test_a_mistyped_on_finish_is_refused_before_the_run(project, command, words):
     with pytest.raises(SettingsError, match=words) as raised:
-        check_on_finish(LaunchOptions(["train.py"], ssh=["a"], on_finish=command))
+        check_commands(LaunchOptions(["train.py"], ssh=["a"], on_finish=command))
     assert "hf_value" not in str(raised.value)
     for valid in ("cd x && ./stop", "(true)", "if true; then :; fi", "$HOME/stop", "~/stop", "A=1 sh x;true"):
-        check_on_finish(LaunchOptions(["train.py"], ssh=["a"], on_finish=valid))
+        check_commands(LaunchOptions(["train.py"], ssh=["a"], on_finish=valid))
 
 
 def test_the_launcher_logs_in_before_it_imports_torch():
-    script = "import sys, hf_decentral.launch.launcher; sys.exit('torch' in sys.modules)"
+    script = "import sys, hf_decentral.launch.job.launcher; sys.exit('torch' in sys.modules)"
     subprocess.run([os.path.join(sys.prefix, "bin/python"), "-c", script], check=True)
 
 
@@ -116,6 +124,13 @@ TOKEN = "hf_" + "aBcDeFgH" * 4 + "iJ"
         ("shown.ipynb", json.dumps({"text": f"token:\n{TOKEN}"})),
         ("job.sbatch", "export WANDB_API_KEY=" + "0123456789abcdef" * 2 + "01234567" + "\n" * 5000),
         ("aws", "AKIA" + "ABCDEFGH23456777"),
+        ("wandb.txt", "0123456789abcdef" * 2 + "01234567\n"),
+        *(
+            ("vast_key.txt", ("0123456789abcdef" * 4 + "\r\n").encode(code))
+            for code in ("utf-8-sig", "utf-16")
+        ),
+        ("token.yaml", "value: " + "aB3dE6gH" * 3),
+        ("my_secret.txt", "The password is hunter2."),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -136,6 +151,10 @@ def test_a_credential_stays_until_it_is_included(project, name, content):
         ),
         ("pinned.py", "revision = '" + "0123456789abcdef" * 2 + "01234567'"),
         ("passwords.txt", "123456\n" * 1000),
+        ("the_secret.txt", "Once upon a time, a fox knew a secret.\nIt told nobody.\n"),
+        ("token.yaml", "max_length: 128\npad: right\n"),
+        *((name, "0123456789abcdef" * 2 + "01234567") for name in ("REVISION", "commit.txt", "data.sha1")),
+        ("model.txt", "HuggingFaceTB/SmolLM2-135M-Instruct"),
         ("train.jsonl", json.dumps({"text": TOKEN})),
         ("corpus.txt", f"{TOKEN}\n" + "text " * 1000),
         ("README.md", "export HF_TOKEN=hf_" + "x" * 34 + " AKIAIOSFODNN7EXAMPLE"),
@@ -281,8 +300,8 @@ def test_a_terminals_gpu_settings_are_adopted(tmp_path):
 
 def test_an_environment_is_checked_again_on_other_gpus():
     def needs_check(checked, uses_gpus):
-        survey = {"chosen": {}, "gpus": "550.1, 8.6", "checked": {"gpus": checked}, "surplus": []}
-        return SetupPlan(None, {}, {}, survey, survey["chosen"], []).needs_environment(uses_gpus)
+        survey = Survey({}, [], "550.1, 8.6", checked, {}, [], [], "")
+        return SetupPlan(None, {}, {}, survey, survey.chosen, [], []).needs_environment(uses_gpus)
 
     assert needs_check(None, True) and needs_check("580.1, 8.6", True)
     assert not needs_check("550.1, 8.6", True) and not needs_check("580.1, 8.6", False)

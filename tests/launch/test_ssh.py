@@ -73,7 +73,7 @@ def test_a_missing_package_and_an_unknown_host_key_are_explained(tmp_path):
         assert first.end() == 2 and "accept its host key" in first.output, first.output
 
 
-@pytest.mark.parametrize(("refusal", "commands"), [("", 3), ("exit 1", 4)])
+@pytest.mark.parametrize(("refusal", "commands"), [("", 4), ("exit 1", 5)])
 def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, refusal, commands):
     # An earlier release fails on that task.
     (tmp_path / "login.sh").write_text(
@@ -86,7 +86,8 @@ def test_the_login_that_stands_by_becomes_the_launcher_or_is_replaced(tmp_path, 
         first = machines.launch_by_ssh("records.py")
         assert first.end() == 0 and first.output.count("] Welcome") == 1, first.output
         assert server.output.count("Accepted publickey") == 1
-        assert server.output.count("Starting session") == commands  # with the master and the route's test
+        # With the master, the route's test, and the agent that records the run.
+        assert server.output.count("Starting session") == commands
 
 
 def test_a_connection_that_the_user_has_opened_is_used_in_place_of_a_login(tmp_path):

@@ -1,0 +1,84 @@
+"""Decide whether the machines of ``--ssh`` train over direct connections or through the tunnel."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import secrets
+import subprocess
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import ExitStack, closing, suppress
+from typing import Any
+
+from hf_decentral.launch import SSH_TASK_FLAG
+from hf_decentral.launch.addresses import (
+    choose_training_address,
+    find_prefix_length,
+    list_reachable_addresses,
+)
+from hf_decentral.launch.cluster import ssh_tasks
+from hf_decentral.launch.cluster.probe import ProbeServer, ProbeTarget, probe_links
+from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.ssh.target import SshTarget, end_client, read_marked_line
+
+UNREACHABLE, PUBLIC = "the machines cannot connect directly", "the machines meet on public addresses"
+
+
+def crosses_public_network(own: str, other: str) -> bool:
+    """Return whether ``own``, as ``ADDRESS/PREFIX``, and ``other`` are on different subnets, one public."""
+    here, there = ipaddress.ip_interface(own), ipaddress.ip_address(other)
+    return there not in here.network and (here.ip.is_global or there.is_global)
+
+
+def start_choosing_route(options: LaunchOptions, targets: Sequence[SshTarget]) -> Future[str]:
+    """Return the future reason to use the tunnel, or "". The test mostly waits, so it runs in a thread."""
+    reason: Future[str] = Future()
+
+    def choose() -> None:
+        try:
+            addresses = [options.address] if options.address else list_reachable_addresses()
+            reason.set_result(_find_reason_to_tunnel(targets, addresses))
+        except Exception as error:
+            reason.set_exception(error)
+
+    if options.tunnel or options.no_tunnel or options.dry_run or not options.starts_all_machines:
+        reason.set_result("--tunnel was given" if options.tunnel else "")
+    else:
+        threading.Thread(target=choose, daemon=True).start()
+    return reason
+
+
+def _find_reason_to_tunnel(targets: Sequence[SshTarget], addresses: Sequence[str]) -> str:
+    """Connect each machine to each other one, and return why they need the tunnel, or "".
+
+    A machine that cannot run the test gives no reason: starting its launcher shows what is wrong there.
+
+    Args:
+        addresses: those of this machine that the others try.
+    """
+    me = secrets.token_hex(8)
+    with ExitStack() as stack:
+        port = stack.enter_context(closing(ProbeServer(me))).port
+        clients = [target.start([SSH_TASK_FLAG, "route"]) for target in targets]
+        for client in clients:
+            stack.callback(end_client, client)
+        answers = _ask(clients, [(address, port) for address in addresses])
+        if not all(answers):
+            return "" if None in answers else UNREACHABLE
+        first = ProbeTarget(me, choose_training_address(answers[0][0]), port)
+        others = [ProbeTarget(*target) for _, target in answers]
+        links = probe_links(others)
+        if any(link.problem for link in links.values()) or not all(_ask(clients, [first, *others])):
+            return UNREACHABLE
+    own = f"{first.address}/{find_prefix_length(first.address)}"
+    return PUBLIC if any(crosses_public_network(own, other.address) for other in others) else ""
+
+
+def _ask(clients: Sequence[subprocess.Popen[bytes]], question: object) -> list[Any]:
+    for stream in filter(None, (client.stdin for client in clients)):
+        with suppress(OSError):
+            stream.write(f"{json.dumps(question)}\n".encode())
+            stream.flush()
+    return [json.loads(read_marked_line(client, ssh_tasks.MARK)[0] or "null") for client in clients]

@@ -1,0 +1,143 @@
+"""``launch --setup --processes 0``: start a run that only the remote machines train.
+
+The first machine of ``--ssh`` runs the usual launcher, detached from its ssh connection. This one reads its
+output from a file, so it can leave and return at any time.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import closing
+
+from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.errors import LaunchError
+from hf_decentral.launch import commands, config_file, devices, settings
+from hf_decentral.launch.job.collect import Problems
+from hf_decentral.launch.job.follow import RunFollower
+from hf_decentral.launch.job.peers import RunKey
+from hf_decentral.launch.options import LaunchOptions
+from hf_decentral.launch.output import print_message
+from hf_decentral.launch.remote.agent.files import make_relative
+from hf_decentral.launch.remote.agent.idle import ends_processes_at_logout
+from hf_decentral.launch.remote.agent.runs import DetachedLauncher
+from hf_decentral.launch.remote.group import MachineGroup
+from hf_decentral.launch.remote.launch_folder import LaunchFolder
+from hf_decentral.launch.ssh.target import ENVIRONMENT_VARIABLE
+from hf_decentral.launch.sync.upload.inputs import find_checkpoint_kept_aside
+from hf_decentral.launch.sync.upload.setup import MachineSetup
+from hf_decentral.utils.launched import DETACHED_VARIABLE
+
+
+class DetachedTraining:
+    """The ``Training`` of a run in which the local machine does not train."""
+
+    def __init__(self, options: LaunchOptions, group: MachineGroup, run_id: str) -> None:
+        self._options, self._group, self._id = options, group, run_id
+        self._uses_gpus = False
+        if options.config_file:  # its errors come before the installation
+            settings.merge_settings_sources(options.settings, options.config_file)
+            config_file.read_accelerate_variables(options.config_file)
+        named = settings.add_hash_seed(settings.merge_settings_sources(options.settings))
+        self._words = commands.make_detached_args(options, named)
+        _resume_from_checkpoint_kept_aside(options)
+
+    def prepare(self) -> None:
+        """Do nothing: such a run needs no local torch."""
+
+    def check(self, setup: MachineSetup | None) -> bool:
+        """Choose the devices, and try the first machine's login to the others."""
+        self._uses_gpus = setup is not None and self._should_use_gpus(setup)
+        first, *peers = self._group.machines
+        if peers:
+            print_message(
+                f"{first} logs in to {', '.join(map(str, peers))} by a key that is made for this run "
+                "and removed at its end. Your own key and agent stay here."
+            )
+        if self._options.dry_run:
+            line = commands.format_shell_command(["hf-decentral", "launch", *self._words])
+            sys.stdout.write(f"# On {first}, with flags that name the machines:\n{line}\n")
+        else:
+            # Not kept through the installation, which may be interrupted.
+            with closing(RunKey(self._group.machines, self._options.peer_address)) as test:
+                test.install()
+        return self._uses_gpus
+
+    def start(self, has_new_machines: bool) -> None:
+        """Start the first machine's launcher."""
+        with closing(RunKey(self._group.machines, self._options.peer_address)) as key:
+            key.install()
+            self._group.first.start_run(self._id, self._describe_launcher(key))
+            key.hand_over()
+        print_message(
+            f"The run is on {self._group.first}, and survives a closed lid. Return to it with "
+            f"`hf-decentral attach {self._id}`."
+        )
+        if self._group.first.call(ends_processes_at_logout):
+            print_message(
+                f"Warning: {self._group.first} kills a user's processes at logout, so the run will end with "
+                "this connection. Stay attached, or have your user added to logind's KillExcludeUsers."
+            )
+
+    def follow(self, run: LaunchFolder) -> tuple[int, Problems] | None:
+        """Show the run's output until it is collected, or with ``--detach`` until it trains."""
+        ending = RunFollower(self._group, run, self._options.join_timeout).follow(self._options.detach)
+        if ending is None:
+            waiting = "Its results and --on-finish wait" if self._options.on_finish else "Its results wait"
+            print_message(f"\nThe run is training. {waiting} for `hf-decentral attach {run.id}`.")
+        return ending
+
+    def _should_use_gpus(self, setup: MachineSetup) -> bool:
+        """Return whether the run uses GPUs, which this machine's own devices do not decide."""
+        path = self._options.config_file
+        if devices.are_cpus_requested(
+            {**os.environ, **(config_file.read_device_variables(path) if path else {})}
+        ):
+            return False
+        having = setup.list_machines_with_gpus()
+        if having and (lacking := [target for target in self._group.logins.targets if target not in having]):
+            raise LaunchError(
+                f"`nvidia-smi` finds a GPU on {having[0]}, but none on {lacking[0]}",
+                "all machines train on GPUs, or all on CPUs",
+                "start that container with its GPUs, or put CUDA_VISIBLE_DEVICES= before the command",
+            )
+        if not having:
+            print_message(
+                f"`nvidia-smi` finds no GPU on {self._group.first}, so torch is installed for CPUs."
+            )
+        return bool(having)
+
+    def _describe_launcher(self, key: RunKey) -> DetachedLauncher:
+        first = self._group.logins.targets[0]
+        variables = dict(first.variables)
+        shared = {
+            name: os.environ[name]
+            for name in devices.CPU_VARIABLES
+            if name in os.environ and not self._uses_gpus
+        }
+        variables |= {**shared, DETACHED_VARIABLE: "1", ENVIRONMENT_VARIABLE: first.environment_key}
+        # Its launcher passes these on to the others, as this one does to it.
+        passed: list[str] = []
+        if self._group.logins.targets[1:]:
+            for name in [*first.variables, *shared]:
+                passed += ["--secret" if name in self._options.secret else "--env", name]
+        variables |= {
+            name: os.environ[name] for name in (RESUME_VARIABLE, CALL_VARIABLE) if name in os.environ
+        }
+        if os.path.exists(resumed := variables.get(RESUME_VARIABLE, "")):
+            variables[RESUME_VARIABLE] = make_relative(os.curdir, resumed)
+        command = [first.start_script, "launch", *key.make_flags(), *passed, *self._words]
+        return DetachedLauncher(command, variables, key.comment, key.make_clean_up_script())
+
+
+def _resume_from_checkpoint_kept_aside(options: LaunchOptions) -> None:
+    """Name the copy here of a checkpoint whose folder has no place here. A new machine would lack it."""
+    if not (aside := find_checkpoint_kept_aside(options)):
+        return
+    wanted = os.environ.get(RESUME_VARIABLE, "")
+    if wanted == "auto" or (
+        wanted and not os.path.exists(wanted) and aside.endswith(f"/{wanted.lstrip('./')}")
+    ):
+        os.environ[RESUME_VARIABLE] = aside
+    elif not wanted:
+        print_message(f"The checkpoint {aside} is sent only with {RESUME_VARIABLE}=auto before the command.")

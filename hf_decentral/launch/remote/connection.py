@@ -1,0 +1,184 @@
+"""Call the functions of ``agent/`` on a remote machine, through one ssh connection."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import subprocess
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, TypeVar, cast, get_type_hints
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.launch.output import escape_control_characters, print_message, print_progress, write_to_log
+from hf_decentral.launch.remote.agent import (
+    additions,
+    environment,
+    files,
+    idle,
+    installer,
+    keys,
+    protocol,
+    records,
+    removal,
+    results,
+    runs,
+)
+from hf_decentral.launch.ssh import shell
+from hf_decentral.launch.ssh.target import SSH_FAILED, SshTarget, end_client, start_client
+from hf_decentral.launch.typed_json import convert_json_value
+
+# Each after those that it imports.
+_MODULES = protocol, installer, files, additions, environment, records, results, runs, idle, keys, removal
+_LOAD_MODULES = f"""
+import json, sys, types
+for name, source in {{sources}}:
+    module = sys.modules[name] = types.ModuleType(name)
+    exec(compile(source, name, "exec"), vars(module))
+protocol = sys.modules["{protocol.__name__}"]
+"""
+_BOOTSTRAP = _LOAD_MODULES.format(sources="json.loads(sys.stdin.readline())") + "protocol.serve()"
+_START = """
+PATH=$login_path:$PATH:$HOME/.local/bin
+[ ${{#variables}} -lt 100000 ] && export {login}="$variables"
+for p in {pythons} "$(uv python find 2>/dev/null)"; do
+    "$p" -c 'import importlib.metadata' >/dev/null 2>&1 </dev/null && exec "$p" -I -c "$1"
+done
+exit {status}
+"""
+_NEEDS_TERMINAL = "Your SSH client doesn't support PTY"
+_Result = TypeVar("_Result")
+
+
+@cache
+def _read_sources() -> list[tuple[str, str]]:
+    return [(module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8")) for module in _MODULES]
+
+
+def _encode_call(function: Callable[..., object], /, *args: object, **kwargs: object) -> str:
+    def name(definition: Any) -> str:
+        return f"{definition.__module__}.{definition.__name__}"
+
+    def encode_dataclass(value: object) -> dict[str, object]:
+        return {protocol.CLASS_KEY: name(type(value)), **vars(value)}
+
+    return json.dumps([name(function), args, kwargs], default=encode_dataclass)
+
+
+def write_program(function: Callable[..., object], *args: object) -> str:
+    """Return a Python program that makes one call, for a process that must outlive the connection."""
+    call = f"protocol.run_call({_encode_call(function, *args)!a})"
+    return _LOAD_MODULES.format(sources=ascii(_read_sources())) + call
+
+
+class AgentConnection:
+    """A connection that ends with the thread that has opened it, or at :meth:`close`."""
+
+    def __init__(self, target: SshTarget) -> None:
+        self.target = target
+        pythons = shlex.join(filter(None, [target.python, "python3", "python", *shell.IMAGE_PYTHONS]))
+        start = _START.format(pythons=pythons, status=shell.NO_PACKAGE, login=idle.LOGIN_VARIABLE)
+        self._client = target.start_shell(shell.READ_LOGIN_VARIABLES + start, [_BOOTSTRAP], ["-C"])
+        self._unsent = f"{json.dumps(_read_sources())}\n"
+        self._beside: subprocess.Popen[bytes] | None = None
+        self._sending, self._is_closed = threading.Lock(), threading.Event()
+        threading.Thread(target=self._send_heartbeats, daemon=True).start()
+
+    def _send(self, line: str) -> None:
+        with self._sending, suppress(OSError):  # the output says why
+            message, self._unsent = f"{self._unsent}{line}\n", ""
+            if stream := self._client.stdin:
+                stream.write(message.encode())
+                stream.flush()
+
+    def _send_heartbeats(self) -> None:
+        self._send("")  # and the modules, while the caller does something else
+        while not self._is_closed.wait(protocol.HEARTBEAT_SECONDS) and self.is_open():
+            self._send("")
+
+    def is_open(self) -> bool:
+        """Return whether the connection still exists."""
+        return self._client.poll() is None
+
+    def start_beside(self, command: Sequence[str]) -> subprocess.Popen[bytes]:
+        """Start a further client of this machine, which :meth:`close` ends too."""
+        self._beside = start_client(command)
+        if not self.is_open():
+            end_client(self._beside)
+        return self._beside
+
+    def call(self, function: Callable[..., _Result], /, *args: object, **kwargs: object) -> _Result:
+        """Run a function there, print its progress, and return its result.
+
+        Raises:
+            LaunchError: the function or the connection has failed.
+        """
+        try:
+            self._send(_encode_call(function, *args, **kwargs))
+            result = self._wait_for_result()
+        except (KeyboardInterrupt, SystemExit):
+            self.close()  # or the next call would get this one's answer
+            raise
+        try:
+            return cast(_Result, convert_json_value(result, get_type_hints(function)["return"]))
+        except (TypeError, ValueError) as error:
+            given = f"{self.target} gave a malformed answer to {function.__name__}"
+            raise LaunchError(given, str(error), "do not trust that machine") from None
+
+    def _wait_for_result(self) -> Any:
+        output = ""
+        for raw in self._client.stdout or ():
+            line = raw.decode(errors="replace")
+            if not line.endswith("\n"):  # the connection has ended inside it
+                output += line
+            elif answer := line.partition(protocol.ANSWER)[2]:
+                return self._read_answer(json.loads(answer))
+            elif progress := line.partition(protocol.PROGRESS)[2]:
+                write_to_log(f"{self._format(progress)}\n")
+                print_progress(self._format(progress))
+            elif notice := line.partition(protocol.NOTICE)[2]:
+                print_message(self._format(notice))
+            else:
+                output += line
+        raise self._explain_end(output)
+
+    def _format(self, text: str) -> str:
+        return escape_control_characters(f"[{self.target}] {json.loads(text)}")
+
+    def _read_answer(self, answer: dict[str, Any]) -> Any:
+        if "result" in answer:
+            return answer["result"]
+        given, expected, advice = map(escape_control_characters, answer["failure"])
+        raise LaunchError(f"on {self.target}, {given}", expected, advice)
+
+    def _explain_end(self, output: str) -> LaunchError:
+        status = self._client.wait()
+        if _NEEDS_TERMINAL in output:
+            return LaunchError(
+                f"{self.target} is a proxy that offers only a terminal, as RunPod's ssh.runpod.io",
+                "expected the machine's own sshd, which runs commands",
+                'use the address and port that RunPod shows under "SSH over exposed TCP"',
+            )
+        if status == SSH_FAILED:
+            return self.target.make_login_error(output)
+        if status == shell.NO_PACKAGE:
+            return LaunchError(
+                f"no Python was found on {self.target}",
+                "the set-up needs any Python from 3.8 on, to fetch the right one",
+                "install one there (`apt install python3`), or name it with --remote-python",
+            )
+        last_output = escape_control_characters(output[-500:])
+        return LaunchError(
+            f"the set-up on {self.target} ended with status {status}: {last_output}",
+            "expected it to run to its end",
+            "launch again; what it has downloaded is kept",
+        )
+
+    def close(self) -> None:
+        """End the connection, and with it whatever runs there."""
+        self._is_closed.set()
+        for client in filter(None, (self._client, self._beside)):
+            end_client(client)

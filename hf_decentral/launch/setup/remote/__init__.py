@@ -1,4 +1,0 @@
-"""The part of the set-up that runs on the other machine, which receives these modules through ssh.
-
-Nothing is installed there yet, so they import only each other and the standard library of Python 3.8.
-"""

@@ -1,0 +1,1 @@
+"""Log in to the machines of ``--ssh``, and start commands there."""

@@ -1,0 +1,1 @@
+"""Move files between the machines: ``upload/`` before a run, and ``download/`` during and after it."""

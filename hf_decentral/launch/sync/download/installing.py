@@ -1,0 +1,128 @@
+"""Move verified files to their places, and keep whatever stood there."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.launch.output import print_message
+from hf_decentral.launch.remote.agent.files import hash_files, read_stamp
+from hf_decentral.launch.remote.agent.protocol import RECORDS
+from hf_decentral.launch.remote.agent.results import RemoteFile
+from hf_decentral.launch.remote.launch_folder import LaunchFolder
+from hf_decentral.launch.sync.download.outputs import EVENTS_NAME
+from hf_decentral.launch.sync.download.placement import Placement, Transfer, nest
+
+INCOMING = ".hf-decentral-incoming"
+_LARGEST_COPIED, _LARGEST_LINKED = 1 << 24, 500_000_000
+
+
+class FileInstaller:
+    """Places a run's files inside a ``with`` block. It deletes no file but that run's earlier downloads."""
+
+    def __init__(self, folder: LaunchFolder, placement: Placement) -> None:
+        self._folder, self._placement = folder, placement
+        self._earlier = folder.read_stamps("downloaded")
+        self._new: dict[str, list[int]] = {}
+
+    def __enter__(self) -> FileInstaller:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self._new:
+            self._folder.write("downloaded", self._earlier | self._new)
+
+    def install(self, transfer: Transfer, incoming: Path) -> Transfer:
+        """Move a transfer's files to their place, and return it with the place that it got."""
+        placement, destination = self._placement, transfer.destination
+        if not transfer.is_checkpoint:
+            self._install_file(transfer.files[0], incoming, destination)
+            return transfer
+        checkpoint = Path(transfer.files[0].checkpoint)
+        destination.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=f"{INCOMING}-", dir=destination.parent) as scratch:
+            staged = Path(scratch, checkpoint.name)
+            staged.mkdir()
+            for file in transfer.files:
+                if destination == checkpoint and not placement.outputs.may_write(file.path):
+                    self._install_file(file, incoming, placement.locate_aside(file.path))
+                else:
+                    _move_file(file, incoming, staged / file.path.relative_to(checkpoint))
+            if not (is_complete := is_checkpoint_complete(staged)):
+                destination = placement.locate_aside(checkpoint)
+            elif is_unchanged(destination, self._earlier):  # the run has saved under this name again
+                shutil.rmtree(destination)
+            self._clear(destination)
+            shutil.move(staged, destination)
+        self._new |= {str(path): read_stamp(path) for path in _list_files(destination)}
+        if placement.is_first and is_complete:
+            self._folder.note_checkpoint(destination)
+        return transfer._replace(destination=destination)
+
+    def _install_file(self, file: RemoteFile, incoming: Path, destination: Path) -> None:
+        if not (EVENTS_NAME.fullmatch(destination.name) and _append_rest(file, incoming, destination)):
+            self._clear(destination)
+            _move_file(file, incoming, destination)
+        self._new[str(destination)] = read_stamp(destination)
+        if not (destination.is_relative_to(RECORDS) or self._placement.outputs.contains_locally(destination)):
+            self._mirror(destination, self._placement.locate_aside(file.path))
+
+    def _mirror(self, path: Path, aside: Path) -> None:
+        """Keep a file reachable in the launch's folder, where programs written for 0.2.0 look for it."""
+        size = path.stat().st_size
+        if size <= _LARGEST_LINKED and not (os.path.lexists(aside) or self._placement.is_running):
+            with suppress(OSError):
+                aside.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(path, aside) if size <= _LARGEST_COPIED else os.link(path, aside)
+
+    def _clear(self, path: Path) -> None:
+        """Make room for a file or checkpoint, and keep what stands there."""
+        if os.path.lexists(path):
+            self._folder.create()
+            kept = nest(replaced := self._folder.path / "replaced", path)
+            while os.path.lexists(kept):
+                kept = kept.with_name(f"{kept.name}~")
+            if not replaced.exists():
+                print_message(f"Earlier files of the same names move to {replaced}.")
+            kept.parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(path, kept)
+        path.parent.mkdir(parents=True, exist_ok=True)
+
+
+def is_unchanged(folder: Path, stamps: Mapping[str, list[int]]) -> bool:
+    """Return whether a folder holds files, and only such as have these stamps."""
+    files = _list_files(folder)
+    return bool(files) and all(stamps.get(str(path)) == read_stamp(path) for path in files)
+
+
+def _list_files(folder: Path) -> list[Path]:
+    return [path for path in folder.rglob("*") if not path.is_dir()]
+
+
+def _append_rest(file: RemoteFile, incoming: Path, destination: Path) -> bool:
+    """Extend a file that is the beginning of the new one, since TensorBoard keeps it open."""
+    if not destination.is_file():
+        return False
+    old, new, size = str(destination), str(incoming / file.name), destination.stat().st_size
+    checksums = hash_files(os.curdir, [old, new], {new: size})
+    if checksums.get(old) != checksums.get(new):
+        return False
+    with open(new, "rb") as source, open(old, "ab") as target:
+        source.seek(size)
+        shutil.copyfileobj(source, target)
+    os.utime(old, ns=(file.time, file.time))
+    return True
+
+
+def _move_file(file: RemoteFile, incoming: Path, destination: Path) -> None:
+    destination.parent.mkdir(parents=True, exist_ok=True)
+    # In two steps, so that a copy to another disk never stands there half written.
+    part = destination.with_name(f"{INCOMING}.part")
+    shutil.move(incoming / file.name, part)
+    os.utime(part, ns=(file.time, file.time))
+    part.rename(destination)

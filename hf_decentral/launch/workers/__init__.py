@@ -1,0 +1,1 @@
+"""Start a machine's workers, watch them, and have them save if the run cannot continue."""

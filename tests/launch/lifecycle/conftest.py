@@ -1,0 +1,46 @@
+"""A rented machine and a project for each test."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import closing
+from functools import cache
+from importlib import metadata
+from unittest import mock
+
+import pytest
+
+from hf_decentral.launch import script
+from tests.launch.lifecycle import agents
+from tests.launch.lifecycle.rig import Machine, Project
+
+# These would be half of a launch's time.
+read_version, get_package_versions = cache(metadata.version), cache(script.get_package_versions)
+
+
+@pytest.fixture(scope="session")
+def agent_requests(tmp_path_factory):
+    """Return the pipe through which a connection asks for its agent."""
+    os.mkfifo(path := tmp_path_factory.mktemp("agents") / "requests")
+    with path.open("r+b", buffering=0), path.open("rb") as requests:
+        server = subprocess.Popen([sys.executable, agents.__file__], stdin=requests, start_new_session=True)
+        yield path
+        os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+
+@pytest.fixture
+def machine(tmp_path, agent_requests, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "rented/home/.cache"))  # for the records of Run
+    with mock.patch.dict(os.environ), closing(Machine(tmp_path / "rented", agent_requests)) as machine:
+        yield machine
+
+
+@pytest.fixture
+def project(tmp_path, machine, monkeypatch):
+    project = Project(tmp_path / "laptop" / "tune", machine)
+    monkeypatch.chdir(project.path)
+    monkeypatch.setattr(metadata, "version", read_version)
+    monkeypatch.setattr(script, "get_package_versions", get_package_versions)
+    return project
