@@ -6,6 +6,7 @@
 A job trains a LoRA adapter with a log line in every step, two evaluations (a tenth of its work) and two
 checkpoints. All rivals have the same global batch. The two machines are emulated and train through ssh, by
 default over a home's cable line. Needs root, iproute2, nftables, sshd, peft and trl.
+Its samples have one length; maintenance/length_gain.py measures jobs with real lengths.
 
 --rivals (those that --whole does not name run only a few steps, to time a step):
     alone       one machine

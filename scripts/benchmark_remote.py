@@ -1,6 +1,6 @@
 """Measure examples/lora.py from the command to the saved adapter, between two emulated machines.
 
-    python scripts/benchmark_remote.py [--parts start trips pace step outage setup] [--json FILE]
+    python scripts/benchmark_remote.py [--parts PART ...] [--json FILE]
 
 One machine accepts no connection and the other only ssh. Needs root, iproute2, nftables, sshd and peft.
 
@@ -10,6 +10,8 @@ One machine accepts no connection and the other only ssh. Needs root, iproute2, 
     step     a step that the link bounds (unquantized, rank 128), tunnelled and direct
     outage   the adapter after a cut link under --elastic, beside stock DDP's (SGD, no dropout)
     setup    what --setup adds to a later launch of an empty script, also with 20,000 unchanged files
+    laptop   a later launch with --processes 0, until its script starts (the median of three)
+    status   `hf-decentral status` after such a launch (the median of five)
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
@@ -90,9 +92,17 @@ class Run:
 
 @dataclass
 class Pair:
+    """A local machine and its remote ones, of which there is usually one."""
+
     hosts: NamespaceHosts
     folder: Path
     options: argparse.Namespace
+
+    @property
+    def remote_folders(self) -> dict[int, Path]:
+        """The working folder of each remote host."""
+        further = {host: self.folder / f"rented{host}" for host in range(2, self.hosts.hosts)}
+        return {1: self.folder / "rented"} | further
 
     def set_firewall(self, host: int, *rules: str) -> None:
         chain = f"chain rules {{ type filter hook input priority 0; {'; '.join(rules)}; }}"
@@ -100,22 +110,25 @@ class Pair:
         subprocess.run(self.hosts.wrap_command(host, command), check=True)
 
     def allow(self, *rules: str) -> None:
-        """Drop all new connections but ssh's to the second machine, unless ``rules`` decide first."""
+        """Drop all new connections but ssh's to the remote machines, unless ``rules`` decide first."""
         self.set_firewall(0, "iif lo accept", *rules, *sshd.FIREWALL, "drop")
-        self.set_firewall(1, "iif lo accept", *rules, *sshd.FIREWALL, f"tcp dport {sshd.PORT} accept", "drop")
+        for host in self.remote_folders:
+            self.set_firewall(
+                host, "iif lo accept", *rules, *sshd.FIREWALL, f"tcp dport {sshd.PORT} accept", "drop"
+            )
 
     def make_launch(self, *flags: str) -> list[str]:
-        target = f"{self.hosts.get_ip_address(1)}:{self.folder / 'rented'}"
-        ssh = ["--ssh", target, "--ssh-command", sshd.make_client_command(self.folder)]
+        targets = [f"{self.hosts.get_ip_address(host)}:{path}" for host, path in self.remote_folders.items()]
+        ssh = ["--ssh", ",".join(targets), "--ssh-command", sshd.make_client_command(self.folder)]
         return ["-m", "hf_decentral.cli", "launch", *ssh, *self.options.launch_flags.split(), *flags]
 
     def run(
         self, words: Sequence[str], on_step: Callable[[int], None] | None = None, last_step: int = 0
     ) -> Output:
-        """Run Python on the first machine, with empty working folders on both."""
-        for name in ("home", "rented"):
-            shutil.rmtree(self.folder / name, ignore_errors=True)
-            (self.folder / name).mkdir()
+        """Run Python on the first machine, with empty working folders on all."""
+        for path in (self.folder / "home", *self.remote_folders.values()):
+            shutil.rmtree(path, ignore_errors=True)
+            path.mkdir()
         return self.run_again(words, on_step, last_step)
 
     def run_again(
@@ -184,23 +197,35 @@ def open_pair(
     """Emulate two machines. With ``uplink``, the first one sends at that rate, and receives at ``link``."""
     # Its queue is outside the sender, as a modem's is. TCP keeps a queue in its own machine short.
     rates, uploads = ([link, uplink], [UNLIMITED] * 2) if uplink else ([link] * 2, [])
-    hosts = NamespaceHosts(rates, round_trip / 2, loss, uploads, queue_seconds)
-    with tempfile.TemporaryDirectory() as name, hosts:
+    with open_machines(options, NamespaceHosts(rates, round_trip / 2, loss, uploads, queue_seconds)) as pair:
+        yield pair
+
+
+@contextmanager
+def open_machines(options: argparse.Namespace, hosts: NamespaceHosts) -> Iterator[Pair]:
+    """Create the hosts, with an sshd on each but the first."""
+    with tempfile.TemporaryDirectory() as name, hosts, ExitStack() as servers:
         pair = Pair(hosts, Path(name), options)
         pair.allow()
         sshd.make_client_command(pair.folder)
-        command = sshd.make_server_command(
-            pair.folder, hosts.get_ip_address(1), VARIABLES, ["LogLevel FATAL"]
-        )
-        with subprocess.Popen(hosts.wrap_command(1, command), start_new_session=True) as server:
-            try:
-                yield pair
-            finally:
-                # After Ctrl-C the second machine would wait for the first until its timeout.
-                for process in psutil.Process(server.pid).children(recursive=True):
-                    with suppress(psutil.NoSuchProcess):
-                        process.kill()
-                server.terminate()
+        for host in pair.remote_folders:
+            servers.enter_context(serve_ssh(pair, host))
+        yield pair
+
+
+@contextmanager
+def serve_ssh(pair: Pair, host: int) -> Iterator[None]:
+    address = pair.hosts.get_ip_address(host)
+    command = sshd.make_server_command(pair.folder, address, VARIABLES, ["LogLevel FATAL"])
+    with subprocess.Popen(pair.hosts.wrap_command(host, command), start_new_session=True) as server:
+        try:
+            yield
+        finally:
+            # After Ctrl-C this machine would wait for the first until its timeout.
+            for process in psutil.Process(server.pid).children(recursive=True):
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
+            server.terminate()
 
 
 def measure_start(options: argparse.Namespace) -> dict[str, float]:
@@ -323,6 +348,27 @@ def measure_setup(options: argparse.Namespace) -> dict[str, float]:
         return figures | {"with 20,000 unchanged files, s": launch("--setup")}
 
 
+def launch_from_laptop(pair: Pair) -> float:
+    """Edit a script and launch it with --processes 0; return the seconds until it starts."""
+    (pair.folder / "home").mkdir(exist_ok=True)
+    (pair.folder / "home/train.py").write_text(f"print('started', {time.time()})")
+    output = pair.run_again([*pair.make_launch("--setup", "--processes=0"), "train.py"])
+    return output.find_times("started")[0]
+
+
+def measure_laptop(options: argparse.Namespace) -> dict[str, float]:
+    with open_pair(options, options.link, options.round_trip) as pair:
+        launch_from_laptop(pair)
+        return {"until the script starts, s": median(launch_from_laptop(pair) for _ in range(3))}
+
+
+def measure_status(options: argparse.Namespace) -> dict[str, float]:
+    with open_pair(options, options.link, options.round_trip) as pair:
+        launch_from_laptop(pair)
+        words = ["-m", "hf_decentral.cli", "status"]
+        return {"until its exit, s": median(pair.run_again(words).seconds for _ in range(5))}
+
+
 PARTS = {
     "start": measure_start,
     "trips": measure_trips,
@@ -330,6 +376,8 @@ PARTS = {
     "step": measure_step,
     "outage": measure_outage,
     "setup": measure_setup,
+    "laptop": measure_laptop,
+    "status": measure_status,
 }
 
 
@@ -339,7 +387,7 @@ def main() -> None:
     )
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--model", default="distilbert/distilgpt2")
-    parser.add_argument("--link", default="50mbit", help="for start, outage and setup")
+    parser.add_argument("--link", default="50mbit", help="for all parts but trips, pace and step")
     parser.add_argument(
         "--step_links", nargs="+", default=["100mbit", "1gbit"], help="those in gbit get no latency"
     )

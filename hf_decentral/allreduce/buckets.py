@@ -14,7 +14,8 @@ def suggest_bucket_mb(model: nn.Module) -> float:
 
     The bucket size affects only how early gradients are sent, not their averaged values.
     """
-    return choose_chunk_size(count_trainable_elements(model)) / 2**20  # a quarter of a chunk in float32
+    itemsize = max((p.itemsize for p in model.parameters() if p.requires_grad), default=4)
+    return choose_chunk_size(count_trainable_elements(model)) / 4 * itemsize / 2**20  # a quarter of a chunk
 
 
 def count_trainable_elements(model: nn.Module) -> int:

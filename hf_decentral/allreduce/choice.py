@@ -46,12 +46,16 @@ class RunConditions(NamedTuple):
         is_balanced: whether rows move from slower to faster workers.
         has_known_optimizer: whether the step ratios of adapters were measured with the run's optimizer.
         can_use_idle_link: whether the start of each step is reported to ``HostMean.send_residuals``.
+        step_costs: this worker's recent steps as multiples of an average one, by their tokens; latest first.
+        planned_steps: the run's length, or 0 if it is unknown.
     """
 
     link_rate: float = 0.0
     is_balanced: bool = False
     has_known_optimizer: bool = False
     can_use_idle_link: bool = False
+    step_costs: tuple[float, ...] = ()
+    planned_steps: int = 0
 
 
 @dataclass
@@ -66,6 +70,7 @@ class FormatChooser:
         conditions: those of the run.
         compiles: whether a chosen quantizer will be compiled.
         rank: that of the adapter, if nothing else is trained; otherwise 0.
+        is_measured: whether the step ratios were measured for that kind of adapter.
     """
 
     timer: step_model.StepTimer
@@ -76,6 +81,7 @@ class FormatChooser:
     conditions: RunConditions
     compiles: bool
     rank: int = 0
+    is_measured: bool = True
 
     def __post_init__(self) -> None:
         self._like = self.reducers[0].checksum
@@ -83,17 +89,23 @@ class FormatChooser:
 
     def choose(self, averaging: str, timed: str) -> str:
         """Return the same format on all workers after steps in ``timed``, and say why. Collective."""
-        rate, is_unknown = self._find_largest(
-            [self.conditions.link_rate, not self.conditions.has_known_optimizer]
+        rate, is_unknown, steps = self._find_largest(
+            [
+                self.conditions.link_rate,
+                not self.conditions.has_known_optimizer,
+                self.conditions.planned_steps,
+            ]
         )
         rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
         may_go_lower = self.rank and not is_unknown
         seconds = self._predict(timed, (*names, *formats.ADAPTER_CHOICES) if may_go_lower else names, rate)
         chosen = usual = formats.choose_most_exact(averaging, seconds)
         if may_go_lower:
-            chosen = formats.choose_for_adapter(seconds, usual, self.rank, self.position.hosts)
+            chosen = formats.choose_for_adapter(
+                seconds, usual, self.rank, self.position.hosts, int(steps), self.is_measured
+            )
         if chosen != usual:
-            announce(self._describe_adapter_choice(chosen, usual, seconds, rate))
+            announce(self._describe_adapter_choice(chosen, usual, seconds, rate, int(steps)))
             return chosen
         suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
         smaller = self._predict(timed, self._list_smaller(chosen), rate) if suggests else {}
@@ -102,17 +114,20 @@ class FormatChooser:
         return chosen
 
     def _describe_adapter_choice(
-        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float
+        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float, steps: int
     ) -> str:
         evidence = _describe_times((usual, *formats.ADAPTER_CHOICES), seconds, rate)
         numel = sum(sum(own.sizes.values()) for own in self.reducers)
         bits = (
             8 * formats.count_messages(chosen) * step_model.count_message_bytes(self.reducers, chosen) / numel
         )
-        ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts).steps
+        ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts, steps, self.is_measured).steps
+        claim = (
+            "The same loss takes about" if self.is_measured else "Its kind has no known cost, so this assumes"
+        )
         return (
             f"{formats.AUTO_FORMAT} chose {chosen} for this adapter, {bits:.2f} bits a parameter: {evidence} "
-            f"The same loss takes about {ratio:g} times the steps; --averaging {usual} forbids that."
+            f"{claim} {ratio:g} times the steps; --averaging {usual} forbids that."
         )
 
     def _list_smaller(self, chosen: str) -> list[str]:
@@ -125,7 +140,7 @@ class FormatChooser:
         """Return the slowest worker's step time in each format that all workers can use."""
         if not names:
             return {}
-        step = min(self.timer.steps, key=lambda own: own.seconds)
+        step = self.timer.estimate_average_step(self.conditions.step_costs)
         # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
         balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
         scale = balanced / step.seconds if self.conditions.is_balanced else 1.0

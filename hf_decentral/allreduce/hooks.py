@@ -34,6 +34,7 @@ from hf_decentral.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.codecs.gradients.tiles import Shapes
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
+from hf_decentral.gradients.wrapper import find_synchronizer
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
 from hf_decentral.transport.layout import ShardLayout
@@ -197,8 +198,23 @@ class QuantizedAllReduce:
         self._mean.check_memory(self._numel, like, self._pipeline.gather_in_shard_group)
         self._mean.plan(shapes, like.device, self._numel)
         broadcast_buffers_early(model)
-        if model.find_unused_parameters:
+        if model.find_unused_parameters and not find_synchronizer(model):
             self._used_parameters = UsedParametersGroup(model, self._pipeline)
+
+    def set_parameters(self, params: Mapping[str, Tensor]) -> None:
+        """Expect the buckets of the DDP model to hold these parameters from now on. No residual is lost.
+        Every worker must call this between the same two steps.
+        """
+        shapes = {name: _get_shape_in_memory_order(p) for name, p in list(params.items())[::-1]}
+        self._names |= {id(p): name for name, p in params.items()}
+        self._shapes = {**self._shapes, **shapes}
+        self._numel = sum(p.numel() for p in params.values())
+        self._mean.change_model_shapes(shapes, self._numel)
+
+    def get_gradient_sizes(self, bucket: Any) -> dict[str, int]:
+        """Return the number of elements of each gradient in a DDP bucket, by name."""
+        names = (self._names[id(p)] for p in bucket.parameters())
+        return {name: math.prod(self._shapes[name]) for name in names}
 
     def compile(self) -> bool:
         """Compile the quantizers of the attached DDP model, even if the model is too small for automatic
@@ -260,10 +276,8 @@ class QuantizedAllReduce:
             self._mean.choose_first_format(buffer)
             self._mean.begin()
             self._buckets = []
-        names = [self._names[id(p)] for p in bucket.parameters()]
-        sizes = {name: math.prod(self._shapes[name]) for name in names}
-        gradients = split_by_parameter(buffer, sizes)
-        for name, parameter in zip(names, bucket.parameters(), strict=True):
+        gradients = split_by_parameter(buffer, self.get_gradient_sizes(bucket))
+        for name, parameter in zip(gradients, bucket.parameters(), strict=True):
             self._mean.reducers[""].warn_if_gradient_masked(name, parameter, gradients[name])
         self._mean.submit(gradients)
         future = make_gradient_future(buffer)

@@ -31,9 +31,10 @@ from hf_decentral.allreduce.reduction import (
     get_param_name_from_state_key,
 )
 from hf_decentral.allreduce.residuals import fits_host_memory
+from hf_decentral.allreduce.solver_handles import reserve_solver_handles
 from hf_decentral.allreduce.step_model import StepTimer, build_wire_format
 from hf_decentral.codecs.gradients import formats
-from hf_decentral.codecs.gradients.adapters import find_adapter_rank
+from hf_decentral.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
 from hf_decentral.transport.collectives import CollectivePipeline, Steps
 from hf_decentral.utils.log import warn_once
@@ -68,7 +69,7 @@ class HostMean:
     ) -> None:
         self._runner, self._in_order, self._compiles = runner, in_order, compiles
         self._configured = self._initial = averaging
-        self._offloads, self._rank = False, 0
+        self._offloads, self._rank, self._is_measured = False, 0, False
         self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
         self.get_conditions: Callable[[], RunConditions] = RunConditions
         self._select_format(None)
@@ -80,6 +81,7 @@ class HostMean:
         self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
         self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
         self._accumulated: dict[str, Tensor] = {}
+        self._has_averaged = False
         self._has_sent_residuals = False  # since the last mean began
         # Of the unit in progress:
         self._unit = ""
@@ -89,9 +91,27 @@ class HostMean:
 
     def set_model_shapes(self, shapes: Shapes) -> None:
         """Take the whole model's shapes, which are the same on all processes, before the first plan."""
-        self._rank = find_adapter_rank(shapes)
+        self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
         self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
         self._select_format(self.chosen or None)
+
+    def change_model_shapes(self, shapes: Shapes, numel: int) -> None:
+        """Plan a whole model again, whose trained parameters have changed. If their number has more than
+        doubled, ``auto`` chooses again, since a format that suits a head may take minutes for all layers.
+        """
+        (_, device, numel_before), before = self._plans[""], self._format
+        self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
+        self._unstarted = shapes if self._unstarted and self._rank else {}
+        # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
+        if self._configured == formats.AUTO_FORMAT and numel > 2 * numel_before and self._has_averaged:
+            if self._initial != _WITHOUT_RESIDUALS:
+                self._initial = self._configured
+            self._select_format(None)
+            self._replan(before, self._initial)
+        else:
+            self._select_format(self.chosen or None)  # forgets the steps that were timed
+        self.choose_place_of_residuals(numel)
+        self.plan(shapes, device, numel)
 
     def choose_place_of_residuals(self, numel: int) -> None:
         """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
@@ -103,6 +123,7 @@ class HostMean:
         """
         position = self._runner.position
         self.choose_place_of_residuals(numel)
+        self._reserve_solver(like.device)  # FSDP2 plans only during backward
         if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
             return
         row = like.new_tensor([[self._offloads]], dtype=torch.float32)
@@ -110,6 +131,11 @@ class HostMean:
             self._initial = _WITHOUT_RESIDUALS
             self._select_format(self.chosen or None)
             announce(f"auto begins in {self._initial}: a machine lacks the memory for the residuals of int4.")
+
+    def _reserve_solver(self, device: torch.device) -> None:
+        """Prepare for the formats below 4 bits. ``auto`` may time them even where it cannot choose them."""
+        if formats.is_gradient_only(self.averaging):
+            reserve_solver_handles(device, self._runner.position)
 
     def _run(self, like: Tensor, reductions: Iterable[Steps]) -> None:
         for collectives in reductions:
@@ -131,6 +157,7 @@ class HostMean:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
         self.reducers.pop(unit, None)  # frees its residuals first
+        self._reserve_solver(device)
         kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
         reducer = kind(shapes, self._format, position, device, numel, self._dtype, splits)
         self.reducers[unit] = reducer
@@ -164,7 +191,7 @@ class HostMean:
     def begin(self, unit: str = "") -> None:
         """Expect each of a unit's gradients once."""
         self.send_residuals(unit)
-        self._has_sent_residuals = False
+        self._has_sent_residuals, self._has_averaged = False, True
         reducer = self.reducers[unit]
         reducer.turn = self._turns[unit]
         self._turns[unit] += 1
@@ -200,6 +227,7 @@ class HostMean:
 
     def flush_into(self, buffer: Tensor, sizes: Iterable[tuple[str, int]]) -> None:
         """Add what remains of residuals to a buffer of these gradients, which the caller averages itself."""
+        self._has_averaged = True
         if self._stored or self._carried:
             self._add_backlog(split_by_parameter(buffer, dict(sizes)))
 
@@ -296,7 +324,7 @@ class HostMean:
         run = partial(self._run, reducers[0].checksum)
         position, conditions = self._runner.position, self.get_conditions()
         chooser = FormatChooser(
-            timer, reducers, position, run, gather_shards, conditions, compiles, self._rank
+            timer, reducers, position, run, gather_shards, conditions, compiles, self._rank, self._is_measured
         )
         return chooser.choose(
             self.averaging, self._initial if self.averaging == self._configured else self.averaging

@@ -217,7 +217,9 @@ class QuantizedReducer:
 
     def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
         """Send a chunk's residuals alone. Their mean is added to that of its next gradients."""
-        zeros = {part.name: self.checksum.new_zeros(1).expand(self.sizes[part.name]) for part in chunk.parts}
+        # The parts have one size. Not expanded, since a GPU stacks only contiguous tensors in one kernel.
+        zero = self.checksum.new_zeros(self.sizes[chunk.parts[0].name])
+        zeros = {part.name: zero for part in chunk.parts}
         self._early[chunk] = yield from self._gather_messages(chunk, zeros, is_gradient=False)
 
     def list_residual_chunks(self) -> list[GradientChunk]:

@@ -74,6 +74,11 @@ class StepTimer:
         self._began += seconds
         self._last_numel, self._numel, self._ready = max(1, self._numel), 0, {}
 
+    def estimate_average_step(self, costs: Sequence[float]) -> TimedStep:
+        """Return the least disturbed step, scaled to an average one by relative costs, the latest first."""
+        steps = [step.scaled(1 / cost) for step, cost in zip(reversed(self.steps), costs, strict=False)]
+        return min(steps or self.steps, key=lambda step: step.seconds)
+
     def _mark(self, device: torch.device) -> float:
         now = read_clock_after_device_sync(device) - self._get_waited_seconds() - self._began
         self._ready |= dict.fromkeys(self._unmarked, now)

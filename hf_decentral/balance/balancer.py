@@ -19,10 +19,16 @@ from hf_decentral.balance.collectives import (
     refuse_collective,
     wait_until_all_interrupted,
 )
-from hf_decentral.balance.ddp import fill_skipped_gradients, forget_interrupted_pass
+from hf_decentral.balance.ddp import (
+    announce_last_pass,
+    broadcast_buffers,
+    fill_skipped_gradients,
+    forget_interrupted_pass,
+)
+from hf_decentral.balance.lengths.inputs import PaddingRule, count_tokens
 from hf_decentral.balance.losses import EQUAL_PASSES, LabelCounter, SplitRule
-from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.balance.shares import LossReduction, RowRange
+from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, Pass
+from hf_decentral.balance.shares import LossReduction, RowRange, list_whole_ranges
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.base import SyncHandler
@@ -36,7 +42,8 @@ class WeightedMicroBatch(NamedTuple):
         weight: the factor by which ``accelerator.backward`` multiplies its loss.
         worker_labels: the labels of the DDP worker that these rows belong to.
         total_labels: the labels of the whole step. Under gossip, both are estimated from this worker's.
-        round: the place of its micro-batch among those of that DDP worker.
+        counted: the inputs whose tokens this pass adds to the script's count, with the script's padding.
+        rounds: for each sample, the place of its micro-batch among those of its DDP worker.
         is_first: whether a step, or its repetition, begins here.
     """
 
@@ -44,7 +51,8 @@ class WeightedMicroBatch(NamedTuple):
     weight: float
     worker_labels: float
     total_labels: float
-    round: int
+    counted: Sequence[Any]
+    rounds: Sequence[int]
     is_first: bool
     is_last: bool
 
@@ -55,12 +63,15 @@ class TrainingScript(NamedTuple):
     Attributes:
         warn: a function that tells the user why the shares stay equal from now on.
         is_interruptible: whether it catches :class:`PassInterrupted` and asks for the next batch.
+        find_padding_rule: returns how this step's samples may be regrouped. None if steps must not be shared
+            by tokens, as in a loop, which may count its iterations.
     """
 
     rule: SplitRule
     count_labels: LabelCounter
     warn: Callable[[str], None]
     is_interruptible: bool
+    find_padding_rule: Callable[[], PaddingRule] | None = None
 
 
 class BatchBalancer:
@@ -86,16 +97,18 @@ class BatchBalancer:
         self._accelerator, self._handler, self._script = accelerator, handler, script
         self._worker, self.workers = worker, len(fixed_speeds)
         self._is_incomplete = False
-        self._agreement = RowAgreement(accelerator, handler, gather, self._count_labels, worker, fixed_speeds)
+        self._agreement = RowAgreement(
+            accelerator, handler, gather, self._count_labels, worker, fixed_speeds, script.find_padding_rule
+        )
         self._agreement.restrict(script.rule.limits)
         self._live_workers, self._busy_workers, self._has_ddp_passes = 0, 0, True
         self._communicates = self._is_interrupted = self._ran_backward = False
         self._step_began = self._step_seconds = 0.0
         self.labels_by_worker: list[float] = []
 
-    def get_own_row_ranges(self, sizes: Sequence[int]) -> list[RowRange]:
-        """Return the ranges that this worker computes in a step of these sizes, if the shares stay."""
-        return self._agreement.get_own_row_ranges(sizes)
+    def list_ranges_to_load(self, sizes: Sequence[int]) -> list[RowRange]:
+        """Return the ranges that this worker collates in a step of these sizes, if the shares stay."""
+        return self._agreement.list_ranges_to_load(sizes)
 
     def iterate_batches(
         self, reader: GlobalBatchReader, step: GlobalBatch, models: Sequence[nn.Module]
@@ -110,9 +123,12 @@ class BatchBalancer:
         while True:
             reports = self._agreement.agree(reader, step)
             self.labels_by_worker = [sum(report.labels) for report in reports]
+            with self._handler.translate_errors(), self._handler.time_communication_wait():
+                broadcast_buffers(models)
             self._begin_passes(sizes)
-            with self._agreement.measure_passes(sizes, models):
+            with self._agreement.measure_passes(step, models):
                 for batch in self._iterate_weighted_batches(reader, step, reports):
+                    self._agreement.timer.start_pass(count_tokens(batch.inputs))
                     with self._patch_backward_and_grad_sync(batch, models):
                         yield batch
                     if self._is_interrupted:
@@ -126,14 +142,16 @@ class BatchBalancer:
                 break
             for optimizer in self._handler.optimizers:
                 optimizer.zero_grad()
-        self._agreement.finish_step(sizes)
+        self._agreement.finish_step(reader, sizes)
 
     def _begin_passes(self, sizes: Sequence[int]) -> None:
         assignment = self._agreement.get_assignment(sizes).values()
         self._live_workers, self._step_began = len(assignment), time.monotonic()
         self._busy_workers = sum(not ranges[0].is_padding for ranges in assignment)
         self._has_ddp_passes = len(set(map(len, assignment))) == 1 and all(
-            rows.size == sizes[rows.batch] for ranges in assignment for rows in ranges
+            isinstance(rows, RowRange) and rows.size == sizes[rows.batch]
+            for ranges in assignment
+            for rows in ranges
         )
         self._is_incomplete = self._is_interrupted = self._communicates = False
 
@@ -161,7 +179,7 @@ class BatchBalancer:
         if self._is_interrupted:
             raise PassInterrupted
 
-    def _count_labels(self, step: GlobalBatch, rows: RowRange) -> float:
+    def _count_labels(self, step: GlobalBatch, rows: Pass) -> float:
         count = self._script.count_labels(step.loaded[rows])  # of padding too, for what the script notes
         return 0.0 if rows.is_padding else float(rows.size if count is None else count)
 
@@ -169,7 +187,7 @@ class BatchBalancer:
         self, reader: GlobalBatchReader, step: GlobalBatch, reports: Sequence[WorkerSpeedAndLabelCounts]
     ) -> Iterator[WeightedMicroBatch]:
         ranges, accumulation = (
-            self.get_own_row_ranges(step.micro_batch_sizes),
+            self._agreement.get_assignment(step.micro_batch_sizes)[self._worker],
             len(step.batches) // reader.workers,
         )
         is_local = self._handler.replicas_differ
@@ -184,15 +202,17 @@ class BatchBalancer:
             labels = [scale * count for count in labels]
             scale *= self._live_workers / self._busy_workers
         for index, (rows, weight) in enumerate(zip(ranges, weights, strict=True)):
+            inputs_counted = _list_counted_inputs(step, rows)
             if not weight:  # a mean over no labels is NaN, also when multiplied by 0
                 rows = RowRange(rows.batch, 0, len(step.batches[rows.batch]))
                 reader.load_missing_row_ranges(step, [rows])
             first = rows.batch // accumulation * accumulation
             own = sum(labels if is_local else labels[first : first + accumulation])
-            place = rows.batch - first, index == 0, index == len(ranges) - 1
+            rounds = [batch % accumulation for batch in rows.sample_batches]
+            place = inputs_counted, rounds, index == 0, index == len(ranges) - 1
             yield WeightedMicroBatch(step.loaded[rows], scale * weight, own, sum(labels), *place)
 
-    def _compute_loss_weight(self, step: GlobalBatch, rows: RowRange, labels: Sequence[float]) -> float:
+    def _compute_loss_weight(self, step: GlobalBatch, rows: Pass, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""
         reduction, share = self._agreement.limits.reduction, rows.size / len(step.batches[rows.batch])
         if rows.is_padding:
@@ -221,6 +241,7 @@ class BatchBalancer:
                 with loss.register_hook(lambda _: watch.start()):  # type: ignore[no-untyped-call]
                     backward(loss, **kwargs)
                 return
+            announce_last_pass(models)
             is_ddp = self._has_ddp_passes and self._live_workers == self.workers
             with explain_lost_worker(), nullcontext() if is_ddp else fill_skipped_gradients(loss, models):
                 backward(loss, **kwargs)
@@ -246,3 +267,13 @@ class BatchBalancer:
             stack.callback(watch.stop)
             watch.start()
             yield
+
+
+def _list_counted_inputs(step: GlobalBatch, part: Pass) -> list[Any]:
+    """Return a range itself; for a group, the micro-batches whose first sample it holds."""
+    if part.is_padding:
+        return []
+    if isinstance(part, RowRange):
+        return [step.loaded[part]]
+    wholes = list_whole_ranges(step.micro_batch_sizes)
+    return [step.loaded[wholes[sample.batch]] for sample in part.samples if sample.place == 0]

@@ -12,6 +12,7 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.balance.heads import unwrap_to_head
+from hf_decentral.gradients.wrapper import TransparentWrapper, find_synchronizer
 
 
 def _find_ddp_wrappers(models: Sequence[nn.Module]) -> list[DistributedDataParallel]:
@@ -20,7 +21,7 @@ def _find_ddp_wrappers(models: Sequence[nn.Module]) -> list[DistributedDataParal
 
 @contextmanager
 def fill_skipped_gradients(loss: Tensor, models: Sequence[nn.Module]) -> Iterator[None]:
-    """End the backward pass of ``loss`` with a zero gradient for each parameter that DDP still waits for.
+    """End the backward pass of ``loss`` with a zero gradient for each parameter that torch's reducer awaits.
 
     A part of a micro-batch may skip a branch that the whole takes. A zero term in the loss would not do:
     under reentrant checkpointing, DDP would get those gradients twice.
@@ -29,7 +30,7 @@ def fill_skipped_gradients(loss: Tensor, models: Sequence[nn.Module]) -> Iterato
     expected = [
         [param for param in wrapper._module_parameters if param.requires_grad]
         for wrapper in wrappers
-        if not wrapper.find_unused_parameters
+        if not wrapper.find_unused_parameters and not find_synchronizer(wrapper)
     ]
     reached: set[int] = set()
 
@@ -52,8 +53,23 @@ def fill_skipped_gradients(loss: Tensor, models: Sequence[nn.Module]) -> Iterato
         yield
 
 
+def broadcast_buffers(models: Sequence[nn.Module]) -> None:
+    """Begin a step for the wrappers whose forward passes do not communicate. Collective."""
+    for model in models:
+        if isinstance(model, TransparentWrapper):
+            model.broadcast_buffers_of_step()
+
+
+def announce_last_pass(models: Sequence[nn.Module]) -> None:
+    """Have the next backward pass average the gradients, even if this worker has skipped the model."""
+    if len(models) == 1 and (synchronizer := find_synchronizer(models[0])):
+        synchronizer.expect_all_workers()
+
+
 def forget_interrupted_pass(models: Sequence[nn.Module]) -> None:
     """Give DDP one state on all workers, of which some have run the forward pass that synchronizes."""
     for wrapper in _find_ddp_wrappers(models):
         wrapper.reducer._reset_state()
         wrapper.require_forward_param_sync = True
+        if synchronizer := find_synchronizer(wrapper):
+            synchronizer.forget_forward()

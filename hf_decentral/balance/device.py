@@ -1,14 +1,16 @@
-"""Find out whether a GPU can take a second pass in a step, for which the script was not written."""
+"""Find out whether a device can take other passes than those for which the script was written."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 from accelerate import Accelerator
 from torch import nn
 
 _RESERVE = 0.1  # of the peak, for fragmentation and longer rows
+_EAGER_DEVICES = ("cpu", "cuda", "xpu")
 _GRAPH_MODES = ("reduce-overhead", "max-autotune")
 _GRAPH_OPTION = "triton.cudagraphs"
 
@@ -25,6 +27,13 @@ def has_memory_for_second_pass(device: torch.device, models: Sequence[nn.Module]
     return bool((1 + _RESERVE) * backend.max_memory_allocated(device) + gradients <= capacity)
 
 
+def compiles_each_shape(accelerator: Accelerator, models: Sequence[nn.Module]) -> bool:
+    """Return whether a pass of a new shape may be compiled, by ``torch.compile`` or by the device."""
+    if accelerator.device.type not in _EAGER_DEVICES or accelerator.state.dynamo_plugin.backend != "NO":
+        return True
+    return bool(_list_compiled(models))
+
+
 def uses_cuda_graphs(accelerator: Accelerator, models: Sequence[nn.Module]) -> bool:
     """Return whether a module is compiled to CUDA graphs, whose next pass overwrites the gradients."""
     if accelerator.device.type != "cuda":
@@ -33,10 +42,14 @@ def uses_cuda_graphs(accelerator: Accelerator, models: Sequence[nn.Module]) -> b
     has_option = plugin.mode in _GRAPH_MODES or (plugin.options or {}).get(_GRAPH_OPTION)
     if plugin.backend == "CUDAGRAPHS" or (plugin.backend == "INDUCTOR" and has_option):
         return True
-    return any(
-        (compiled.get_compiler_config() or {}).get(_GRAPH_OPTION)
+    return any((part.get_compiler_config() or {}).get(_GRAPH_OPTION) for part in _list_compiled(models))
+
+
+def _list_compiled(models: Sequence[nn.Module]) -> list[Any]:
+    return [
+        compiled
         for model in models
         for module in model.modules()
-        for compiled in (module, module.forward, module._compiled_call_impl)
+        for compiled in (module, getattr(module, "forward", None), module._compiled_call_impl)
         if compiled is not None and hasattr(compiled, "get_compiler_config")
-    )
+    ]

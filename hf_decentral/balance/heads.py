@@ -10,17 +10,28 @@ from enum import Enum, auto
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from transformers.loss import loss_utils
-from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
+from transformers.loss.loss_utils import (
+    LOSS_MAPPING,
+    ForCausalLMLoss,
+    ForMaskedLMLoss,
+    ForSequenceClassificationLoss,
+)
 
 
 class Divisor(Enum):
     """The number by which a head divides the sum of its rows' losses."""
 
-    NUM_ITEMS = auto()  # num_items_in_batch if it is given, or else the labels after each row's first
+    NUM_ITEMS = auto()  # num_items_in_batch if it is given, or else the labels that it predicts
     LABELS = auto()  # the labels of its own batch, whatever it is given
 
 
-_DECODERS = ("Llama", "Mistral", "Qwen2", "Qwen3", "Gemma2", "Gemma3", "Phi3", "GPTNeoX", "Olmo2", "SmolLM3")
+_DECODERS = (
+    *("Llama", "Mistral", "Qwen2", "Qwen3", "Gemma", "Gemma2", "Gemma3", "Phi", "Phi3", "GPTNeoX", "Olmo2"),
+    *("Olmo3", "SmolLM3", "OPT", "Granite", "Starcoder2"),
+)
+_ENCODERS = ("Bert", "Roberta", "XLMRoberta", "DistilBert", "ModernBert", "DebertaV2", "Electra", "Albert")
+_DECODER_CLASSIFIERS = ("GPT2", "Llama", "Mistral", "Qwen2", "Qwen3", "Gemma2")
+_ENCODER_DECODERS = ("T5", "MT5", "Bart", "Pegasus", "M2M100", "Whisper")
 # By class, not by suffix: BartForCausalLM has another divisor, and MixtralForCausalLM a second term.
 # tests/balance/test_heads.py compares every entry with DDP.
 HEADS = {
@@ -28,12 +39,16 @@ HEADS = {
     **{f"{family}ForCausalLM": Divisor.NUM_ITEMS for family in _DECODERS},
     **{
         f"{family}For{task}": Divisor.LABELS
-        for family in ("Bert", "Roberta", "DistilBert")
-        for task in ("MaskedLM", "SequenceClassification", "TokenClassification")
+        for family in _ENCODERS
+        for task in ("MaskedLM", "SequenceClassification", "TokenClassification", "MultipleChoice")
     },
-    "T5ForConditionalGeneration": Divisor.LABELS,
-    "BartForConditionalGeneration": Divisor.LABELS,
+    "ModernBertForMaskedLM": Divisor.NUM_ITEMS,
+    **{f"{family}ForSequenceClassification": Divisor.LABELS for family in _DECODER_CLASSIFIERS},
+    **{f"{family}ForConditionalGeneration": Divisor.LABELS for family in _ENCODER_DECODERS},
+    "MarianMTModel": Divisor.LABELS,
 }
+# AdaLoRA adds a term to the loss, and CPT weights the labels.
+PEFT_METHODS = ("LORA", "IA3", "LOHA", "LOKR", "VERA", "PROMPT_TUNING", "P_TUNING", "PREFIX_TUNING")
 STOCK = ("transformers.", "hf_decentral.")
 # Their wrappers of a forward method leave its loss as it is.
 _LIBRARIES = ("torch.", "transformers.", "accelerate.", "peft.", "trl.", "hf_decentral.")
@@ -78,13 +93,25 @@ def explain_unknown_loss(model: nn.Module, any_head: bool = False) -> str:
         if not all(is_defined_in(f, _LIBRARIES) for f in (layer.forward, *layer._forward_hooks.values())):
             return f"the forward() of {name} is replaced or has a hook"
         for config in getattr(layer, "peft_config", {}).values():
-            if config.peft_type != "LORA":  # AdaLoRA adds a term, and prompts add labels
+            if config.peft_type not in PEFT_METHODS:
                 return f"the loss under peft's {type(config).__name__} is not known"
-    function = LOSS_MAPPING.get(getattr(head, "loss_type", ""), ForCausalLMLoss)
-    if divisor is Divisor.NUM_ITEMS and getattr(head, "_loss_function", function) is not ForCausalLMLoss:
+    if divisor is not None and _has_custom_loss_function(head):
         return f"{name} has its own loss_function"
     changed = next(_find_changed_loss_parts(head), "")
     return changed and f"the script has changed {changed}, which {name} may use"
+
+
+def _has_custom_loss_function(head: nn.Module) -> bool:
+    """Return whether a head that may call its ``loss_function`` has another than that of its task."""
+    name = _get_class(head).__name__
+    if HEADS[name] is Divisor.NUM_ITEMS:
+        stock: object = ForMaskedLMLoss if name.endswith("MaskedLM") else ForCausalLMLoss
+    elif name.startswith(_DECODER_CLASSIFIERS):
+        stock = ForSequenceClassificationLoss
+    else:
+        return False
+    function = LOSS_MAPPING.get(getattr(head, "loss_type", ""), ForCausalLMLoss)
+    return getattr(head, "_loss_function", function) is not stock
 
 
 def _find_changed_loss_parts(head: nn.Module) -> Iterator[str]:

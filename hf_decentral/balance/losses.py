@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from transformers.loss.loss_utils import LOSS_MAPPING, ForCausalLMLoss
 
+from hf_decentral.balance.heads import unwrap_to_head
 from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits
 
-_IGNORED_LABEL = -100
+IGNORED_LABEL = -100
 _WHOLE = MicroBatchSplitLimits(LossReduction.INDIVISIBLE)
 EQUAL_PASSES = MicroBatchSplitLimits(LossReduction.INDIVISIBLE, lockstep=True)
 LabelCounter = Callable[[Any], float | None]
@@ -67,7 +69,26 @@ def count_labels(inputs: object, skip_first_label: bool) -> float | None:
         return None
     if skip_first_label and "shift_labels" not in inputs:
         labels = labels[..., 1:]
-    return float(labels.numel() if labels.is_floating_point() else labels.ne(_IGNORED_LABEL).sum())
+    return float(labels.numel() if labels.is_floating_point() else labels.ne(IGNORED_LABEL).sum())
+
+
+def make_label_counter(model: nn.Module) -> LabelCounter:
+    """Return a function that counts the labels over which a model's loss is a mean."""
+    layers: list[Any] = unwrap_to_head(model)
+    is_deberta = type(head := layers[-1]).__name__.endswith("DebertaV2ForSequenceClassification")
+    if is_deberta and head.config.problem_type is None and head.num_labels > 1:
+        return _count_deberta_labels
+    methods = {config.peft_type for layer in layers for config in getattr(layer, "peft_config", {}).values()}
+    has_prompt = bool(methods & {"PROMPT_TUNING", "P_TUNING"})  # its last token predicts the first label
+    return partial(count_labels, skip_first_label=has_causal_lm_loss(model) and not has_prompt)
+
+
+def _count_deberta_labels(inputs: object) -> float | None:
+    """Count as DeBERTa's classifier does, which ignores every negative class, but no soft label."""
+    labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
+    if isinstance(labels, Tensor) and labels.numel() == len(labels):
+        return float(labels.ge(0).sum())
+    return None
 
 
 def has_causal_lm_loss(model: nn.Module) -> bool:

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, count, islice
 from typing import Any, NamedTuple
 
+import torch
 from accelerate.data_loader import (
     BatchSamplerShard,
     DataLoaderDispatcher,
     DataLoaderShard,
     IterableDatasetShard,
 )
-from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from hf_decentral.balance.lengths.plan import SampleGroup
 from hf_decentral.balance.order import (
     CannotBalanceError,
     Rows,
@@ -26,8 +29,20 @@ from hf_decentral.balance.order import (
     iterate_stream_batches_by_worker,
     iterate_until_any_stream_ends,
 )
-from hf_decentral.balance.shares import RowRange
+from hf_decentral.balance.random_loading import (
+    is_sliceable,
+    iterate_one_ahead,
+    seed_as_first_rank,
+    slice_inputs,
+    snapshot_random_state,
+)
+from hf_decentral.balance.shares import RowRange, list_whole_ranges
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.utils.combinations import SAME_BATCH
+from hf_decentral.utils.log import warn_once
+
+Pass = RowRange | SampleGroup
+"""The samples of one forward pass."""
 
 
 class GlobalBatch(NamedTuple):
@@ -36,11 +51,13 @@ class GlobalBatch(NamedTuple):
     Attributes:
         batches: the micro-batches that DDP's worker 0 would read, then those of worker 1, and so on. Each
             lists indices into the data set, or the examples themselves if it is a stream.
-        loaded: the model inputs that this worker has collated so far, by the slice of a micro-batch.
+        loaded: the model inputs that this worker has collated so far, by their samples.
+        is_random: whether random numbers were drawn for the inputs that it was created with.
     """
 
     batches: list[Rows]
-    loaded: dict[RowRange, Any]
+    loaded: dict[Pass, Any]
+    is_random: bool = False
 
     @property
     def micro_batch_sizes(self) -> list[int]:
@@ -61,7 +78,9 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
 
     def __getitem__(self, request: tuple[list[Rows], Sequence[RowRange]]) -> GlobalBatch:
         batches, ranges = request
-        return GlobalBatch(batches, {r: self._collate_range(batches[r.batch], r) for r in ranges})
+        before = snapshot_random_state(self._collate)
+        loaded: dict[Pass, Any] = {r: self._collate_range(batches[r.batch], r) for r in ranges}
+        return GlobalBatch(batches, loaded, snapshot_random_state(self._collate) != before)
 
     def _collate_range(self, rows: Rows, part: RowRange) -> Any:
         inputs = self._collate_rows(rows[part.start : part.stop])
@@ -92,11 +111,22 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
 
 def _is_padded_text(inputs: object, rows: int) -> bool:
     """Return whether collated inputs hold tokens, and only tensors with one entry for each row."""
-    return (
-        isinstance(inputs, MutableMapping)
-        and "input_ids" in inputs
-        and all(isinstance(x, Tensor) and x.shape[:1] == (rows,) for x in inputs.values())
-    )
+    return isinstance(inputs, Mapping) and "input_ids" in inputs and is_sliceable(inputs, rows)
+
+
+def _slice_row_ranges(step: GlobalBatch, ranges: Iterable[RowRange]) -> list[RowRange]:
+    """Add ranges to a step whose micro-batches are all loaded, and return those that cannot be sliced."""
+    missing = []
+    for part in ranges:
+        size = len(step.batches[part.batch])
+        whole = step.loaded[RowRange(part.batch, 0, size)]
+        if part.size == size:
+            step.loaded[part] = whole
+        elif is_sliceable(whole, size):
+            step.loaded[part] = slice_inputs(whole, part)
+        else:
+            missing.append(part)
+    return missing
 
 
 def _return_unchanged(item: Any) -> Any:
@@ -106,7 +136,11 @@ def _return_unchanged(item: Any) -> Any:
 class GlobalBatchReader:
     """Reads the micro-batches that a prepared loader would yield on each of ``workers`` workers.
 
-    Under ``same_batch`` these are only the processes of one worker, and all others read along.
+    Under ``same_batch`` these are only the processes of one worker, and all others read along. If that is
+    one process and loading draws random numbers, each loads all micro-batches, to draw what it does.
+
+    Attributes:
+        loading_seconds: how long this process has loaded, or waited for, the ranges of the latest step.
 
     Raises:
         CannotBalanceError: the loader does not show the other workers' rows.
@@ -125,6 +159,9 @@ class GlobalBatchReader:
             self._splitter = loader if self.is_stream else loader.batch_sampler
         self._check_loader_sharding_is_supported()
         self._collator = _RowRangeCollator(self._dataset, loader.collate_fn)
+        self._loads_whole_steps, self._is_random = workers == 1 and not self.is_stream, False
+        self._spare_seeds = count(torch.initial_seed() % 2**32 + 1)
+        self.loading_seconds = 0.0
 
     def _check_loader_sharding_is_supported(self) -> None:
         splitter = self._splitter
@@ -157,26 +194,95 @@ class GlobalBatchReader:
             rounds = iterate_stream_batches_by_worker(loader, make, self.workers, epoch, self._gather)
         else:
             rounds = iterate_sampler_batches_by_worker(loader, epoch, self._gather)
-        steps = map(join_rounds, iterate_in_chunks(islice(rounds, skip, None), accumulation))
+        steps: Iterator[list[Rows]] = map(
+            join_rounds, iterate_in_chunks(islice(rounds, skip, None), accumulation)
+        )
         if self.is_stream:
-            yield from (GlobalBatch(step, {}) for step in iterate_until_any_stream_ends(steps, self._gather))
+            for batches in iterate_until_any_stream_ends(steps, self._gather):
+                self.loading_seconds = 0.0
+                yield GlobalBatch(batches, {})
             return
+        generator = loader.generator if self.workers == 1 else None
+        if self._loads_whole_steps:
+            pending = yield from self._iterate_whole_steps(steps)
+            if not pending:
+                return
+            steps, generator = chain(pending, steps), self._make_spare_generator()
         # Without processes nothing is gained by loading before the shares are final.
         prefetches = bool(self.loader.num_workers)
         requests = ((step, predict(list(map(len, step))) if prefetches else ()) for step in steps)
         factor = math.ceil(self.loader.prefetch_factor / accumulation) if prefetches else None
-        yield from self._make_loader(self._collator, requests, self.loader.num_workers, factor)
+        asked = time.monotonic()
+        for step in self._make_loader(
+            self._collator, requests, loader.num_workers, factor, generator=generator
+        ):
+            self._warn_of_different_draws(step)
+            self.loading_seconds = time.monotonic() - asked
+            yield step
+            asked = time.monotonic()
+
+    def _iterate_whole_steps(
+        self, steps: Iterator[list[Rows]]
+    ) -> Generator[GlobalBatch, None, Sequence[list[Rows]]]:
+        """Load all micro-batches as one process does, but stop after the first step if it draws nothing.
+
+        Returns:
+            The steps that were read ahead and not yielded; none only at the end of the epoch.
+        """
+        pending: deque[list[Rows]] = deque()
+
+        def iterate_requests() -> Iterator[tuple[list[Rows], list[RowRange]]]:
+            for step in steps:
+                pending.append(step)
+                yield from ((step, [whole]) for whole in list_whole_ranges(map(len, step)))
+
+        processes = self.loader.num_workers, self.loader.prefetch_factor
+        source = self._make_loader(
+            self._collator, iterate_requests(), *processes, generator=self.loader.generator
+        )
+        source.worker_init_fn = seed_as_first_rank(source.worker_init_fn)
+        loaded: dict[Pass, Any] = {}
+        for batch in iterate_one_ahead(source):
+            loaded.update(batch.loaded)
+            self._is_random |= batch.is_random
+            if len(loaded) == len(pending[0]):
+                self._loads_whole_steps = self._is_random
+                yield GlobalBatch(pending.popleft(), loaded, self._is_random)
+                if not self._loads_whole_steps:
+                    break
+                loaded = {}
+        return pending
 
     def load_missing_row_ranges(self, step: GlobalBatch, ranges: Iterable[RowRange]) -> None:
         """Add to ``step.loaded`` the ranges that it lacks."""
-        if not (missing := [rows for rows in ranges if rows not in step.loaded]):
+        missing = [rows for rows in ranges if rows not in step.loaded]
+        if self._loads_whole_steps:
+            missing = _slice_row_ranges(step, missing)
+            self._loads_whole_steps = not missing
+        if not missing:
             return
-        request = step.batches, missing
+        request, began = (step.batches, missing), time.monotonic()
         if self.is_stream or not self.loader.num_workers:
-            step.loaded.update(self._collator[request].loaded)
+            loaded = self._collator[request]
         else:  # a file that this process opened would be shared by the processes of later epochs
-            (loaded,) = self._make_loader(self._collator, [request], 1)
-            step.loaded.update(loaded.loaded)
+            (loaded,) = self._make_loader(
+                self._collator, [request], 1, generator=self._make_spare_generator()
+            )
+        self._warn_of_different_draws(loaded)
+        step.loaded.update(loaded.loaded)
+        self.loading_seconds += time.monotonic() - began
+
+    def _make_spare_generator(self) -> torch.Generator | None:
+        """Return the generator of a DataLoader that one process lacks, so that the global state stays its."""
+        return torch.Generator().manual_seed(next(self._spare_seeds)) if self.workers == 1 else None
+
+    def _warn_of_different_draws(self, share: GlobalBatch) -> None:
+        if share.is_random and self.workers == 1:
+            warn_once(
+                f"{SAME_BATCH}: the data set or collator draws other random numbers than on one worker "
+                "alone. They are equal only if the data set is no stream, the first step draws some, and a "
+                "split batch holds only tensors with one entry for each sample."
+            )
 
     def _make_loader(
         self,
@@ -186,6 +292,7 @@ class GlobalBatchReader:
         prefetch: int | None = None,
         size: int | None = None,
         collate: Callable[[Any], Any] = _return_unchanged,
+        generator: torch.Generator | None = None,
     ) -> DataLoader[Any]:
         return DataLoader(
             dataset,
@@ -195,6 +302,7 @@ class GlobalBatchReader:
             num_workers=processes,
             prefetch_factor=prefetch,
             pin_memory=self.loader.pin_memory and bool(processes) and size is None,
+            generator=generator,
             timeout=self.loader.timeout,
             worker_init_fn=self.loader.worker_init_fn,
             multiprocessing_context=self.loader.multiprocessing_context,

@@ -53,6 +53,16 @@ class RowRange(NamedTuple):
         """The number of rows."""
         return self.stop - self.start
 
+    @property
+    def sample_batches(self) -> list[int]:
+        """The micro-batch of each sample."""
+        return [self.batch] * self.size
+
+
+def list_whole_ranges(micro_batch_sizes: Iterable[int]) -> list[RowRange]:
+    """Return the script's own passes of a step."""
+    return [RowRange(batch, 0, size) for batch, size in enumerate(micro_batch_sizes)]
+
 
 def take_strictest_split_limits(limits_per_worker: Iterable[Sequence[float]]) -> MicroBatchSplitLimits:
     """Return the rule that is at least as strict as each of ``limits_per_worker``."""

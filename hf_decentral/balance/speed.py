@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch._compile import _disable_dynamo
 
+from hf_decentral.balance.lengths.costs import TimedPass
 from hf_decentral.transport.stopwatch import Stopwatch, wait_wrappers
 
 _RECENT_SAMPLES, _MAX_SAMPLES = 3, 32
@@ -76,20 +77,25 @@ class ComputeTimer:
 
     On GPUs it uses events, and reads them only once they have completed. The whole step is timed by the
     host's clock, until :meth:`end_step`.
+
+    Args:
+        on_step: a function that gets the passes of each timed step.
     """
 
-    def __init__(self, on_gpu: bool) -> None:
+    def __init__(self, on_gpu: bool, on_step: Callable[[list[TimedPass]], None] = lambda _: None) -> None:
+        self._on_step = on_step
         self._on_gpu, self._is_warm, self._has_gradient = on_gpu, False, False
         self._is_running = False
         self._last_param: Any = None
         self._stopwatch = Stopwatch()
+        self._passes: list[tuple[int, Stopwatch]] = []  # each with its padded tokens
         self._began: Any = None
         self.reset()
 
     def reset(self) -> None:
         """Forget the steps so far, which had other shares."""
         self._compute, self._step = DurationEstimator(), DurationEstimator()
-        self._pending: deque[tuple[Stopwatch, float]] = deque()
+        self._pending: deque[tuple[list[tuple[int, Stopwatch]], float]] = deque()
         self._step_began: float | None = None
 
     @contextmanager
@@ -101,9 +107,7 @@ class ComputeTimer:
             params = [p for model in models for p in model.parameters() if p.requires_grad]
         self._has_gradient, self._is_running = False, True
         hooks = [p.register_post_accumulate_grad_hook(self._record_gradient_ready_time) for p in params]
-        self._stopwatch = Stopwatch()
-        self._stopwatch.on_gpu = self._on_gpu
-        self._began = self._stopwatch.record_timestamp()
+        self._passes = []
         wait_wrappers.append(self.exclude_from_timing)
         try:
             yield
@@ -115,10 +119,19 @@ class ComputeTimer:
             self._step_began = step_began
         self._is_warm = True
 
+    def start_pass(self, tokens: int) -> None:
+        """Begin a pass of this many padded tokens, inside :meth:`time_step`."""
+        if self._passes:
+            self._add_elapsed_time()
+        self._stopwatch = Stopwatch()
+        self._stopwatch.on_gpu = self._on_gpu
+        self._passes.append((tokens, self._stopwatch))
+        self._began = self._stopwatch.record_timestamp()
+
     def end_step(self) -> None:
         """End the step that :meth:`time_step` began, unless it has ended."""
         if self._step_began is not None:
-            self._pending.append((self._stopwatch, Stopwatch().record_timestamp() - self._step_began))
+            self._pending.append((self._passes, Stopwatch().record_timestamp() - self._step_began))
         self._step_began = None
 
     @_disable_dynamo
@@ -128,7 +141,7 @@ class ComputeTimer:
         self._has_gradient = True
 
     def _add_elapsed_time(self) -> None:
-        if self._is_running:
+        if self._is_running and self._passes:
             self._stopwatch.add_time_since(self._began)
 
     def stop(self) -> None:
@@ -148,10 +161,13 @@ class ComputeTimer:
 
     def estimate_times(self) -> WorkerTimes:
         """Return this worker's times, from the steps that its device has finished."""
-        while self._pending and self._pending[0][0].is_complete:
-            passes, seconds = self._pending.popleft()
-            self._compute.add_sample(passes.seconds)
-            self._step.add_sample(max(seconds, passes.seconds))  # the host may run ahead of a GPU
+        while self._pending and all(watch.is_complete for _, watch in self._pending[0][0]):
+            watches, seconds = self._pending.popleft()
+            passes = [TimedPass(tokens, watch.seconds) for tokens, watch in watches]
+            computing = sum(timed.seconds for timed in passes)
+            self._on_step(passes)
+            self._compute.add_sample(computing)
+            self._step.add_sample(max(seconds, computing))  # the host may run ahead of a GPU
         return WorkerTimes(
             self._compute.estimate_duration(), self._step.estimate_duration(), len(self._compute)
         )

@@ -21,15 +21,21 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.gradients.formats import is_quantized
+from hf_decentral.gradients.guard import ReducerGuard
+from hf_decentral.gradients.wrapper import find_synchronizer
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.handlers.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import find_host_of_each_worker
-from hf_decentral.transport.groups import create_and_track_process_groups, destroy_unused_groups
+from hf_decentral.transport.groups import (
+    create_and_track_process_groups,
+    create_ring_group,
+    destroy_unused_groups,
+)
 from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers import replicas
+from hf_decentral.workers.backward import call_after_gradients_are_averaged
 from hf_decentral.workers.ddp import (
-    call_after_ddp_backward,
     comm_hook,
     make_gradient_future,
     time_ddp_all_reduce_wait,
@@ -61,10 +67,11 @@ class AllReduceHandler(SyncHandler):
         self._gradient_bytes = 0
         self._found_hosts: Hosts = None
         self._counters: list[RemovableHandle] = []
-        self._has_ddp = self._times_ddp = self._warned_of_local_steps = False
+        self._times_ddp = self._warned_of_local_steps = False
         self.on_forward: Callable[[], None] = lambda: None
         self._reductions: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
         self._unchecked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
 
     @property
     def uses_stock_all_reduce(self) -> bool:
@@ -85,17 +92,19 @@ class AllReduceHandler(SyncHandler):
         """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
         quantized.
         """
-        hook: Hook = partial(_run_torch_hook, None, self.config.averaging)
+        synchronizer = find_synchronizer(model)
+        group = synchronizer.averager.group if synchronizer else None
+        hook: Hook = partial(_run_torch_hook, group, self.config.averaging)
         if self._should_quantize():
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
             if self.tally.has_low_latency:
-                from hf_decentral.allreduce.near_hosts import ChosenFormatHook, create_ring_group
+                from hf_decentral.allreduce.near_hosts import ChosenFormatHook
 
                 with self.translate_errors():
                     ring = partial(_run_torch_hook, create_ring_group(model, self.config.comm_timeout))
-                hook = ChosenFormatHook(reducer, model, ring, self._add_ring_bytes)
+                hook = ChosenFormatHook(reducer, ring, self._add_ring_bytes)
         check = weakref.WeakMethod(self._schedule_replica_check)
         reduced = partial(_call_weak_method, check, weakref.ref(model))
         model.register_comm_hook(
@@ -111,7 +120,7 @@ class AllReduceHandler(SyncHandler):
         """
         # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
         if not model._join_config.enable and self._advance_replica_check_schedule(model):
-            call_after_ddp_backward(partial(self._repair_replicas, model))
+            call_after_gradients_are_averaged(partial(self._repair_replicas, model))
 
     def _advance_replica_check_schedule(self, model: nn.Module) -> bool:
         """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
@@ -131,7 +140,7 @@ class AllReduceHandler(SyncHandler):
 
     def _repair_replicas(self, model: nn.Module) -> None:
         """Compare the parameters that All-Reduce should keep equal, and overwrite those that have drifted
-        with worker 0's. Collective.
+        with worker 0's, and their optimizer states too. Collective.
         """
         gossiping = {
             id(p)
@@ -144,11 +153,17 @@ class AllReduceHandler(SyncHandler):
         params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
         fingerprints = self.transport.gather(replicas.compute_param_fingerprints(params.values()))
         if drift := replicas.find_replica_drift(params, fingerprints):
-            broadcast_from_first_worker(self.transport, [params[name].data for name in drift.names])
-            self._clear_offsets(self.optimizers, [params[name] for name in drift.names])
+            from hf_decentral.workers.optimizer_repair import repair_optimizer_states  # few runs need it
+
+            drifted = [params[name] for name in drift.names]
+            broadcast_from_first_worker(self.transport, [p.data for p in drifted])
+            self._clear_offsets(self.optimizers, drifted)
+            has_equal_states = repair_optimizer_states(self.transport, self.optimizers, drifted)
             if self.transport.local == (0,):
                 step = self._reductions[model]
-                replicas.warn_replicas_resynchronized(drift, step, f"workers {drift.replicas}", "worker 0")
+                replicas.warn_replicas_resynchronized(
+                    drift, step, f"workers {drift.replicas}", "worker 0", has_equal_states
+                )
 
     @contextmanager
     def backward_context(self, sync_gradients: bool) -> Iterator[None]:
@@ -204,7 +219,8 @@ class AllReduceHandler(SyncHandler):
         """
         super().prepare_model(model)
         wrap_ddp_pre_forward(model, partial(self._wrap_ddp_pre_forward, weakref.ref(unwrap_compiled(model))))
-        self._has_ddp |= isinstance(unwrap_compiled(model), DistributedDataParallel)
+        if isinstance(wrapper := unwrap_compiled(model), DistributedDataParallel):
+            self._guards[wrapper] = ReducerGuard(wrapper)
 
     @contextmanager
     def _wrap_ddp_pre_forward(self, held: weakref.ref[nn.Module]) -> Iterator[None]:
@@ -212,14 +228,39 @@ class AllReduceHandler(SyncHandler):
         with self.translate_errors(), self.time_communication_wait():  # DDP broadcasts buffers here
             yield
         model = held()
-        if model is not None and model in self._reducers and model.training and torch.is_grad_enabled():
-            self._reducers[model].send_residuals()  # only now, or the buffers would queue behind them
+        if model is None or not torch.is_grad_enabled():
+            return
+        self._guards[model].is_wrapper_used = True
+        self._send_residuals(model)  # only now, or the buffers would queue behind them
+
+    def _send_residuals(self, model: nn.Module) -> None:
+        """Use the idle link, except before the first pass, which may change what is sent."""
+        synchronizer = find_synchronizer(model)
+        is_settled = synchronizer is None or synchronizer.averager.has_averaged
+        if is_settled and model in self._reducers and model.training:
+            self._reducers[model].send_residuals()
 
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
-        """Time how long DDP waits for its buckets at the end of backward."""
+        """Time how long torch's reducer waits at the end of backward; a synchronizer times itself."""
         super().before_backward(loss, scaler)
-        if self._has_ddp and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
-            self._times_ddp |= time_ddp_all_reduce_wait(loss, self.stopwatch)
+        wrappers = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
+        if len(wrappers) == 1 and not self._guards[wrappers[0]].is_wrapper_used:
+            self._send_residuals(wrappers[0])
+        if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
+            times_itself = all(map(find_synchronizer, wrappers))
+            self._times_ddp |= times_itself or time_ddp_all_reduce_wait(loss, self.stopwatch)
+
+    @_disable_dynamo
+    def _check_gradients_are_averaged(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        """Stop before a step whose gradients torch's reducer has missed."""
+        if self.config.workers == 1 or not self.keeps_replicas_equal(optimizer):
+            return
+        # A script wraps its model again after unfreezing, so only the latest wrapper counts.
+        wrappers: list[Any] = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
+        for model in {model.module: model for model in wrappers}.values():
+            has_all_workers = model.process_group.size() == self.config.workers
+            if has_all_workers and model.require_backward_grad_sync and not find_synchronizer(model):
+                self._guards[model].check_step(optimizer, self.gather)
 
     def read_traffic_counters(self) -> TrafficCounters:
         """Return the bytes sent and seconds waited so far, including gradient traffic. Unquantized gradients
@@ -236,6 +277,7 @@ class AllReduceHandler(SyncHandler):
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
         super().prepare_optimizer(optimizer, models)
+        self._counters.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
         self._counters.append(optimizer.register_step_pre_hook(self._record_chosen_formats))
         self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
 

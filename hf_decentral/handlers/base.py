@@ -196,6 +196,16 @@ class SyncHandler:
         """
         return range(start, total)
 
+    def averages_gradients_of(self, module: nn.Module) -> bool:
+        """Return whether this step averages the gradients of the model inside a DDP wrapper."""
+        return self.reduces_gradients
+
+    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+        """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
+        for model, reducer in self._reducers.items():
+            if model.module is module:
+                reducer.set_parameters(params)
+
     def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
         """Receive the unscaled loss just before the backward pass. A hook for subclasses that need it; does
         nothing by default.

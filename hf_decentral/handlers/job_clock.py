@@ -70,7 +70,9 @@ class JobClock:
         self._part, self._laps = "forward", list[Lap]()
         self._job, self._step = JobTimes.add_up(), JobTimes.add_up()
         self._passes: deque[float] = deque(maxlen=_RECENT_STEPS)
-        self._further_seconds = 0.0  # of the passes that other machines take over in a step
+        self._unit_seconds = 0.0  # of this machine's passes alone, for one unit of a step's size
+        self._first_taken_over = self._last_share = 0.0  # in those units
+        self._has_tokens = False
         self._slowed_seconds = 0.0  # by which the exchange prolongs a step's passes
         self.steps = 0
         self.recent: deque[JobTimes] = deque(maxlen=_RECENT_STEPS)
@@ -111,30 +113,39 @@ class JobClock:
         self.end_lap("evaluation")
         self._job.alone["evaluation"] = before + alone_seconds
 
-    def end_step(self, scale: float, sizes: Sequence[float], has_chosen: bool) -> None:
+    def end_step(self, scale: float, sizes: Sequence[float], has_chosen: bool, tokens: int = 0) -> None:
         """End a step, after its last lap.
 
         Args:
             scale: how many times its passes this worker would compute if its machine were alone.
             sizes: the relative costs of those passes; empty if they are equal.
             has_chosen: whether the run chose its format or topology in this step.
+            tokens: the padded tokens of the script's micro-batches; 0 if all steps have one size.
         """
-        spent, alone = self._step
+        (spent, alone), size = self._step, tokens or 1
+        if bool(tokens) != self._has_tokens:  # the unit changes
+            self._has_tokens, self._unit_seconds = bool(tokens), self._unit_seconds / size
+            self._first_taken_over, self._last_share = size * self._first_taken_over, size * self._last_share
+            self._passes.clear()
+        share = size / scale
         if has_chosen and self.recent:  # it has measured, and perhaps compiled a quantizer
-            usual = self.recent[-1].spent["computing"] + self._slowed_seconds
+            longer = self._unit_seconds * (share - self._last_share)
+            usual = max(0.0, self.recent[-1].spent["computing"] + longer) + self._slowed_seconds
             spent["start"] = max(0.0, spent["computing"] - usual)
             spent["computing"] -= spent["start"]
         elif self.steps and self._is_sampling:
             measured, undisturbed = estimate_pass_seconds(self._laps, sizes)
-            self._passes.append(scale * undisturbed)
+            self._passes.append(undisturbed / share)
             if self._passes[-1] <= _PAUSE * median(self._passes):
-                self._further_seconds = (scale - 1) * undisturbed
-                self._slowed_seconds = measured - undisturbed
+                self._unit_seconds, self._slowed_seconds = self._passes[-1], measured - undisturbed
         spent["computing"] -= self._slowed_seconds
         spent["exchange"] += self._slowed_seconds
-        if self.steps == 1:  # for the first step, which warms up and so is no sample
-            self._job.alone["computing"] += self._further_seconds
-        alone["computing"] = spent["computing"] + self._further_seconds
+        if self.steps == 0:  # it warms up, and so is no sample
+            self._first_taken_over = size - share
+        elif self.steps == 1:
+            self._job.alone["computing"] += self._unit_seconds * self._first_taken_over
+        alone["computing"] = spent["computing"] + self._unit_seconds * (size - share)
+        self._last_share = share
         self.recent.append(self._step)
         if has_chosen:
             self.recent.clear()
@@ -163,7 +174,7 @@ def estimate_pass_seconds(laps: Sequence[Lap], sizes: Sequence[float] = ()) -> t
     if {lap.part for lap in backward[:-1]} == {"local backward"}:
         sizes = sizes if len(sizes) == len(backward) else [1.0] * len(backward)
         usual = sum(lap.seconds for lap in backward[:-1]) / sum(sizes[:-1])
-        return measured, measured - backward[-1].seconds + usual * sizes[-1]
+        return measured, measured - max(0.0, backward[-1].seconds - usual * sizes[-1])
     # No backward pass is undisturbed. Other programs, which would also run alone, slow both halves alike.
     halves = [(sum(x.seconds for x in half), sum(x.preempted for x in half)) for half in (forward, backward)]
     slowdown = min(whole / (whole - lost) if whole > lost else 1.0 for whole, lost in halves)

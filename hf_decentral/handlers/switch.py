@@ -37,6 +37,7 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         super().__init__(config, options)
         self._switch_step = switch_step
         self._active: weakref.WeakSet[Gossip] = weakref.WeakSet()
+        self._has_switched = weakref.WeakKeyDictionary[nn.Module, Callable[[], bool]]()
         self._scale_is_shared = False
 
     def prepare_ddp(self, model: DistributedDataParallel) -> None:
@@ -45,6 +46,11 @@ class GossipThenAllReduceHandler(GossipHandler, AllReduceHandler):
         """
         model.broadcast_buffers = False  # a gossiping worker must not wait for others in forward
         super().prepare_ddp(model)
+        self._has_switched[model.module] = self._make_should_reduce_callback(model)
+
+    def averages_gradients_of(self, module: nn.Module) -> bool:
+        """Return whether the model inside a DDP wrapper has switched to All-Reduce."""
+        return self._has_switched[module]()
 
     def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
         begins, active, params = self._switch_step, self._active, {id(p) for p in model.parameters()}

@@ -15,6 +15,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.workers.parameters import get_trainable_params, to_local
@@ -85,9 +86,13 @@ class StepStatistics:
         has_low_latency: whether that measurement found the hosts as near as on a local network.
         chosen_formats: the gradient format that was chosen for each model; empty strings until then.
         optimizer_types: the class of each optimizer.
+        planned_steps: the run's length, or 0 if it is unknown.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
         rows: each live worker's rows in the recent steps, if batches are balanced.
+        shares_tokens: whether ``rows`` counts tokens, since the steps are shared by those.
+        tokens: the padded tokens of the steps, if their samples differ in length.
+        has_fixed_speeds: whether the shares ignore ``equal_share_seconds``.
         is_balanced: whether batches are being balanced.
         worker_hosts: the host of each worker in ``rows``.
         equal_share_seconds: each worker's time for an equal share; None unless speeds are measured.
@@ -98,7 +103,7 @@ class StepStatistics:
     """
 
     def __init__(self) -> None:
-        self.is_balanced = False
+        self.is_balanced = self.shares_tokens = self.has_fixed_speeds = False
         self.worker_hosts: Sequence[int] = ()
         self.equal_share_seconds: dict[int, float] | None = None
         self.single_pass_workers: Sequence[int] = ()
@@ -111,6 +116,7 @@ class StepStatistics:
         self.has_low_latency = False
         self.chosen_formats: list[str] = []
         self.optimizer_types: list[type] = []
+        self.planned_steps = 0
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.reset()
@@ -124,7 +130,8 @@ class StepStatistics:
         from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
 
         is_known = are_known_optimizers(self.optimizer_types)
-        return RunConditions(self.get_link_rate() / link_users, self.is_balanced, is_known, can_use_idle_link)
+        rate, costs = self.get_link_rate() / link_users, tuple(self.tokens.list_relative_costs())
+        return RunConditions(rate, self.is_balanced, is_known, can_use_idle_link, costs, self.planned_steps)
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""
@@ -136,6 +143,7 @@ class StepStatistics:
         self._first_optimizer_id = 0
         self._last: tuple[float, TrafficCounters] | None = None
         self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self.tokens = TokenTotals()
         self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
 
     def watch_optimizer(

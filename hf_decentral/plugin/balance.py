@@ -28,8 +28,8 @@ from hf_decentral.balance.losses import (
     LabelCounter,
     SplitRule,
     choose_split_rule,
-    count_labels,
     has_causal_lm_loss,
+    make_label_counter,
 )
 from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
@@ -38,7 +38,7 @@ from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
 from hf_decentral.config.values import EQUAL, SPEED
-from hf_decentral.errors import ParameterError
+from hf_decentral.errors import DecentralizedError, ParameterError
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.data_check import DataCheck
@@ -130,6 +130,9 @@ def create_batch_balancer(
         script = script._replace(rule=SplitRule(script.rule.limits._replace(lockstep=True)))
         if settings.balance != EQUAL:
             plugin.report.warn_of_balancing_fallback(FALLS_BACK[BALANCE]["sharding"])
+    # Under gossip each replica would learn from samples of other lengths.
+    if handler.replicas_differ or (settings.same_batch and settings.balance == EQUAL):
+        script = script._replace(find_padding_rule=None)
     handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
 
@@ -145,7 +148,9 @@ def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_b
     if settings.strategy.has_auto_topology:
         raise CannotBalanceError(FALLS_BACK[BALANCE]["topology=auto"])
     modules = (module for model in models for module in model.modules())
-    if any(isinstance(module, DistributedDataParallel) and module.static_graph for module in modules):
+    wrappers = [module for module in modules if isinstance(module, DistributedDataParallel)]
+    # The Accelerator's options tell it before a model is wrapped.
+    if any(getattr(holder, "static_graph", False) for holder in (accelerator.ddp_handler, *wrappers)):
         raise CannotBalanceError(FALLS_BACK[BALANCE]["static_graph"])
     if uses_cuda_graphs(accelerator, models):
         raise CannotBalanceError(FALLS_BACK[BALANCE]["CUDA graphs"])
@@ -194,10 +199,15 @@ def is_training_alone(plugin: Plugin) -> bool:
 def fall_back_to_equal_batch_sizes(plugin: Plugin, reason: CannotBalanceError) -> None:
     """Record that the run reads its loader as DDP does, and tell the user why; ``same_batch`` cannot."""
     if plugin.settings.same_batch:
-        given = f"{SAME_BATCH} was given, but {reason}"
-        raise make_refusal(SAME_BATCH, "what keeps equal shares, except FSDP2", given) from None
+        raise make_same_batch_refusal(reason) from None
     plugin.handler.tally.is_balanced = False
     plugin.report.warn_of_balancing_fallback(str(reason))
+
+
+def make_same_batch_refusal(reason: CannotBalanceError) -> DecentralizedError:
+    """Return the error for a run that was given ``same_batch``, but must keep equal shares."""
+    given = f"{SAME_BATCH} was given, but {reason}"
+    return make_refusal(SAME_BATCH, "what keeps equal shares, except FSDP2", given)
 
 
 def _parse_fixed_worker_speeds(balance: str, hosts: Sequence[int]) -> list[float]:
@@ -284,7 +294,7 @@ class BalancedLoader:
             if not self._is_equal:
                 self._started = self._started or self._create_batch_balancer()
                 balancer, reader = self._started
-                predict = balancer.get_own_row_ranges if prefetch else lambda sizes: []
+                predict = balancer.list_ranges_to_load if prefetch else lambda sizes: []
                 yield from reader.iterate_global_batches(epoch, skip, accumulation, predict)
         except CannotBalanceError as reason:
             self._is_equal = True
@@ -308,7 +318,8 @@ class BalancedLoader:
         rule = choose_split_rule(
             models, plugin.settings.balance_loss, unknown or LossReduction.MEAN_OVER_LABELS
         )
-        counter = self._count or partial(count_labels, skip_first_label=any(map(has_causal_lm_loss, models)))
+        counted = next(filter(has_causal_lm_loss, models), next(iter(pretrained), nn.Module()))
+        counter = self._count or make_label_counter(counted)
         script = TrainingScript(
             rule, counter, plugin.report.warn_of_balancing_fallback, is_interruptible=False
         )

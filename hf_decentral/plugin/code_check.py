@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,19 +21,26 @@ from hf_decentral.workers.machines import name_machines
 logger = logging.getLogger(__name__)
 _COMPARED_BY_VERSION = ("hf_decentral", "torch")
 _INSTALLED = {"site-packages", "dist-packages"}
+_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _MOST_NAMES = 5
 
 
 def list_local_modules() -> Iterator[tuple[str, str]]:
     """Yield the name and source file of each imported module that is neither Python's nor installed."""
-    standard = os.path.dirname(os.__file__) + os.sep
     for name, module in sys.modules.copy().items():
-        with suppress(AttributeError):  # any object can stand for a module
+        try:
             path = object.__getattribute__(module, "__dict__").get("__file__")  # wakes no lazy module
-            is_local = not path.startswith(standard) and _INSTALLED.isdisjoint(path.split(os.sep))
-            is_skipped = name.partition(".")[0] in (*_COMPARED_BY_VERSION, "__mp_main__")
-            if is_local and path.endswith(".py") and not is_skipped:
-                yield "the script" if name == "__main__" else f"the module {name}", path
+        except AttributeError:  # any object can stand for a module
+            continue
+        is_local = isinstance(path, str) and _is_local_source(path)
+        if is_local and name.partition(".")[0] not in (*_COMPARED_BY_VERSION, "__mp_main__"):
+            yield "the script" if name == "__main__" else f"the module {name}", path
+
+
+@cache  # each logging step asks about thousands of modules
+def _is_local_source(path: str) -> bool:
+    is_installed = path.startswith(_STANDARD_LIBRARY) or not _INSTALLED.isdisjoint(path.split(os.sep))
+    return path.endswith(".py") and not is_installed
 
 
 class CodeCheck:

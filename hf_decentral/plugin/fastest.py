@@ -31,12 +31,14 @@ class Baselines:
         speeds: each machine's rows in a unit of time, over all its workers.
         own: the machine that reports.
         pass_share: the passes' share of that machine's computing alone.
+        saved_share: the part of those passes' time that less padding saves.
     """
 
     names: Mapping[int, str]
     speeds: Mapping[int, float]
     own: int = 0
     pass_share: float = 1.0
+    saved_share: float = 0.0
 
     @property
     def own_name(self) -> str:
@@ -58,11 +60,18 @@ class Baselines:
         passes = min(1.0, self.pass_share) * times.alone["computing"] + times.alone.get("evaluation", 0.0)
         return times.speedup - passes * (1 - 1 / self._lead) / sum(times.spent.values())
 
+    def compute_padding_gain(self, times: JobTimes) -> float:
+        """Return the factor of the run's gain that comes from less padding, and not from more machines."""
+        alone = sum(times.alone.values())
+        saved = self.saved_share * min(1.0, self.pass_share) * times.alone["computing"]
+        return alone / (alone - saved) if saved > 0 else 1.0
+
     def advise_leaving_out(self, times: JobTimes, step_ratio: float) -> str:
         """Return the advice to train without the machine that reports; nothing if it is worth its place."""
         if not self.faster_name:
             return ""
-        gain, total = round(self.compute_gain_over_fastest(times) / step_ratio, 2), sum(self.speeds.values())
+        from_machines = self.compute_gain_over_fastest(times) / self.compute_padding_gain(times)
+        gain, total = round(from_machines / step_ratio, 2), sum(self.speeds.values())
         whom = "it"
         if gain < WORTHWHILE and len(self.speeds) > 2:
             effect = "slow the job" if gain < 1 else "add little"

@@ -9,8 +9,16 @@ from typing import TYPE_CHECKING
 
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
+from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.plugin.fastest import NOTICEABLE, Baselines
-from hf_decentral.plugin.gain import advise_on_full_link, describe_gain, describe_parts, explain_small_gain
+from hf_decentral.plugin.gain import (
+    advise_on_full_link,
+    describe_doubt,
+    describe_gain,
+    describe_padding,
+    describe_parts,
+    explain_small_gain,
+)
 from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
@@ -55,6 +63,8 @@ class RunSummary:
         speeds: each machine's rows in a unit of time, if the balancer has timed its workers.
         pass_share: the passes' share of the reporting machine's computing alone.
         is_trainer: whether the job is a Trainer's ``train()``.
+        tokens: the padded tokens of the steps, if their samples differ in length.
+        shares_tokens: whether ``shares`` and ``loads`` count tokens.
     """
 
     unit: str
@@ -84,13 +94,15 @@ class RunSummary:
     speeds: Mapping[int, float] = field(default_factory=dict)
     pass_share: float = 1.0
     is_trainer: bool = False
+    tokens: TokenTotals = field(default_factory=TokenTotals)
+    shares_tokens: bool = False
 
     @property
     def baselines(self) -> Baselines:
         """The machines that the run is compared with."""
         timed = {unit: own for unit, own in self.compute_seconds.items() if own > 0}
         speeds = self.speeds or {unit: self.processes.get(unit, 1) / own for unit, own in timed.items()}
-        return Baselines(self.names, speeds, self.own, self.pass_share)
+        return Baselines(self.names, speeds, self.own, self.pass_share, self.tokens.saved_time_share)
 
 
 def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
@@ -105,7 +117,13 @@ def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Seque
             speeds[unit] = speeds.get(unit, 0.0) + 1 / own
     full = sorted({units[worker] for worker in tally.single_pass_workers} & set(summary.names))
     seconds = seconds or dict(summary.compute_seconds)
-    return replace(summary, compute_seconds=seconds, speeds=speeds, follows_speeds=True, memory_full=full)
+    return replace(
+        summary,
+        compute_seconds=seconds,
+        speeds=speeds,
+        follows_speeds=not tally.has_fixed_speeds,
+        memory_full=full,
+    )
 
 
 def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
@@ -125,6 +143,8 @@ def compute_run_metrics(summary: RunSummary) -> dict[str, float]:
     if processes and summary.times is not None:
         figures["speedup"] = summary.times.speedup
         figures["speedup_over_fastest"] = summary.baselines.compute_gain_over_fastest(summary.times)
+        if summary.tokens.saved_share:
+            figures["speedup_from_padding"] = summary.baselines.compute_padding_gain(summary.times)
         for part in ("evaluation", "checkpoints", "collectives"):
             figures[f"{part}_seconds"] = summary.times.spent[part]
     if processes and summary.is_complete:
@@ -174,6 +194,7 @@ def _estimate_ddp_step_time(
     busy = max(max(0.0, t.seconds - (t.waited_seconds or 0.0)) / (t.steps - 1) for t in process_totals)
     if summary.faults or summary.shares:  # the totals are only this host's, or not those of equal shares
         busy = max([busy, *summary.compute_seconds.values()])
+    busy /= 1 - summary.tokens.saved_time_share  # DDP computes all padding
     transfer = 8 * metrics["ddp_bytes_per_step"] / one.bits_per_second
     own_transfer = 8 * metrics["bytes_per_step"] / link.bits_per_second
     if link.is_lower_bound:  # on a faster link, bytes beyond DDP's may have cost nothing
@@ -214,7 +235,8 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         return f"{PREFIX} one step is too few for a report."
     head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"
     # Whoever gave the launcher one machine knows of it.
-    rows, advice = {}, _ONE_MACHINE if summary.unit == "worker" and not read_launch_info().names else ""
+    cannot_gain = summary.unit == "worker" and not summary.shares_tokens
+    rows, advice = {}, _ONE_MACHINE if cannot_gain and not read_launch_info().names else ""
     if (times := summary.times) is not None:
         gain = describe_gain(times, summary.baselines, step_ratio=summary.step_ratio)
         head = f"{'train()' if summary.is_trainer else 'training'} took {gain}"
@@ -225,6 +247,8 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         rows = {"waiting": f"{known['wait_share']:.0%} of the time"}
     shares, slowest = _describe_batch_shares(summary), _describe_slowest_host(summary, known)
     rows |= {
+        "gain": describe_doubt("wait_share" in known, summary.tokens) if summary.unit == "machine" else "",
+        "padding": describe_padding(times, summary.baselines, summary.tokens),
         "sent": _describe_sent_bytes(summary, known) + _describe_ddp_step(known),
         "of which": _describe_model_averaging_traffic(known),
         "start": _describe_transfers(known),
@@ -294,7 +318,7 @@ def _describe_batch_shares(summary: RunSummary) -> str:
         return ""
     text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
     names = " : ".join(summary.names.get(unit, f"{summary.unit} {unit}") for unit in summary.shares)
-    return f"{text} of the rows, for {names}"
+    return f"{text} of the {'tokens' if summary.shares_tokens else 'rows'}, for {names}"
 
 
 def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from hf_decentral.codecs.gradients import formats
-from hf_decentral.codecs.gradients.adapters import find_adapter_rank
+from hf_decentral.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
 
 _FIRST, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
@@ -32,11 +32,13 @@ class FormatBits:
             return True
         return self.count_bits(_SMALLEST) < formats.SAME_BYTES * self.count_bits(averaging)
 
-    def get_step_ratio(self, averaging: str) -> float:
-        """Return the steps that an adapter needs in this format, over All-Reduce's; 1 for other models."""
+    def get_step_ratio(self, averaging: str, steps: int = 0) -> float:
+        """Return the steps that an adapter needs in this format, over All-Reduce's, in a run of ``steps``.
+        For other models and unmeasured kinds it is 1, of which the report says nothing.
+        """
         rank = find_adapter_rank(self.shapes)
-        is_measured = formats.uses_adapter_format(averaging, rank)
-        return formats.get_step_ratio(averaging, rank, self.hosts).steps if is_measured else 1.0
+        is_measured = formats.uses_adapter_format(averaging, rank) and is_measured_adapter(self.shapes)
+        return formats.get_step_ratio(averaging, rank, self.hosts, steps).steps if is_measured else 1.0
 
     def describe(self, averaging: str) -> str:
         """Return the start line's sentence on a quantized format."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from hf_decentral.handlers.job_clock import JobTimes
+from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.plugin.fastest import WORTHWHILE, Baselines
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_seconds
 
+_STEPS_TO_LEARN_COSTS = 8
 _ACCUMULATE = "try more gradient accumulation"
 # Each part's name in the report, and what to do if it costs the most.
 _PARTS = {
@@ -35,6 +37,28 @@ def describe_gain(times: JobTimes, baselines: Baselines, steps: int = 1, step_ra
         return text
     adjusted = " and ".join(f"{gain / step_ratio:.2f}" for _, gain in gains)
     return f"{text}, or {adjusted} to the same loss with {step_ratio:g} times the steps"
+
+
+def describe_padding(times: JobTimes | None, baselines: Baselines, tokens: TokenTotals) -> str:
+    """Return what regrouping has saved, and the gain's two factors; nothing if it has saved no padding."""
+    if tokens.saved_share < 0.005:
+        return ""
+    text = f"regrouping by length saved {tokens.saved_share:.0%} of the padded tokens"
+    if times is None:
+        return text
+    padding = baselines.compute_padding_gain(times)
+    return (
+        f"{text}; the gain is {padding:.2f} from that, times {times.speedup / padding:.2f} from more machines"
+    )
+
+
+def describe_doubt(has_timed_waits: bool, tokens: TokenTotals) -> str:
+    """Return why the gain of several machines is not known, or is only rough."""
+    if not has_timed_waits:
+        return "unknown, because this run's waits cannot be timed; time the script alone to compare"
+    if 0 < tokens.steps < _STEPS_TO_LEARN_COSTS:
+        return "rough, because these steps are too few to learn what samples of each length cost"
+    return ""
 
 
 def describe_parts(times: JobTimes) -> str:

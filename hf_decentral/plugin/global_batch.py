@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 from accelerate import Accelerator, PartialState
 from accelerate.data_loader import IterableDatasetShard
@@ -14,29 +15,53 @@ from hf_decentral.plugin.membership import Membership
 from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
 
 
-def describe_global_batch(
-    accelerator: Accelerator, settings: Settings, rows: int, readers: int, workers: int, can_keep: bool
-) -> str:
-    """Return a phrase for the rows of a step on all machines, compared with those of one worker alone.
+class BatchFactors(NamedTuple):
+    """The factors of a global batch; ``readers`` counts the processes that each add a batch."""
+
+    batch_size: int
+    accumulation: int
+    readers: int
+
+    @property
+    def samples(self) -> int:
+        """The samples of a step on all machines."""
+        return self.batch_size * self.accumulation * self.readers
+
+
+def count_readers(accelerator: Accelerator, settings: Settings, in_launch: int, is_shared: bool) -> int:
+    """Return the processes of all launches that add a batch; ``is_shared`` if ``same_batch`` applies."""
+    if accelerator.split_batches:
+        return 1
+    return in_launch if is_shared else in_launch * Membership.from_settings(settings).launches
+
+
+def describe_global_batch(settings: Settings, batch: BatchFactors, workers: int, can_keep: bool) -> str:
+    """Return the samples of a step with their factors.
+
+    It claims nothing about the script alone, which may compute those factors from the number of workers.
 
     Args:
-        rows: the loader's batch size times the accumulation steps.
-        readers: how many of this launch's processes read different rows.
         workers: those of this launch.
         can_keep: whether ``same_batch`` would be accepted, which needs a Trainer.
     """
-    launches, is_kept = Membership.from_settings(settings).launches, can_keep and settings.same_batch
-    if accelerator.split_batches:
-        readers = 1
-    elif not is_kept:
-        readers *= launches
-    rows, workers = rows * readers, workers * launches
-    growth = 1 if is_kept else min(readers, workers)  # tensor parallelism has fewer readers
-    size = f"{rows:,} row{'s' * (rows != 1)}"
-    if growth > 1:
-        advice = f"; {SAME_BATCH} keeps {rows // growth:,}" if can_keep else ""
-        return f"{size}, {growth} times that of one worker alone{advice}"
-    return f"{size}, as on one worker alone" if workers > 1 else size
+    workers *= Membership.from_settings(settings).launches
+    factors = f"batch size {batch.batch_size:,} x accumulation {batch.accumulation:,}"
+    if batch.readers > 1:
+        factors += f" x {batch.readers} {'workers' if batch.readers == workers else 'processes'}"
+    text = f"{batch.samples:,} sample{'s' * (batch.samples != 1)} ({factors})"
+    if workers == 1:
+        return text
+    shared = f"{text}, shared by {workers} workers"
+    if can_keep and settings.same_batch:
+        return f"{shared}. If the script divides its batch by WORLD_SIZE, leave out {SAME_BATCH}"
+    if batch.readers == 1:
+        return shared
+    if not can_keep:
+        return text
+    kept = batch.samples // min(batch.readers, workers)
+    return (
+        f"{text}. Unless the script divides its batch by WORLD_SIZE, {SAME_BATCH} keeps one worker's {kept:,}"
+    )
 
 
 def get_batch_size(loader: object) -> int | None:
@@ -62,8 +87,9 @@ def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: 
     # While plugin.shard() prepares a loader, the Accelerator counts the processes of all launches.
     readers = config.dp_replicate_size * config.dp_shard_size if config else PartialState().num_processes
     workers = readers if axis is None else int(axis.size())
-    rows = size * accelerator.gradient_accumulation_steps
-    batch = describe_global_batch(accelerator, settings, rows, readers, workers, can_keep=False)
+    readers = count_readers(accelerator, settings, readers, is_shared=False)
+    factors = BatchFactors(size, accelerator.gradient_accumulation_steps, readers)
+    batch = describe_global_batch(settings, factors, workers, can_keep=False)
     return f"Global batch of the first loader: {batch}."
 
 

@@ -8,8 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch.distributed as dist
+from torch.amp.grad_scaler import GradScaler
 
 from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.errors import MismatchError
 from hf_decentral.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.workers.configs import Description, list_differences
@@ -21,7 +23,7 @@ _MOST_NAMED = 12  # differences of one machine in one warning
 
 
 class HyperparameterCheck:
-    """Compares the descriptions of each machine's first process. On one machine it does nothing.
+    """Compares the descriptions of each machine's first process, and all workers' loss scaling.
 
     Attributes:
         describe_arguments: describes a Trainer's arguments, which are added to every description.
@@ -35,6 +37,7 @@ class HyperparameterCheck:
         self._firsts: dict[int, str] = {}
         self._named: set[str] = set()
         self._published_key, self._is_polling = "", False
+        self._is_scaling_checked = False
 
     def set_machines(self, machines: Sequence[Place]) -> None:
         """Note each rank's machine."""
@@ -85,6 +88,24 @@ class HyperparameterCheck:
             return list(values)
 
         return gather_and_compare
+
+    def check_loss_scaling(self, scaler: GradScaler | None, gather: Gather) -> None:
+        """Refuse to average scaled gradients with unscaled ones. Collective the first time."""
+        if self._is_scaling_checked:
+            return
+        scales = gather(scaler is not None and scaler.is_enabled())
+        if any(scales) and not all(scales):
+            scaled, unscaled = (self._name_worker(scales.index(value)) for value in (True, False))
+            raise MismatchError(
+                f"{scaled} scales its loss for fp16, and {unscaled} does not",
+                "expected one precision on all workers, since a scaled gradient would dominate their mean",
+                "train in fp16 on all of them if one GPU lacks bf16: give fp16=True and bf16=False, or "
+                "mixed_precision='fp16', instead of choosing by is_bf16_supported()",
+            )
+        self._is_scaling_checked = True
+
+    def _name_worker(self, rank: int) -> str:
+        return f"worker {rank} on {self._firsts[rank]}" if rank in self._firsts else f"worker {rank}"
 
     def publish(self, key: str, describe: Describe) -> None:
         """Leave this machine's description in the store, once for each key. It waits for no worker.

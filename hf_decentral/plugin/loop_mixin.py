@@ -47,14 +47,14 @@ class TrainingLoopHelpersMixin:
         return shard_dataset(dataset, number, launches)
 
     def balance(self: Plugin, loader: Any, count_labels: Callable[[Any], float] | None = None) -> Any:
-        """Return a loader, prepared, that gives fast workers more of each step's rows; see docs/balance.md.
+        """Return a prepared loader that gives fast workers more of each step's samples; see docs/balance.md.
 
         Workers then get unequally many micro-batches, and ``accelerator.sync_gradients`` marks the last of
         a step. ``accelerator.backward`` weights each loss, which must be a mean over the batch's labels.
 
         Args:
             count_labels: a function that returns the number by which a batch's loss is divided. By default
-                that is its ``labels`` other than -100, or its rows if it has none.
+                that is its ``labels`` other than -100, or its samples if it has none.
         """
         from hf_decentral.plugin.balance import make_speed_balanced_loader
 
@@ -83,6 +83,7 @@ class TrainingLoopHelpersMixin:
         if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
             self.accelerator.step = 0
         objects = collect_stateful_objects(self.accelerator, self.progress.seeds)
+        self.handler.tally.planned_steps = total
         steps = self.handler.iterate_steps(start, total, objects, same or {})
         yield from self.progress.iter_and_count_steps(
             steps, [held.optimizer for held in self.accelerator._optimizers]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -15,12 +15,44 @@ from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.workers.parameters import count_ranks_holding_same_shard, get_params, to_local
 
 
+class _NetworkTraffic:
+    """The bytes between machines. Workers differ in them: in a ring, only one of each machine sends any.
+
+    Attributes:
+        count: this process's bytes since its start or resume, as of the last reading.
+        total: the mean over the workers since the run began; None if it is outdated or unknown.
+    """
+
+    def __init__(self, plugin: DecentralizedPlugin) -> None:
+        self._plugin = plugin
+        self.restore(0.0)
+
+    def restore(self, total: float | None) -> None:
+        self.total = self._restored = total
+        self.count, self._offset = 0.0, self._read_sent_bytes()
+
+    def read_counter(self) -> None:
+        self.count = self._read_sent_bytes() - self._offset
+
+    def add_up(self, counts: Sequence[float]) -> None:
+        plugin = self._plugin
+        # The traffic of a library that shards one model over all processes is not counted.
+        is_counted = plugin.handler.tally.remote is not None or not plugin.report.spans_machines
+        if self._restored is not None and is_counted:
+            self.total = self._restored + sum(counts) / plugin.workers
+
+    def _read_sent_bytes(self) -> float:
+        if not self._plugin.report.spans_machines:  # the handler then counts the bytes between workers
+            return 0.0
+        return self._plugin.handler.read_traffic_counters().sent_bytes
+
+
 class ThroughputMeter:
     """A stopwatch for training, with the plugin's counts of bytes and waiting.
 
     It times spans of several steps, because synchronizing a GPU after each step would slow training down.
     Call :meth:`update_totals` before logging, and put validations and checkpoints between :meth:`stop` and
-    :meth:`start`.
+    :meth:`start`. Only :meth:`gather` communicates.
     """
 
     def __init__(self, plugin: DecentralizedPlugin) -> None:
@@ -28,6 +60,7 @@ class ThroughputMeter:
         self._seconds = self._waited_seconds = 0.0
         self._extra_bytes = 0.0  # beyond the plugin's count
         self._spans: list[tuple[float, int]] = []  # seconds and number of steps
+        self._network = _NetworkTraffic(plugin)
         self.start(0)
 
     def start(self, step: int) -> None:
@@ -41,8 +74,10 @@ class ThroughputMeter:
         self.start(step)
         self._seconds += self._began - began
         self._waited_seconds += self._waited_at_start - waited
+        self._network.read_counter()
         if steps > 0:
             self._spans.append((self._began - began, steps))
+            self._network.total = None
 
     def stop(self, step: int) -> None:
         """Pause the clock, after waiting for pending gossip communication so that it is timed too."""
@@ -61,18 +96,34 @@ class ThroughputMeter:
         )
         self._extra_bytes += 2 * (workers - 1) / workers * size
 
+    def gather(self, value: Any = None) -> list[Any]:
+        """Return ``value`` from every process, and add up ``network_bytes`` in the same message. Collective.
+
+        A loop that gathers its loss for the log thus gets that total without a further wait.
+        """
+        values, counts = zip(*self._plugin.handler.gather((value, self._network.count)), strict=True)
+        self._network.add_up(counts)
+        return list(values)
+
     def get_time_and_byte_totals(self) -> dict[str, float]:
-        """Return this worker's ``seconds``, ``sent_bytes`` and ``waited_seconds`` since the run began."""
+        """Return this worker's ``seconds``, ``sent_bytes`` and ``waited_seconds`` since the run began.
+
+        ``network_bytes`` is the mean over the workers of the bytes that left their machines, as the report at
+        the end of the run counts them. It is left out unless :meth:`gather` has followed the latest steps,
+        and if the run was resumed from totals without it.
+        """
         return {
             "seconds": self._seconds,
             "sent_bytes": self._extra_bytes + self._plugin.sent_bytes,
             "waited_seconds": self._waited_seconds,
+            **({} if self._network.total is None else {"network_bytes": self._network.total}),
         }
 
     def restore_totals(self, saved: Mapping[str, Any]) -> None:
         """Continue counting from the :meth:`get_time_and_byte_totals` of a checkpoint."""
         self._seconds, self._waited_seconds = saved.get("seconds", 0.0), saved.get("waited_seconds", 0.0)
         self._extra_bytes = saved.get("sent_bytes", 0.0) - self._plugin.sent_bytes
+        self._network.restore(saved.get("network_bytes") if saved else 0.0)
 
     @property
     def step_seconds(self) -> float:

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from typing_extensions import Unpack
 
+from hf_decentral.checkpoint.model_saves import model_saver
 from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
 from hf_decentral.checkpoint.progress import CompletedStepCounter
 from hf_decentral.codecs.gradients.formats import PLAIN, is_quantized
@@ -37,6 +38,7 @@ from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncHandler, gather_from_all_ranks
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
+from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
@@ -57,7 +59,7 @@ _PLUGIN = "_hf_decentral_plugin"
 
 
 class DecentralizedPlugin(TrainingLoopHelpersMixin):
-    """Synchronizes the workers of an Accelerator by gossip, or by compressed All-Reduce.
+    """Synchronizes the workers of an Accelerator by gossip, or by All-Reduce with gradient compression.
 
     A setting that is not given here is taken from the environment (``DECENTRAL_TOPOLOGY``, ...), the file
     named by ``DECENTRAL_CONFIG``, or the file of ``accelerate launch``.
@@ -72,7 +74,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         auto: the chooser for ``topology="auto"``, set by :meth:`attach`; None for other topologies.
         axis: the device mesh dimension across model replicas; None unless FSDP2 shards each replica.
         progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
-        report: the printer of the run's start message and final report, set by :meth:`attach`.
+        report: the printer of the run's startup message and final report, set by :meth:`attach`.
 
     Raises:
         SettingsError: an unknown setting, or an invalid value.
@@ -146,6 +148,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
             self.auto = TopologyChooser(self.settings, self.workers, accelerator.is_main_process)
             self.auto.on_choice = self._handler.tally.reset  # the first steps only measure
+        GradientSyncPatches(accelerator, self._handler, self.settings)
+        model_saver.attach(accelerator)
         AcceleratorPatches(
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
         )

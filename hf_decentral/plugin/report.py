@@ -183,7 +183,7 @@ class RunReport:
         before, self._format = self._format, "".join(tally.chosen_formats)
         has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
         scale = (1 / sum(sizes) if any(sizes) else workers) / own
-        clock.end_step(scale, sizes, has_chosen)
+        clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
         if has_chosen and self._settings.strategy.uses_gossip:
@@ -293,6 +293,8 @@ class RunReport:
 
     def compare_prepared(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         """Compare the machines' data and hyperparameters once a loop has prepared a model. Collective."""
+        if handler.reduces_gradients and handler.models:
+            self.hyperparameters.check_loss_scaling(accelerator.scaler, handler.gather)
         gather = self.hyperparameters.add_to(handler.gather, partial(self._describe_loop, accelerator))
         self.data.compare_loaders(accelerator._dataloaders, gather)
 
@@ -338,6 +340,7 @@ class RunReport:
         from hf_decentral.plugin.balance import add_row_shares
         from hf_decentral.plugin.figures import add_measured_speeds
 
+        run = replace(run, shares_tokens=self._tally.shares_tokens)
         units = self._tally.worker_hosts if run.unit == "machine" else self._units
         return add_measured_speeds(add_row_shares(run, self._tally.rows, units), self._tally, units)
 
@@ -400,7 +403,7 @@ class RunReport:
         is_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and is_timed else None
         run = replace(self._collect_summary(stage), times=times, smaller_format=self._smaller)
-        run = replace(run, pass_share=median(self._pass_shares or [1.0]))
+        run = replace(run, pass_share=median(self._pass_shares or [1.0]), tokens=tally.tokens)
         run = replace(run, is_trainer=not self.data.follows_loaders)
         run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
         run = replace(run, file_differences=self._code.differences if self._code else ())
@@ -409,7 +412,7 @@ class RunReport:
         if self._bits is not None:
             run = replace(run, has_smaller_format=self._bits.has_smaller_format(self._get_format()))
         if self._bits is not None and self._tally.get_run_conditions().has_known_optimizer:
-            run = replace(run, step_ratio=self._bits.get_step_ratio(self._get_format()))
+            run = replace(run, step_ratio=self._bits.get_step_ratio(self._get_format(), tally.planned_steps))
         return self._add_batch_shares_to_summary(run)
 
     def _collect_summary(self, stage: str) -> RunSummary:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import sys
-import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from functools import cache
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -25,7 +23,6 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.codecs.gradients.formats import is_quantized
@@ -38,7 +35,8 @@ from hf_decentral.plugin.report import RunReport
 from hf_decentral.utils.combinations import COMPRESSION, GOSSIP, make_refusal
 from hf_decentral.workers.initial_weights import replace_ddp_broadcast
 from hf_decentral.workers.parameters import count_trained_bytes, find_trained_models
-from hf_decentral.workers.steps import find_optimizer_step_frame, is_nested_step
+from hf_decentral.workers.step_listeners import add_step_listener
+from hf_decentral.workers.steps import is_nested_step
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
@@ -77,7 +75,7 @@ class AcceleratorPatches:
             names += ["get_state_dict", "save_model"]
         if handler.replicas_differ:
             names += ["join_uneven_inputs", "wait_for_everyone"]
-            _get_optimizer_step_listeners()[self] = None
+            add_step_listener(self)
         self._original = {name: getattr(accelerator, name) for name in names}
         for name in names:
             setattr(accelerator, name, getattr(self, f"_{name}"))
@@ -174,7 +172,7 @@ class AcceleratorPatches:
 
     def _clear_already_prepared_flag(self, model: nn.Module) -> None:
         """Clear the "already prepared" mark of an evaluated model, so that it gets DDP and torch.compile."""
-        if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
+        if any(isinstance(module, DistributedDataParallel) for module in (model, *model.modules())):
             return
         if vars(model).pop("_is_accelerate_prepared", False) and model in self._accelerator._models:
             self._accelerator._models.remove(model)
@@ -220,8 +218,10 @@ class AcceleratorPatches:
 
         prepared_optimizer.optimizer.register_step_pre_hook(mark_skipped)
 
-    def _register_unprepared_optimizer(self, optimizer: Optimizer) -> None:
+    def before_optimizer_step(self, optimizer: Optimizer) -> None:
         """Register an optimizer that bypassed ``prepare()``, so that its steps are synchronized as in DDP."""
+        if find_gossip_handle(optimizer) is not None or is_nested_step():
+            return
         if optimizer in self._handler.optimizers:
             return  # the script has removed its handle
         if any(prepared.optimizer is optimizer for prepared in self._accelerator._optimizers):
@@ -336,22 +336,3 @@ def build_ddp_kwargs(
             handler.prepare_ddp(model)
 
     return Hooked(**vars(ddp_kwargs))
-
-
-@cache
-def _get_optimizer_step_listeners() -> weakref.WeakKeyDictionary[AcceleratorPatches, None]:
-    """Return the weak set of ``AcceleratorPatches`` to notify when an unregistered optimizer steps.
-
-    The first call installs the global optimizer hook that notifies them.
-    """
-    wrappings: weakref.WeakKeyDictionary[AcceleratorPatches, None] = weakref.WeakKeyDictionary()
-
-    @_disable_dynamo
-    def register_new_optimizer(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        for wrapping in list(wrappings):
-            if find_gossip_handle(optimizer) is None and not is_nested_step(find_optimizer_step_frame()):
-                wrapping._register_unprepared_optimizer(optimizer)
-
-    # Never removed: removal during garbage collection could happen while torch iterates over its hooks.
-    register_optimizer_step_pre_hook(register_new_optimizer)
-    return wrappings

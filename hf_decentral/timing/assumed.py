@@ -38,7 +38,7 @@ _SIZE_TOLERANCE = 0.02  # two models within this relative size count as the same
 
 @dataclass(frozen=True)
 class NominalClusterSpec:
-    """Values that the user supplies instead of measuring them, such as the link rate, step time and model
+    """Values that the user supplies instead of measuring them, such as the bandwidth, step time and model
     size.
 
     A field is None if the user did not supply it.
@@ -47,8 +47,8 @@ class NominalClusterSpec:
     parameter_bytes: float | None = None  # bytes of the parameters
     hosts: int | None = None  # number of hosts
     workers_per_host: int | None = None  # workers on each host
-    link: str | None = None  # rate between hosts, as `parse_bit_rate` reads it
-    intra_link: str | None = None  # rate inside a host
+    link: str | None = None  # bandwidth between hosts, as `parse_bit_rate` reads it
+    intra_link: str | None = None  # bandwidth inside a host
     latency: float | None = None  # latency between hosts, in seconds
     step_seconds: float | None = None  # one worker's forward, backward and optimizer step
     step_cv: float | None = None  # coefficient of variation of the forward and backward time
@@ -97,10 +97,10 @@ def build_nominal_cluster_profile(figures: NominalClusterSpec, model: str = "") 
 def override_measurements(
     profile: ClusterProfile, overrides: NominalClusterSpec, model_size_flag: str = "--params"
 ) -> tuple[ClusterProfile, list[str]]:
-    """Replace measured values of a cluster, such as its link rate, with those that the user supplied.
+    """Replace measured values of a cluster, such as its bandwidth, with those that the user supplied.
 
     Return the new cluster description and notes on what was extrapolated. Replaced values get the wider
-    uncertainty of assumed ones. So do the link rates if the number of hosts or workers changes.
+    uncertainty of assumed ones. So do the bandwidths if the number of hosts or workers changes.
 
     Args:
         model_size_flag: the flag that gave the model size, for error messages.

@@ -1,4 +1,4 @@
-"""The timing model of a cluster: distributions of compute times, and the rates and latencies of links.
+"""The timing model of a cluster: compute time distributions, and the bandwidths and latencies of links.
 
 A compute time depends only on seed, step and worker, not on the number of workers. It comes from a
 counter-based generator (Philox 4x64, Salmon et al. 2011).
@@ -191,16 +191,16 @@ def parse_distribution(text: str) -> Distribution:
 
 @dataclass(frozen=True)
 class Cluster:
-    """A timing model of a cluster: the workers' compute times, and the rates and latencies of their links."""
+    """A timing model of a cluster: the workers' compute times, and their links' bandwidths and latencies."""
 
     compute: str = "0.1"  # spec of the distribution of a step's compute time
     # Factors on the compute time of some workers, such as `{3: 2.0}` for a straggler.
     slow: Mapping[int, float] = field(default_factory=dict)
-    # The rate of each host's link to the network in either direction, such as `"1gbit"`; `"none"`: no limit.
+    # The bandwidth of each host's link in either direction, such as `"1gbit"`; `"none"`: no limit.
     link: str = "none"
     latency: float = 0.0  # of a message between hosts, in seconds
     hosts: Hosts = None  # the host of each worker; None: each has its own
-    inside: str = "none"  # the rate at which a worker sends to others of its own host
+    inside: str = "none"  # the bandwidth at which a worker sends to others of its own host
     inside_latency: float = 0.0  # of a message inside a host, in seconds
     half_duplex: bool = False  # both directions share the link, so an exchange takes twice as long
     collective: float = 1.0  # measured time of an all-reduce, divided by the formula's

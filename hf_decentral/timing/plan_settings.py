@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from hf_decentral.timing.measured import ClusterProfile
 
 _MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
+_MAX_PLANNED_SAMPLES = 16_384
 _cluster_option = partial(option, rich_help_panel="The cluster, if it was not calibrated")
 _run_option = partial(option, rich_help_panel="The run")
 _output_option = partial(option, rich_help_panel="Output")
@@ -46,8 +47,12 @@ class PlanSettings:
     )
     hosts: int | None = _cluster_option("Number of hosts.")
     workers_per_host: int | None = _cluster_option("Workers per host, usually one per GPU.")
-    link: str | None = _cluster_option("A host's network, each direction: 25gbit.", metavar="RATE")
-    intra_link: str | None = _cluster_option("Links inside a host: nvlink, pcie, a rate.", metavar="RATE")
+    link: str | None = _cluster_option(
+        "Bandwidth of each machine's link, in each direction: 25gbit.", metavar="RATE"
+    )
+    intra_link: str | None = _cluster_option(
+        "Links inside a machine: nvlink, pcie, or a bandwidth.", metavar="RATE"
+    )
     latency: float | None = _cluster_option("Seconds of latency between hosts. Default: 3e-5.")
     step_seconds: float | None = _cluster_option(
         "Step time of one worker alone: forward, backward, optimizer; 0.245 is usual for GPT-2."
@@ -76,13 +81,17 @@ class PlanSettings:
     round_trip: float | None = _cluster_option("Ping time between hosts in seconds, in place of --latency.")
     loss: float | None = _cluster_option("Fraction of packets lost between hosts: 0.001 is 0.1 %.")
     uplink: str | None = _cluster_option(
-        "The slowest host's upload, if it differs from --link: 20mbit.", metavar="RATE"
+        "The slowest machine's upload bandwidth, if it differs from --link: 20mbit.", metavar="RATE"
     )
     rank: int | None = _cluster_option("Rank of a LoRA adapter, whose trained parameters --params counts.")
     accumulation: int | None = _run_option("Micro-batches in --step-seconds. Default: as measured, or 1.")
     same_batch: bool = _run_option(
         "The workers share the batch that one computes in --step-seconds, as with `launch --same-batch`.",
         False,
+    )
+    lengths: str | None = _run_option(
+        "Mean and standard deviation of a sample's tokens, as 150,120. Needs --global-batch in samples.",
+        metavar="MEAN,STD",
     )
 
     def check(self) -> None:
@@ -132,8 +141,30 @@ class PlanSettings:
                 "expected a new file, since this one may have been edited",
                 "name another, or add --force",
             )
+        self.parse_lengths()
         for path in filter(None, (self.json, self.png, self.write)):
             files.check_writable(path)
+
+    def parse_lengths(self) -> tuple[float, float] | None:
+        """Return the mean and the standard deviation of ``--lengths``, if it was given."""
+        if self.lengths is None:
+            return None
+        given = f"--lengths {self.lengths!r} was given"
+        try:
+            mean, deviation = map(float, self.lengths.split(","))
+        except ValueError:
+            expected = "expected the mean and the standard deviation of a sample's tokens"
+            raise SettingsError(given, expected, "write --lengths 150,120") from None
+        units.check_flag_in_range("--lengths", mean, 1, 1e6, "tokens", "give the mean first")
+        units.check_flag_in_range("--lengths", deviation, 0, 10 * mean, "tokens", "give the mean first")
+        if self.global_batch is None:
+            raise SettingsError(given, "expected a step's number of samples with it", "add --global-batch")
+        if self.global_batch > _MAX_PLANNED_SAMPLES:
+            expected = f"expected a --global-batch of at most {_MAX_PLANNED_SAMPLES:,} with it"
+            raise SettingsError(given, expected, "count a step's samples, not its tokens")
+        if set(self.parse_list_flag("topology") or ()) - {"allreduce"}:
+            raise SettingsError(given, "only All-Reduce shares steps by tokens", "leave out --topology")
+        return mean, deviation
 
     def load_cluster_profile(self) -> tuple[ClusterProfile, list[str]]:
         """Return the cluster from ``--cluster`` and the other flags, with notes on what was assumed.
@@ -204,7 +235,7 @@ class PlanSettings:
         return share_one_batch(profile) if self.same_batch else profile
 
     def _resolve_link(self) -> str | None:
-        """Return the slower of the given rates, since every host sends as much as it receives."""
+        """Return the lower of the given bandwidths, since every host sends as much as it receives."""
         flags = {"--link": self.link, "--uplink": self.uplink}
         rates = [
             units.normalize_bit_rate_flag(flag, text) for flag, text in flags.items() if text is not None

@@ -40,7 +40,12 @@ from hf_decentral.timing.predict import (
     predict_step_time,
     shift_profile_by_uncertainty,
 )
-from hf_decentral.timing.prices import GOSSIP, get_steps_to_loss_ratio, validate_steps_to_loss_ratios
+from hf_decentral.timing.prices import (
+    GOSSIP,
+    STEP_RATIOS,
+    get_steps_to_loss_ratio,
+    validate_steps_to_loss_ratios,
+)
 from hf_decentral.timing.units import format_number, parse_bit_rate
 from hf_decentral.utils.network import COMM_TIMEOUT
 
@@ -199,7 +204,9 @@ def recommend_strategy(
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
     if averagings is None:
         compared, _ = merge_equivalent_formats(measured, compared, ())
-    rows = predict_candidate_performance(measured, compared, interval=False)
+    # An adapter's lower step ratio holds only with AccumAdam, and the run's optimizer is not known here.
+    prices = {"aer": STEP_RATIOS[GOSSIP].steps}
+    rows = predict_candidate_performance(measured, compared, interval=False, prices=prices)
     reduced = [row for row in rows if row.topology == ALLREDUCE and row.codec in (averagings or (row.codec,))]
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
     if not among:

@@ -162,7 +162,9 @@ def _find_step_ratio(
 ) -> float:
     """Return the steps that a configuration needs for All-Reduce's loss with this model and these hosts."""
     rank, hosts = find_rank(profile), len(set(profile.hosts))
-    return get_steps_to_loss_ratio(candidate.topology, candidate.averaging, prices, rank, hosts)
+    return get_steps_to_loss_ratio(
+        candidate.topology, candidate.averaging, prices, rank, hosts, profile.workers
+    )
 
 
 def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -> tuple[MixingRate, str]:

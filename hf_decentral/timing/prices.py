@@ -47,6 +47,17 @@ STEP_RATIOS: Mapping[str, RelativeStepsToConverge] = {
 """The default ratios, from a GPT-2 with 1.06 M parameters on 4 workers, over 2,000 steps of 512 tokens.
 Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts as a ratio of ``2^(p / 9)``."""
 
+ADAPTER_GOSSIP = RelativeStepsToConverge(1.02, "0.98 to 1.06", "100 steps of LoRA with AccumAdam, 3 seeds")
+"""Gossip's ratio where :func:`is_adapter_gossip_measured`; from scripts/maintenance/gossip_loss.py."""
+
+
+def is_adapter_gossip_measured(topology: str, averaging: str, rank: int, hosts: int, workers: int) -> bool:
+    """Return whether a job matches the runs behind :data:`ADAPTER_GOSSIP`.
+
+    Those trained an adapter of rank 16 by uncompressed gossip on ``aer``, on 2 and 4 hosts of one worker.
+    """
+    return (topology, averaging, rank) == ("aer", PLAIN, 16) and hosts == workers and hosts in (2, 4)
+
 
 def get_steps_to_loss_ratio(
     topology: str,
@@ -54,6 +65,7 @@ def get_steps_to_loss_ratio(
     step_ratios: Mapping[str, float] | None = None,
     rank: int = 0,
     hosts: int = 2,
+    workers: int | None = None,
 ) -> float:
     """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
@@ -64,6 +76,7 @@ def get_steps_to_loss_ratio(
             specific name wins: ``"aer+int4"``, ``"aer"``, ``"gossip+int4"``, ``"gossip"``.
         rank: that of the adapter, if nothing else is trained; otherwise 0.
         hosts: the number of hosts.
+        workers: the number of workers on all hosts; None: one on each.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
@@ -73,6 +86,8 @@ def get_steps_to_loss_ratio(
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
     if topology == ALLREDUCE and uses_adapter_format(averaging, rank):
         defaults[f"{ALLREDUCE}+{family}"] = get_step_ratio(averaging, rank, hosts).steps
+    if is_adapter_gossip_measured(topology, averaging, rank, hosts, workers or hosts):
+        defaults[topology] = ADAPTER_GOSSIP.steps
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 
 

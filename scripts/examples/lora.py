@@ -52,7 +52,6 @@ def main() -> None:
         learning_rate=1e-3,
         per_device_train_batch_size=4,
         logging_steps=20,
-        ddp_find_unused_parameters=False,
         dataloader_pin_memory=torch.cuda.is_available(),
     )
     own, args = parser.parse_args_into_dataclasses()

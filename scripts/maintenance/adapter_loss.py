@@ -26,10 +26,11 @@ from typing import Any, NamedTuple
 import torch
 import transformers
 from peft import LoraConfig, get_peft_model
-from small_tasks import BLOCK, Rows, Task, load_causal_task, select, split
-from torch import Tensor
+from small_tasks import BLOCK, VOCABULARY, Rows, Task, load_causal_task, select, split
+from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import AdamW
+from transformers.pytorch_utils import Conv1D
 
 from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
@@ -77,7 +78,9 @@ def load_task(args: argparse.Namespace) -> tuple[Task, Loss]:
     """Return the task, with as many training rows as one run reads, and its loss."""
     needed = args.steps * args.batch
     held_out = HELD_OUT * (2 if args.task == "dpo" else 1)
-    model, rows, _ = load_causal_task(args.model, args.text, held_out + needed, held_out=0)
+    model, rows, _ = load_causal_task(
+        args.model, args.text, held_out + needed, held_out=0, vocabulary=args.vocabulary
+    )
     draw = torch.Generator().manual_seed(0)
     order = torch.randperm(len(rows["labels"]), generator=draw)[: held_out + needed]
     rows, loss = select(rows, order), compute_sft_loss
@@ -118,22 +121,33 @@ def make_backward(model: Any, loss: Loss, run: Run, hosts: int) -> tuple[Callabl
     )
 
 
+def add_adapter(model: Any, args: argparse.Namespace) -> Any:
+    """Return the model with LoRA on its blocks' linear layers, and on the layers of --also."""
+    ends = {model.get_input_embeddings(): "embedding", model.get_output_embeddings(): "output"}
+    targets = [
+        name
+        for name, layer in model.named_modules()
+        if (ends[layer] in args.also if layer in ends else isinstance(layer, (nn.Linear, Conv1D)))
+    ]
+    adapter = LoraConfig(r=args.lora, lora_alpha=args.lora, target_modules=targets, use_dora=args.dora)
+    model = get_peft_model(model, adapter)
+    for p in model.parameters():
+        if args.bf16 and p.requires_grad:
+            p.data = p.data.bfloat16()
+    return model
+
+
 def train(task: Task, loss: Loss, args: argparse.Namespace, run: Run) -> dict[str, float]:
     """Train one run, and return its validation loss and its bits."""
     torch.manual_seed(run.seed)
     order = torch.randperm(len(task.rows["labels"]))[: run.steps * args.batch]
-    model = deepcopy(task.model)
-    if args.lora:
-        adapter = LoraConfig(
-            r=args.lora, lora_alpha=args.lora, target_modules="all-linear", use_dora=args.dora
-        )
-        model = get_peft_model(model, adapter)
+    model = add_adapter(deepcopy(task.model), args) if args.lora else deepcopy(task.model)
     params = [p for p in model.eval().parameters() if p.requires_grad]
     kind = import_module("bitsandbytes").optim.AdamW8bit if args.eight_bits else partial(AdamW, fused=True)
     optimizer = kind(params, run.rate, weight_decay=0.0)
     if run.look_ahead:
         LookAhead(optimizer, run.look_ahead)
-    schedule = transformers.get_linear_schedule_with_warmup(optimizer, WARMUP, run.steps)
+    schedule = transformers.get_linear_schedule_with_warmup(optimizer, min(WARMUP, run.steps // 2), run.steps)
     backward, bits = make_backward(model, loss, run, args.hosts)
     for batch in split(select(task.rows, order), args.batch):
         backward(batch)
@@ -170,7 +184,8 @@ def measure_once(
 ) -> dict[str, float]:
     """Return a run's result, and train it only if it is neither known nor in the log."""
     shared = [args.text.name, args.model, args.task, args.lora, args.steps, args.batch, args.hosts]
-    shared += [name for name in ("dora", "eight_bits") if getattr(args, name)]
+    shared += [name for name in ("dora", "eight_bits", "bf16") if getattr(args, name)] + args.also
+    shared += [args.vocabulary] if args.vocabulary != VOCABULARY else []
     key = " ".join(map(str, [*shared, *run]))
     if key not in known and args.log and args.log.is_file():
         known.update(map(json.loads, args.log.read_text(encoding="utf-8").splitlines()))
@@ -190,6 +205,9 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--task", choices=["sft", "dpo"], default="sft")
     parser.add_argument("--lora", type=int, default=16, help="the adapter's rank; 0 trains all weights")
     parser.add_argument("--dora", action="store_true")
+    parser.add_argument("--also", nargs="+", choices=["embedding", "output"], default=[], help="adapt these")
+    parser.add_argument("--vocabulary", type=int, default=VOCABULARY, help="the tokens to keep")
+    parser.add_argument("--bf16", action="store_true", help="the adapter's weights, as in TRL's QLoRA")
     parser.add_argument("--eight_bits", action="store_true", help="the 8-bit AdamW of bitsandbytes")
     parser.add_argument("--rates", nargs="+", type=float, required=True, help="to try for All-Reduce")
     parser.add_argument("--formats", nargs="*", default=["subbit-idle", "subbit"])

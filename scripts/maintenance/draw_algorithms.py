@@ -74,7 +74,7 @@ def lines(name: str) -> tuple[Line, ...]:
 
 
 def problem(name: str | None) -> Problem:
-    """Build the problem of that name; by default digits, if their data is present."""
+    """Build the problem of that name; by default digits, if HF_DECENTRAL_MNIST names their file."""
     if name is not None:
         return problems.build(name, seed=SEED)
     try:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from hf_decentral import topology
+from hf_decentral.experiments.paper_steps import FIGURE_6
 from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal_spec
 from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_time
@@ -58,11 +59,18 @@ class Pair(NamedTuple):
     other: float
 
 
+def make_figure_6_pair(gpu: str, workers: int) -> Pair:
+    """Return the times of All-Reduce and AER in one row of the paper's figure 6."""
+    row = FIGURE_6[gpu, workers]
+    seconds = (row.get_milliseconds(method) * MS for method in ("allreduce", "aer"))
+    return Pair(f"{workers} {gpu}, All-Reduce → decentralized", row.machines, row.node.gpus, *seconds)
+
+
 GPT = Pair("GPT-2 small, All-Reduce → AER", 4, 4, 32.461 * 3600 / 600_000, 30.41 * 3600 / 600_000)
 AVERAGING = Pair("averaging alone, complete → AER", 4, 4, 55.31 / 8196, 29.55 / 8196)
 GRADIENTS = Pair("with → without neighbours' gradients", 2, 4, 225.09 * MS, 200.43 * MS)
-A40S = Pair("32 A40, All-Reduce → decentralized", 8, 4, 188.5 * MS, 67.9 * MS)
-T4S = Pair("64 T4, All-Reduce → decentralized", 8, 8, 167.3 * MS, 122.2 * MS)
+A40S = make_figure_6_pair("A40", 32)
+T4S = make_figure_6_pair("T4", 64)
 
 
 @dataclass(frozen=True)

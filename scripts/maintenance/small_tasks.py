@@ -57,7 +57,12 @@ def check_length(path: Path, rows: int, needed: int) -> None:
 
 
 def load_causal_task(
-    name: str, path: Path, needed: int, scratch: bool = False, held_out: int = HELD_OUT
+    name: str,
+    path: Path,
+    needed: int,
+    scratch: bool = False,
+    held_out: int = HELD_OUT,
+    vocabulary: int = VOCABULARY,
 ) -> Task:
     """Return a language model and a text file as blocks of tokens. All rare tokens become the last one.
 
@@ -67,14 +72,14 @@ def load_causal_task(
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
     ids = torch.tensor(tokenizer(path.read_text(encoding="utf-8-sig"))["input_ids"])
     check_length(path, len(ids) // BLOCK, held_out + needed)
-    counts = ids.bincount(minlength=VOCABULARY)
-    kept = counts.argsort(descending=True, stable=True)[:VOCABULARY]
-    renumbered = torch.full_like(counts, VOCABULARY - 1).scatter_(0, kept, torch.arange(VOCABULARY))
+    counts = ids.bincount(minlength=vocabulary)
+    kept = counts.argsort(descending=True, stable=True)[:vocabulary]
+    renumbered = torch.full_like(counts, vocabulary - 1).scatter_(0, kept, torch.arange(vocabulary))
     rows = dict.fromkeys(("input_ids", "labels"), renumbered[ids].unfold(0, BLOCK, BLOCK))
     if scratch:
         torch.manual_seed(0)
         config = transformers.GPT2Config(
-            vocab_size=VOCABULARY, n_positions=BLOCK, n_embd=128, n_layer=2, n_head=2, bos_token_id=0,
+            vocab_size=vocabulary, n_positions=BLOCK, n_embd=128, n_layer=2, n_head=2, bos_token_id=0,
             eos_token_id=0, activation_function="gelu_pytorch_tanh",
         )  # fmt: skip
         model = transformers.GPT2LMHeadModel(config)

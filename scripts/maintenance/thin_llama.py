@@ -65,14 +65,18 @@ AutoConfig.register(ThinLlamaConfig.model_type, ThinLlamaConfig)
 AutoModelForCausalLM.register(ThinLlamaConfig, ThinLlamaForCausalLM)
 
 
-def write_model(folder: Path, layers: int = LAYERS) -> None:
-    """Write a model with random weights, and a tokenizer with a token for each byte."""
+def write_tokenizer(folder: Path) -> dict[str, Any]:
+    """Write a tokenizer with a token for each byte, and return what a model's config needs of it."""
     tokens = [END, *sorted(pre_tokenizers.ByteLevel.alphabet())]
     tokenizer = Tokenizer(models.BPE({token: index for index, token in enumerate(tokens)}, merges=[]))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=END, pad_token=END).save_pretrained(folder)
-    special = {"bos_token_id": None, "eos_token_id": 0, "pad_token_id": 0}
-    config = ThinLlamaConfig(vocab_size=len(tokens), num_hidden_layers=layers, **SIZES, **special)
+    return {"vocab_size": len(tokens), "bos_token_id": None, "eos_token_id": 0, "pad_token_id": 0}
+
+
+def write_model(folder: Path, layers: int = LAYERS) -> None:
+    """Write a model with random weights, and its tokenizer."""
+    config = ThinLlamaConfig(num_hidden_layers=layers, **SIZES, **write_tokenizer(folder))
     config.auto_map = {}  # TRL reads it of any model that is not transformers' own
     model, generator = ThinLlamaForCausalLM(config).to_empty(device="cpu"), torch.Generator().manual_seed(0)
     for name, weight in model.requires_grad_(False).named_parameters():

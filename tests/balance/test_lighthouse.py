@@ -34,7 +34,7 @@ class Faults(TrainerCallback):
 
     def on_step_begin(self, args, state, control, model, **kwargs):
         if self.rank == 1 and state.global_step == 2:
-            model.net[0].weight.register_hook(die)
+            next(model.parameters()).register_hook(die)
 
     def on_step_end(self, args, state, control, **kwargs):
         if state.global_step == 5:

@@ -35,6 +35,7 @@ def test_events_are_read_late_and_waits_do_not_count(monkeypatch):
     for _ in range(5):
         with timer.time_step([model]):
             for _ in range(2):
+                timer.start_pass(tokens=10)
                 advance(3)
                 timer.exclude_from_timing(advance)(50)  # a gather
                 advance(1)

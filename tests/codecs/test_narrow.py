@@ -5,6 +5,7 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, MixtralConfig, MixtralForSequenceClassification
 
+from hf_decentral.allreduce.buckets import suggest_bucket_mb
 from hf_decentral.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
 from hf_decentral.allreduce.step_model import _echo_collectives
 from hf_decentral.codecs.gradients.adapters import find_adapter_matrices, find_adapter_rank
@@ -12,6 +13,7 @@ from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.codecs.gradients.tiles import (
     GradientChunk,
+    choose_chunk_size,
     compute_bits_per_element,
     split_gradients_into_chunks,
 )
@@ -291,16 +293,49 @@ def test_a_gpu_packs_the_same_tiles_through_a_stack(workers, monkeypatch):
     torch.testing.assert_close(back, flat, rtol=0, atol=0)
 
 
-def test_a_gpu_launches_no_kernel_for_each_matrix_and_never_waits():
+def test_a_gpu_has_as_little_left_to_send_after_backward_as_a_cpu():
+    shapes = dict(reversed(adapter_shapes(16).items()))
+    for device, count in ("cpu", 43), ("meta", 27):
+        size = choose_chunk_size(41_943_040, device == "cpu")
+        chunks = split_gradients_into_chunks(shapes, size, 2, build_format("subbit"))
+        last = sum(chunk.message_bits for chunk in chunks if chunk.parts[-1].name.startswith("0."))
+        assert len(chunks) == count and last < 0.125 * sum(chunk.message_bits for chunk in chunks)
+        assert sorted(part.name for chunk in chunks for part in chunk.parts) == sorted(shapes)
+
+
+@pytest.mark.parametrize("position", [WorkerPosition(0, 2), WorkerPosition(1, 3), WorkerPosition(0, 2, 1, 2)])
+def test_the_residuals_of_a_gpus_equal_chunks_load_into_shrinking_ones(position, monkeypatch):
+    shapes = adapter_shapes(16, [(512, 512)], layers=24)
+    released = QuantizedReducer(shapes, build_format("subbit"), position, CPU)  # as 0.2.0 has split them
+    gradients = {name: noise(k, size) for k, (name, size) in enumerate(released.sizes.items())}
+    for chunk in released.chunks:
+        _echo_collectives(released.iter_all_reduce_collectives(chunk, gradients), position)
+    monkeypatch.setattr("hf_decentral.codecs.gradients.tiles.choose_chunk_size", lambda *_: 1 << 18)
+    monkeypatch.setattr("hf_decentral.codecs.gradients.tiles.LARGEST_ON_CPU", 1 << 15)
+    resumed = QuantizedReducer(shapes, build_format("subbit"), position, CPU)
+    rest, held = resumed.load_residuals(saved := released.copy_residuals()), resumed.copy_residuals()
+    assert len(resumed.chunks) > len(released.chunks) and rest.keys() <= shapes.keys()
+    assert all(torch.equal(held[name] + rest.get(name, 0), saved[name]) for name in shapes)
+
+
+def test_a_bucket_holds_as_many_gradients_in_bf16():
+    layer = torch.nn.Linear(8, 8)
+    assert (suggest_bucket_mb(layer), suggest_bucket_mb(layer.bfloat16())) == (0.25, 0.125)
+
+
+@pytest.mark.parametrize("messages", [1, 2])
+def test_a_gpu_launches_no_kernel_for_each_matrix_and_never_waits(messages):
     def count_kernels(layers):  # on meta tensors, which raise if the host reads one
         shapes, position = adapter_shapes(16, layers=layers), WorkerPosition(0, 2)
         reducer = QuantizedReducer(shapes, build_format("subbit"), position, torch.device("meta"))
         gradients = {name: torch.empty(size, device="meta") for name, size in reducer.sizes.items()}
         with Kernels() as seen:
             for chunk in reducer.chunks:
+                if messages == 2:
+                    _echo_collectives(reducer.iter_residual_collectives(chunk), position)
                 _echo_collectives(reducer.iter_all_reduce_collectives(chunk, gradients), position)
         return seen.total, len(reducer.chunks)
 
     (few, chunks), (many, more_chunks) = count_kernels(32), count_kernels(128)
     print(few, "kernels in", chunks, "chunks")
-    assert few / chunks == many / more_chunks and max(few, many) < 2800
+    assert few / chunks == many / more_chunks < 200 * messages and more_chunks < 48

@@ -7,19 +7,22 @@ from unittest.mock import patch
 
 import pytest
 import torch
-from peft import LoraConfig, get_peft_model
+from peft import AdaLoraConfig, LoHaConfig, LoraConfig, get_peft_model
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
+from hf_decentral.allreduce.buckets import get_trainable_shapes
 from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
 from hf_decentral.allreduce.look_ahead import OFFSET
 from hf_decentral.allreduce.mean import HostMean
 from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import choose_for_adapter
+from hf_decentral.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
+from hf_decentral.codecs.gradients.formats import choose_for_adapter, get_step_ratio
 from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.handlers.tally import StepStatistics
+from hf_decentral.plugin.format_bits import FormatBits
 from tests.elastic import hosts as elastic_hosts
 from tests.elastic.test_two_hosts import as_launched, meet
 from tests.processes import run
@@ -37,6 +40,9 @@ VARIANTS = {
 
 
 def make_model(variant="lora"):
+    if variant == "adalora":
+        config = AdaLoraConfig(init_r=16, total_step=100, target_modules="all-linear", fan_in_fan_out=True)
+        return get_peft_model(runs.model(n_embd=256), config)
     config = LoraConfig(
         r=16, lora_alpha=32, target_modules="all-linear", fan_in_fan_out=True, **VARIANTS[variant]
     )
@@ -204,6 +210,8 @@ def choose_and_resume(rank, folder):
         assert any(OFFSET in state for state in trainer.optimizer.state.values()) == (chosen[-1] == "subbit")
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
+    _, printed = train(folder, SLOW, variant="adalora", hosts="1,1", max_steps=6)
+    assert rank or ("Its kind has no known cost, so this assumes" in printed and "same loss" not in printed)
 
 
 def choose_the_idle_link(rank, folder):
@@ -222,7 +230,8 @@ def choose_the_idle_link(rank, folder):
         whole, printed = train(f"{folder}/whole", SLOW, **how)
     assert whole.plugin.handler.tally.chosen_formats == ["subbit-idle"]
     assert starts[-3:] == [True, True, False]  # both forward passes, and then the backward pass
-    assert rank or re.search(r"auto chose subbit-idle for this adapter, 1\.2\d bits .* 1.04 times", printed)
+    assert rank or re.search(r"auto chose subbit-idle for this adapter, 1\.2\d bits .* 1.09 times", printed)
+    assert whole.plugin.handler.tally.planned_steps == 8  # a long run has 1.04
     resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", **how)
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
 
@@ -288,6 +297,35 @@ def test_elastic_hosts_begin_and_stay_below_four_bits(tmp_path):
 def test_the_choice_counts_the_further_steps(lower, rank, expected):
     seconds = {"int8": 20.0, "int4": 10.0} | dict(zip(("int2", "int1", "subbit"), lower, strict=True))
     assert choose_for_adapter(seconds, "int4", rank) == expected
+
+
+def test_an_unmeasured_kind_and_a_short_run_must_save_more():
+    seconds = {"int4": 10.0, "subbit": 7.7}
+    assert choose_for_adapter(seconds, "int4", 16, steps=1000) == "subbit"
+    assert choose_for_adapter(seconds, "int4", 16, steps=10) == "int4"
+    assert choose_for_adapter(seconds, "int4", 16, is_measured=False) == "int4"
+    assert choose_for_adapter(seconds | {"int4": 20.0}, "int4", 16, is_measured=False) == "subbit"
+    assert get_step_ratio("subbit", 16, steps=60).steps == get_step_ratio("subbit", 16).steps == 1.15
+    assert get_step_ratio("int4", 16, steps=10, is_measured=False).steps == 1
+
+
+def test_only_measured_kinds_have_a_step_ratio_in_the_report():
+    def adapt(config, layer, *sizes):
+        layers = torch.nn.Sequential(*(layer(256, 256, *sizes) for _ in range(4)))
+        return get_trainable_shapes(get_peft_model(layers, config(r=16, target_modules=r"\d")))
+
+    lora, dora, adalora = (get_trainable_shapes(make_model(name)) for name in ("lora", "dora", "adalora"))
+    without_peft = {str(k): shape for k, shape in enumerate(lora.values())}
+    for shapes in lora, dora, without_peft:
+        assert FormatBits(shapes, 2).get_step_ratio("subbit") == 1.15
+    frozen_a = {name: shape for name, shape in lora.items() if "lora_B" in name}
+    with_head = lora | {"score.modules_to_save.default.weight": (8, 256)}
+    loha, convolutions = adapt(LoHaConfig, torch.nn.Linear), adapt(LoraConfig, torch.nn.Conv2d, 3)
+    configs = (LoraConfig(r=16, target_modules=["c_attn", name]) for name in ("wte", "lm_head"))
+    ends = [get_trainable_shapes(get_peft_model(runs.model(n_embd=256), config)) for config in configs]
+    for shapes in adalora, frozen_a, with_head, loha, convolutions, *ends:
+        assert find_adapter_rank(shapes) == 16 and not is_measured_adapter(shapes)
+        assert FormatBits(shapes, 2).get_step_ratio("subbit") == 1
 
 
 def test_only_measured_optimizers_count():

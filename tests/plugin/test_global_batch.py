@@ -14,6 +14,9 @@ from tests.balance.fallbacks import record_fallback_warnings
 from tests.elastic import hosts
 from tests.trainer import runs
 
+ADVICE = "Unless the script divides its batch by WORLD_SIZE, --same-batch keeps one worker's"
+SHARED = "shared by 2 workers. If the script divides its batch by WORLD_SIZE, leave out --same-batch."
+
 
 def record_lines():
     logging.getLogger("hf_decentral").setLevel(logging.INFO)
@@ -36,9 +39,13 @@ def start_trainers(rank, folder):
 def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
     ((grown,), (kept,), (changed,)), others = processes.run(2, start_trainers, str(tmp_path))
     assert grown.startswith("hf-decentral: 2 workers on 1 machine") and not any(others)
-    assert grown.endswith(". Global batch: 16 rows, 2 times that of one worker alone; --same-batch keeps 8.")
-    assert kept.endswith("Settings: same_batch=True. Global batch: 8 rows, as on one worker alone.")
-    assert changed == "hf-decentral: Global batch: 4 rows, as on one worker alone."
+    assert grown.endswith(
+        f". Global batch: 16 samples (batch size 2 x accumulation 4 x 2 workers). {ADVICE} 8."
+    )
+    assert kept.endswith(
+        f"Settings: same_batch=True. Global batch: 8 samples (batch size 2 x accumulation 4), {SHARED}"
+    )
+    assert changed == f"hf-decentral: Global batch: 4 samples (batch size 2 x accumulation 2), {SHARED}"
 
 
 def start_loops(rank, folder):
@@ -70,17 +77,20 @@ def start_elastic_runs(rank, store, folder):
 
 def test_an_elastic_run_counts_all_machines(tmp_path):
     loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]
-    assert loop.endswith("first loader: 12 rows, 3 times that of one worker alone.")
-    assert trainer.endswith("Global batch: 6 rows, 3 times that of one worker alone; --same-batch keeps 2.")
+    assert loop.endswith("first loader: 12 samples (batch size 4 x accumulation 1 x 3 workers).")
+    assert trainer.endswith(
+        f"Global batch: 6 samples (batch size 2 x accumulation 1 x 3 workers). {ADVICE} 2."
+    )
 
 
 def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):
     lines = processes.run(2, start_loops, str(tmp_path))[0]
     start = "hf-decentral: 2 workers on 1 machine average gradients by plain All-Reduce."
-    grown = "Global batch of the first loader: 24 rows, 2 times that of one worker alone."
+    grown = "Global batch of the first loader: 24 samples (batch size 4 x accumulation 3 x 2 workers)."
+    split = "12 samples (batch size 4 x accumulation 3), shared by 2 workers"
     assert lines == {
         "plugin": [f"{start} {grown}"],
         "unmodified": [f"{start} {grown}"],
         "loader last": [f"hf-decentral: {grown}"],
-        "split_batches": [f"{start} Global batch of the first loader: 12 rows, as on one worker alone."],
+        "split_batches": [f"{start} Global batch of the first loader: {split}."],
     }

@@ -177,10 +177,8 @@ def test_the_bytes_of_evaluations_and_checkpoints_are_named():
 
 
 def test_what_is_not_known_is_left_out():
-    assert [row.split()[0] for row in lines(None, LinkBandwidth(1e9, False)).splitlines()[1:]] == [
-        "sent",
-        "link",
-    ]
+    untimed = lines(None, LinkBandwidth(1e9, False)).splitlines()[1:]
+    assert [row.split()[0] for row in untimed] == ["gain", "sent", "link"] and "unknown" in untimed[0]
     assert [row.split()[0] for row in lines(1.0, None, is_complete=False).splitlines()[1:]] == ["waiting"]
 
 
@@ -327,18 +325,18 @@ def test_a_checkpoint_is_written_once_and_averaged_once_unless_a_callback_sees_i
     assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 1]  # one checkpoint in two counted steps
 
 
-def _train_with_warnings_of_torch(rank, folder, search):
+def _train_with_warnings_of_torch(rank, folder, is_ours):
     # The warm server hides the C++ log, whose level torch reads only when it is imported.
     (library,) = Path(torch.__file__).parent.glob("lib/libc10.*")
     ctypes.c_int.in_dll(ctypes.CDLL(str(library)), "FLAGS_caffe2_log_level").value = 1
-    runs.trainer(folder, topology="allreduce", ddp_find_unused_parameters=search, max_steps=3).train()
+    (runs.trainer(folder, topology="allreduce") if is_ours else runs.stock(folder)).train()
 
 
 @pytest.mark.processes
-def test_torch_warns_of_unused_parameters_only_if_the_user_chose_the_search(tmp_path, capfd):
-    run(1, _train_with_warnings_of_torch, str(tmp_path), True)  # torch warns once per process
+def test_torch_does_not_warn_of_a_search_for_unused_parameters_that_does_not_run(tmp_path, capfd):
+    run(1, _train_with_warnings_of_torch, str(tmp_path), False)  # torch warns once per process
     assert "find_unused_parameters=True" in capfd.readouterr().err
-    run(1, _train_with_warnings_of_torch, str(tmp_path), None)
+    run(1, _train_with_warnings_of_torch, str(tmp_path), True)
     assert "find_unused_parameters" not in capfd.readouterr().err
 
 

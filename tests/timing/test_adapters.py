@@ -12,10 +12,12 @@ from typer.testing import CliRunner
 
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.cli.app import build_app
+from hf_decentral.cli.plan import PlanCommand
 from hf_decentral.codecs.gradients import formats
 from hf_decentral.errors import SettingsError
 from hf_decentral.timing.adapters import declare_adapter, find_rank, guess_adapter_shapes, schedule_chunks
 from hf_decentral.timing.measured import write_cluster_file
+from hf_decentral.timing.plan_report import list_table_footnotes
 from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.planning import plan
 from hf_decentral.transport.collectives import WorkerPosition
@@ -122,6 +124,15 @@ def test_ratios_of_ones_own_hold_for_an_adapter():
     assert [row.steps_to_same_loss for row in rows if row.codec == "subbit"] == [3]
 
 
+@pytest.mark.parametrize(("each", "ratio"), [(1, 1.02), (2, 1.3)])
+def test_gossip_gets_the_adapters_step_ratio_with_one_worker_on_each_host(each, ratio):
+    profile = make_adapter(16, each=each)
+    planned = plan(profile, topologies=["aer"], averagings=["plain"])
+    assert [row.steps_to_same_loss for row in planned.rows if row.topology == "aer"] == [ratio]
+    notes = " ".join(list_table_footnotes(planned, [], profile=profile))
+    assert ("aer defaults to x 1.02 steps" in notes) == (each == 1)
+
+
 def test_a_format_with_the_same_bytes_gives_way_to_the_more_exact_one(predict):
     out, rows = predict(f"{JOB} {SHARED} --link 2mbit --params 5M --rank 2")
     assert "int2" in rows and "int1" not in out and "subbit" not in out and "would take int2" in out
@@ -146,6 +157,34 @@ def test_only_the_last_backward_pass_hides_traffic(predict):
     assert 1 < two - one <= 4.6 / 3
     assert predict_step(SHARED) == pytest.approx(two, abs=0.01)
     assert predict_step("--step-seconds 9.2 --same-batch") == pytest.approx(one, abs=0.01)
+
+
+def test_a_spread_of_lengths_saves_padding_but_single_samples_cost_balance(predict):
+    def predict_step(more):
+        return get_seconds(predict(f"{JOB} {SHARED} --link 100gbit --averaging bf16 {more}")[1])["bf16"]
+
+    equal = predict_step("")
+    assert predict_step("--global-batch 8 --lengths 150,0") == pytest.approx(equal, rel=0.01)
+    assert 0.7 < predict_step("--global-batch 8 --lengths 150,140") / equal < 0.9
+    assert predict_step("--global-batch 4 --lengths 150,140") > equal
+
+
+@pytest.mark.parametrize(
+    ("flags", "advice"),
+    [
+        ({"lengths": "150"}, "write --lengths 150,120"),
+        ({"lengths": "nan,1"}, "give the mean first"),
+        ({"lengths": "150,-1"}, "give the mean first"),
+        ({"global_batch": None}, "add --global-batch"),
+        ({"global_batch": 1e6}, "count a step's samples"),
+        ({"global_batch": 7}, "2 micro-batches"),
+        ({"topology": "aer"}, "leave out --topology"),
+    ],
+)
+def test_bad_lengths_are_refused(flags, advice):
+    usual = {"model": "gpt2", "hosts": 2, "link": "1gbit", "step_seconds": 1}
+    with pytest.raises(SettingsError, match=f"(?i){advice}"):
+        PlanCommand(**usual | {"lengths": "150,140", "global_batch": 8} | flags).run()
 
 
 def test_quantized_chunks_pay_the_latency_once(predict):

@@ -47,6 +47,26 @@ def test_without_own_numbers_those_that_were_measured_count():
 
 
 @pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, 1.02),
+        ({"hosts": 4}, 1.02),
+        ({"rank": 0}, 1.3),
+        ({"rank": 64}, 1.3),
+        ({"hosts": 8}, 1.3),
+        ({"workers": 8}, 1.3),
+        ({"averaging": "int4"}, 1.3),
+        ({"topology": "ring"}, 1.3),
+        ({"topology": "every(4, aer)"}, 1.4),
+        ({"step_ratios": {"gossip": 1.1}}, 1.1),
+    ],
+)
+def test_an_adapter_gossips_in_fewer_steps_only_where_that_was_measured(changes, expected):
+    measured = {"topology": "aer", "averaging": "plain", "rank": 16, "hosts": 2}
+    assert get_steps_to_loss_ratio(**measured | changes) == expected
+
+
+@pytest.mark.parametrize(
     ("text", "message"),
     [
         ('{"gosip": 1.1}', "Did you mean 'gossip'"),

@@ -15,6 +15,9 @@ WIDE = 64  # matrices with at least this many rows and columns can share a tile 
 _NARROW = 8  # the long side over the short one; a transformer's own matrices have 4 or less
 _FEWEST_PAIRS = 4  # an adapter has some in every layer, and an autoencoder or a recommender one or two
 _PEFT_NAME = re.compile(r"(^|\.)lora_(embedding_)?[AB]\.")
+_INSIDE_PEFT = re.compile(r"(^|\.)(base_model|default)(\.|$)")  # its wrapper, and an adapter's usual name
+_MEASURED_NAME = re.compile(r"(^|\.)lora_([AB]|magnitude_vector)(\.|$)")
+_OUTPUT_LAYER = re.compile(r"(^|\.)(lm_head|embed_out|output_projection|predictions\.decoder)\.")
 
 
 def list_matrices(shapes: Shapes) -> dict[str, tuple[int, int]]:
@@ -49,8 +52,7 @@ def find_adapter_matrices(shapes: Shapes) -> dict[str, tuple[int, int]]:
 def find_adapter_rank(shapes: Shapes) -> int:
     """Return the median rank if nothing but an adapter and vectors is trained, and otherwise 0.
 
-    An adapter's measured step ratios then hold. Without PEFT's names, all matrices must therefore come in
-    pairs of one rank.
+    Without PEFT's names, all matrices must come in pairs of one rank.
     """
     adapter = find_adapter_matrices(shapes)
     if not adapter or len(adapter) < len(list_matrices(shapes)):
@@ -60,3 +62,20 @@ def find_adapter_rank(shapes: Shapes) -> int:
     if any(map(_PEFT_NAME.search, adapter)) or (wide == tall and len(wide) >= _FEWEST_PAIRS):
         return median_low(map(min, adapter.values()))
     return 0
+
+
+def is_measured_adapter(shapes: Shapes) -> bool:
+    """Return whether an adapter is of a kind whose step ratios were measured: LoRA or DoRA with both factors
+    trained, on the blocks' linear layers. Outside PEFT, pairs of narrow matrices count as LoRA.
+
+    Embeddings and output layers were measured only with cut vocabularies, and cost more with the larger one.
+    """
+    matrices = list_matrices(shapes)
+    if any(len(shapes[name]) > 2 or _OUTPUT_LAYER.search(name) for name in matrices):
+        return False
+    if not any(_PEFT_NAME.search(name) or _INSIDE_PEFT.search(name) for name in matrices):
+        return True
+    # Variants such as AdaLoRA differ from LoRA only by a vector.
+    names = [name for name in shapes if name in matrices or "lora_" in name]
+    factors = {match[0][-2] for match in map(_PEFT_NAME.search, names) if match}
+    return factors == {"A", "B"} and all(map(_MEASURED_NAME.search, names))

@@ -150,6 +150,9 @@ _ADAPTER_STEP_RATIOS = {
     10: RelativeStepsToConverge(1.15, "1 to 1.3", "subbit at rank 16 and 4,096 tokens a step, 3 seeds"),
     0: RelativeStepsToConverge(1.3, "1 to 1.5", "assumed; level at rank 8 with small batches"),
 }
+_UNMEASURED_FACTOR = 1.5  # assumed, on top of LoRA's ratio
+_MEASURED_STEPS = 60  # the length of the runs behind those ratios
+_DELAY = 0.5  # steps that a run loses to its last residual; runs of 10 steps lost about 0.3
 
 
 def _split_name(averaging: str) -> tuple[str, str, str]:
@@ -205,14 +208,27 @@ def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
     return next(name for name, own in known.items() if own <= limit)
 
 
-def get_step_ratio(averaging: str, rank: int = 0, hosts: int = 2) -> RelativeStepsToConverge:
-    """Return the steps that a format needs to reach a loss; for an adapter, given its rank."""
+def get_step_ratio(
+    averaging: str, rank: int = 0, hosts: int = 2, steps: int = 0, is_measured: bool = True
+) -> RelativeStepsToConverge:
+    """Return the steps that a format needs to reach a loss; for an adapter, given its rank.
+
+    Args:
+        steps: the length of an adapter's run, or 0 if it is unknown.
+        is_measured: whether the ratios were measured for its kind of adapter.
+    """
     row = _get_row(averaging)
     if not uses_adapter_format(averaging, rank):
         return row.step_ratio
     bits_a_step = row.adapter_bits * count_messages(averaging)
     column = bits_a_step * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
-    return next(ratio for bits, ratio in _ADAPTER_STEP_RATIOS.items() if column >= bits)
+    ratio = next(ratio for bits, ratio in _ADAPTER_STEP_RATIOS.items() if column >= bits)
+    needed = ratio.steps
+    if 0 < steps < _MEASURED_STEPS:
+        needed += _DELAY * (1 / steps - 1 / _MEASURED_STEPS)
+    if is_measured:
+        return ratio._replace(steps=round(needed, 2))
+    return RelativeStepsToConverge(round(_UNMEASURED_FACTOR * needed, 2), "unknown", "assumed")
 
 
 def has_adapter_format(averaging: str) -> bool:
@@ -231,11 +247,21 @@ def uses_adapter_format(averaging: str, rank: int) -> bool:
     return rank > 0 and has_adapter_format(averaging)
 
 
-def choose_for_adapter(seconds: Mapping[str, float], usual: str, rank: int, hosts: int = 2) -> str:
+def choose_for_adapter(
+    seconds: Mapping[str, float],
+    usual: str,
+    rank: int,
+    hosts: int = 2,
+    steps: int = 0,
+    is_measured: bool = True,
+) -> str:
     """Return what ``auto`` takes for an adapter, given the formats' step times: its ``usual`` choice, unless
     one below 4 bits reaches a loss clearly sooner.
     """
-    to_loss = {name: own * get_step_ratio(name, rank, hosts).steps for name, own in seconds.items()}
+    to_loss = {
+        name: own * get_step_ratio(name, rank, hosts, steps, is_measured).steps
+        for name, own in seconds.items()
+    }
     limit = min((1 - ADAPTER_GAIN) * to_loss[usual], (1 + _ADAPTER_SLACK) * min(to_loss.values()))
     return next((name for name in ADAPTER_CHOICES if to_loss.get(name, math.inf) <= limit), usual)
 

@@ -26,6 +26,7 @@ SCALE_BITS = 16
 _CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
 SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
 LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
+_SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would hold up the last ones
 _SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
 _FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
 
@@ -271,11 +272,17 @@ def _fold_long_vector(shape: Sequence[int]) -> Sequence[int]:
 def _group_equal_matrices(
     matrices: Sequence[GradientRowRange], group_numel: int, workers: int
 ) -> Iterator[tuple[GradientRowRange, ...]]:
-    """Yield groups of whole matrices with about ``group_numel`` elements, which the workers divide evenly."""
-    count = max(1, round(group_numel / (matrices[0].height * matrices[0].width)))
-    count -= count % workers if count > workers else 0
-    for first in range(0, len(matrices), count):
-        yield tuple(matrices[first : first + count])
+    """Yield groups of whole matrices with about ``group_numel`` elements, which the workers divide evenly.
+
+    Each shape's last group is ready only when backward ends, so a GPU's groups shrink to a CPU's size.
+    """
+    numel = matrices[0].height * matrices[0].width
+    while matrices:
+        size = min(group_numel, max(LARGEST_ON_CPU, _SHARE_OF_REST * len(matrices) * numel))
+        count = max(1, round(size / numel))
+        count -= count % workers if count > workers else 0
+        yield tuple(matrices[:count])
+        matrices = matrices[count:]
 
 
 def _split_by_kind(shapes: Shapes, size: int, workers: int, fmt: TileFormat | None) -> list[GradientChunk]:
