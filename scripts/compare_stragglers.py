@@ -1,6 +1,6 @@
 """Compare asynchronous methods with All-Reduce by simulated time to a loss, with one slow worker.
 
-    python scripts/compare_stragglers.py
+    HF_DECENTRAL_MNIST=mnist.npz python scripts/compare_stragglers.py
 
 Every cell gets the same search over learning rate and momentum, and is then measured on other seeds.
 Periods and server arguments are not tuned. The task is short and communication is nearly free, so local steps

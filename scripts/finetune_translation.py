@@ -5,6 +5,7 @@
         --train_file train.jsonl --validation_file valid.jsonl --test_file test.jsonl --output_dir runs/en-de
     ... --model google-t5/t5-small                              # instead of a model from scratch
     ... --recipe scripts/recipes/transformer_base_paper.yaml    # the paper's run on wmt/wmt14
+    ... --recipe scripts/recipes/transformer_big_paper.yaml     # and its English-French run
 
 All flags of transformers' Seq2SeqTrainingArguments and of our own are taken too; the baseline is
 --topology allreduce --optim adam. Writes checkpoints, the consensus model, predictions.txt (one sentence a
@@ -18,49 +19,42 @@ import math
 import os
 import sys
 from dataclasses import dataclass
-from importlib.util import find_spec
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import datasets
-import numpy as np
-from torch.utils.data import DataLoader
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
+from transformers.utils.import_utils import is_torch_tf32_available
 
 from hf_decentral.bench.baseline import tune_ddp
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import lacks_averaged_weights
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
-from hf_decentral.experiments import identity, kept_flags
+from hf_decentral.experiments import identity, kept_flags, step_timing
 from hf_decentral.experiments.preparing import wait_for_data_preparation
 from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 from hf_decentral.experiments.trainer_log import MetricsLogCallback
+from hf_decentral.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
+from hf_decentral.experiments.translation_trainer import TranslationTrainer
 from hf_decentral.plugin.elastic import make_unsupported_error
 from hf_decentral.text import (
-    TokenBudgetBatchSampler,
     average_checkpoints,
-    bleu,
     build_transformer,
     get_language_id,
-    get_token_counts,
     load_or_train_joint_bpe,
     load_pairs,
     load_seq2seq_model_and_tokenizer,
-    meteor,
-    paper_protocol,
     tokenize_pairs,
 )
-from hf_decentral.text.batches import MixedLengthBatchSampler
-from hf_decentral.text.metrics import find_wordnet, get_meteor_unavailable_warning
 from hf_decentral.text.models import get_task_prefix, read_attention_ffn_dropout
-from hf_decentral.text.pairs import normalize_to_one_line
-from hf_decentral.trainer import DecentralizedSeq2SeqTrainer, DecentralizedSeq2SeqTrainingArguments
+from hf_decentral.text.paper_protocol import VALIDATION_STRIDE, hold_out_training_pairs
+from hf_decentral.trainer import DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_training_settings
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.transport import messages
 from hf_decentral.utils import files
+from hf_decentral.utils.log import warn_once
 
 # Defaults from scratch (the paper's), and with --model.
 DEFAULTS = {
@@ -86,6 +80,9 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     default_horizon = "windows"  # as published
 
     recipe: str | None = option("YAML file with defaults for all other flags.")
+    former_recipe: str | None = option(
+        "Set by a recipe that has changed: the bundled one that older runs keep."
+    )
     source_lang: str = option("Language of the source, as the data names it.", "en")
     target_lang: str = option("Language of the target; it also chooses BLEU's tokenizer.", "de")
     train_file: str | None = option("Pairs to train on: JSON, JSONL, CSV, TSV or Parquet.")
@@ -102,6 +99,7 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     max_predict_samples: int | None = option("Maximum pairs to translate and score.")
     eval_only: bool = option("Validate, translate and score without training, as does --max_steps 0.", False)
     prepare_only: bool = option("Download the model and tokenize the data into the cache, then exit.", False)
+    time_only: bool = option("Only time --max_steps steps: no validation, checkpoints or scores.", False)
     model: str | None = option("Checkpoint to fine-tune: Marian, T5, mBART ... by name or folder.")
     size: str = option("Transformer to train from scratch: tiny, small, base or big.", "small")
     dropout: float | None = option("Dropout of that transformer; default: that of its size.")
@@ -118,9 +116,15 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     mixed_lengths: bool = option("In a step, each worker draws its own sentence length.", True)
     fused: bool = option("Under All-Reduce, use the fused kernel of adam or adamw.", True)
     paper_protocol: bool = option(
-        "As the paper: validate on every 100th training pair (or --validation_file), with label smoothing; "
-        "search with GNMT's length penalty, up to the source's length plus 50; add tokenized BLEU.",
+        "As the paper: validate on held-out training pairs (or --validation_file), with label smoothing; "
+        "search with GNMT's length penalty, up to the source's length plus 50; add tokenized scores.",
         False,
+    )
+    validation_stride: int = option(
+        "With --paper_protocol, hold out one training pair in this many.", VALIDATION_STRIDE
+    )
+    score_during_training: bool = option(
+        "At each validation, also add the test pairs' BLEU and METEOR to metrics.jsonl.", False
     )
     length_penalty: float = option("Length penalty of beam search; above 0 favours long translations.", 0.6)
     average_last: int = option("Average the weights of the last N checkpoints before translating.", 0)
@@ -136,83 +140,23 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     generation_num_beams: int = option("Number of beams in beam search.", 4)
 
     def __post_init__(self) -> None:
+        if self.time_only:
+            step_timing.adjust_settings(self)
         for name, (scratch, pretrained) in DEFAULTS.items():
             if getattr(self, name) is None:
                 setattr(self, name, scratch if self.model is None else pretrained)
         self.eval_only |= self.max_steps == 0
+        if self.tf32 and not is_torch_tf32_available():  # the Trainer would refuse the paper's recipes
+            warn_once("--tf32 is not used: it needs a GPU of the Ampere generation or newer.")
+            self.tf32 = False
         super().__post_init__()
-
-
-class Loader(DataLoader[Any]):
-    """A loader that tells its sampler the epoch, as the Trainer expects."""
-
-    def set_epoch(self, epoch: int) -> None:
-        self.batch_sampler.set_epoch(epoch)  # type: ignore[union-attr]
-
-
-class TranslationTrainer(DecentralizedSeq2SeqTrainer):
-    """A Trainer that batches by token count, and by default validates without label smoothing."""
-
-    def build_sampler(self) -> TokenBudgetBatchSampler:
-        """Return the sampler of this worker's batches."""
-        s = self.args
-        tokens = s.max_tokens // (s.world_size * s.gradient_accumulation_steps)
-        sides = get_token_counts(self.train_dataset)
-        kind = MixedLengthBatchSampler if s.mixed_lengths else TokenBudgetBatchSampler
-        return kind(
-            sides, max(1, tokens), worker=s.process_index, workers=s.world_size, seed=s.data_seed or s.seed
-        )
-
-    def get_train_dataloader(self) -> Loader:
-        return Loader(
-            self.train_dataset,
-            batch_sampler=self.build_sampler(),
-            collate_fn=self.data_collator,
-            num_workers=self.args.dataloader_num_workers,
-            pin_memory=self.args.dataloader_pin_memory and self.args.device.type == "cuda",
-        )
-
-    def create_scheduler(self, num_training_steps: int, optimizer: Any = None) -> Any:
-        if self.args.warmup_steps > num_training_steps and self.is_world_process_zero():
-            logging.warning(
-                "the run ends after %d steps, within the warm-up of %d; --warmup_steps 0.06 is a share of it",
-                num_training_steps,
-                self.args.warmup_steps,
-            )
-        return super().create_scheduler(num_training_steps, optimizer)
-
-    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        smoother = self.label_smoother
-        self.label_smoother = smoother if self.args.paper_protocol else None
-        try:
-            return super().evaluation_loop(*args, **kwargs)
-        finally:
-            self.label_smoother = smoother
-
-    def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
-        s, eos = self.args, self.processing_class.eos_token_id
-        if s.paper_protocol and s.predict_with_generate:
-            kwargs["max_length"] = s.generation_max_length
-            kwargs |= paper_protocol.build_search_arguments(
-                inputs["attention_mask"], eos, s.generation_num_beams, s.length_penalty
-            )
-        return super().prediction_step(model, inputs, *args, **kwargs)
-
-    def count_target_tokens(self) -> int:
-        """Return the target tokens that all workers have trained on since step 0. Collective."""
-        batches, targets, total = self.build_sampler(), get_token_counts(self.train_dataset)[:, 1], 0
-        left, epoch = self.state.global_step * self.args.gradient_accumulation_steps, 0
-        while left > 0:
-            batches.set_epoch(epoch)
-            total += sum(int(targets[rows].sum()) for rows in islice(batches, left))
-            left, epoch = left - len(batches), epoch + 1
-        return sum(self.plugin.handler.gather(total))
 
 
 def check_settings(s: Settings) -> None:
     """Reject invalid settings before anything is downloaded."""
     counts = ("max_samples", "max_tokens", "vocabulary_size", "max_source_length", "max_target_length")
     check_minimums(s, 1, (*counts, "generation_num_beams", "max_eval_samples", "max_predict_samples"))
+    check_minimums(s, 2, ("validation_stride",))
     check_minimums(s, 0, ("average_last", "learning_rate", "weight_decay"))
     if s.eval_only and (s.resume_from_checkpoint or (Path(s.output_dir) / "config.json").exists()):
         raise SettingsError(
@@ -224,18 +168,6 @@ def check_settings(s: Settings) -> None:
         raise make_unsupported_error(
             "finetune_translation.py", "its batches by tokens are planned for fixed workers"
         )
-
-
-def check_scoring(s: Settings) -> None:
-    """Check before training that checkpoints can be averaged and translations scored afterwards."""
-    if s.average_last and s.save_strategy == "no" and not s.eval_only:
-        average_checkpoints([])  # raises an error with advice
-    bleu(["-"], ["-"], target_lang=s.target_lang)  # fails now if sacrebleu or its tokenizer is missing
-    warning = get_meteor_unavailable_warning(s.wordnet)
-    if warning and s.process_index == 0:  # the worker that scores
-        logging.warning(warning)
-    if s.paper_protocol and not find_spec("sacremoses") and s.process_index == 0:
-        logging.warning("Tokenized BLEU will be left out. To get it, run `pip install sacremoses` now.")
 
 
 def read_pairs(s: Settings) -> dict[str, Any]:
@@ -251,14 +183,18 @@ def read_pairs(s: Settings) -> dict[str, Any]:
             "expected pairs to train on",
             "give --train_file, or score a --model with --eval_only",
         )
+    if s.time_only:
+        return {"train": pairs["train"]}
     if s.paper_protocol and not s.validation_file:
-        pairs = paper_protocol.hold_out_training_pairs(pairs)
+        pairs = hold_out_training_pairs(pairs, s.validation_stride)
     splits = dict(pairs)
     for name, most in (("validation", s.max_eval_samples), ("test", s.max_predict_samples)):
         split = pairs.get(name, pairs.get("validation"))
         if split is not None:
             splits[name] = split.select(range(most)) if most and most < len(split) else split
     if "test" in splits:
+        if s.average_last and s.save_strategy == "no" and not s.eval_only:
+            average_checkpoints([])  # raises an error with advice, before training and not after it
         check_scoring(s)
     elif s.eval_only:
         raise DataError(
@@ -337,10 +273,14 @@ def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], Metr
     with wait_for_data_preparation(resolve_training_settings(s).comm_timeout):  # hosts may finish hours apart
         model, tokenizer, data = load_model_and_data(s)
     encoded = {name: tokens for name, (_, tokens) in data.items()}
+    if s.time_only:
+        encoded["train"] = step_timing.enlarge_workload(model, encoded["train"], s)
     if "validation" not in data and s.eval_strategy != "no" and not s.load_best_model_at_end:
         s.eval_strategy = IntervalStrategy.NO
         if s.process_index == 0:
             logging.warning("no validation pairs, so no validation loss; give --validation_file")
+    if s.score_during_training and s.eval_strategy == "no" and not s.eval_only:
+        warn_once("--score_during_training is not used: it needs validations; see --eval_strategy.")
     trainer = TranslationTrainer(
         model,
         s,
@@ -352,10 +292,12 @@ def build_trainer(s: Settings) -> tuple[TranslationTrainer, dict[str, Any], Metr
     # These models' own loss is the mean over a batch's tokens, whatever count they are given. With a count,
     # the stock Trainer would multiply it by the number of workers.
     trainer.model_accepts_loss_kwargs = False
+    if "test" in data:
+        trainer.scorer = TranslationScorer(trainer, *data["test"])
     if not trainer.plugin.gossips:
         tune_all_reduce(trainer)
     trainer.add_callback(kept_flags.KeptFlags)
-    timer = MetricsLogCallback(trainer.plugin)
+    timer = MetricsLogCallback(trainer.plugin, counts_network_bytes=True)
     trainer.add_callback(timer)
     return trainer, data, timer
 
@@ -367,32 +309,6 @@ def load_checkpoint_average(trainer: TranslationTrainer, number: int) -> None:
     folders = [folder for step, folder in saved.items() if step <= trainer.state.global_step]
     folders = [folder for folder in folders if not lacks_averaged_weights(folder)]
     trainer.model.load_state_dict(average_checkpoints(folders[-number:]), strict=False)
-
-
-def translate(trainer: TranslationTrainer, encoded: Any) -> list[str]:
-    """Return the consensus model's translations, on every worker."""
-    trainer.args.predict_with_generate = True
-    # A batch takes as long as its longest row.
-    order = np.argsort(-get_token_counts(encoded)[:, 0], kind="stable")
-    tokens = trainer.predict(encoded.select(order)).predictions[np.argsort(order)]
-    tokenizer = trainer.processing_class
-    tokens = np.where(tokens < 0, tokenizer.pad_token_id, tokens)  # -100 is how the Trainer pads
-    return [normalize_to_one_line(text) for text in tokenizer.batch_decode(tokens, skip_special_tokens=True)]
-
-
-def compute_scores(s: Settings, predictions: list[str], references: list[str]) -> dict[str, Any]:
-    """Return BLEU and, if WordNet is installed, METEOR."""
-    scored = bleu(predictions, references, target_lang=s.target_lang)
-    scores: dict[str, Any] = {"bleu": scored.score, "bleu_signature": scored.signature, "meteor": None}
-    if s.paper_protocol and find_spec("sacremoses"):
-        scores["tokenized_bleu"] = paper_protocol.compute_tokenized_bleu(
-            predictions, references, s.target_lang
-        )
-    if find_wordnet(s.wordnet) is None:
-        print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")
-    else:
-        scores["meteor"] = meteor(predictions, references, wordnet=s.wordnet)
-    return scores
 
 
 def summarize_training(
@@ -443,25 +359,39 @@ def compute_final_loss(trainer: TranslationTrainer) -> float:
 def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: MetricsLogCallback) -> None:
     """Validate, translate and save. All workers must call it; worker 0 writes the files."""
     s, about = trainer.args, summarize_training(trainer, data, timer)
+    if s.time_only:
+        step_timing.save_summary(trainer, about)
+        return
     if not s.eval_only:
         if s.average_last:
             load_checkpoint_average(trainer, s.average_last)
         trainer.save_model()
     if "validation" in data:
         about["val_loss"] = compute_final_loss(trainer)
-    text, encoded = data.get("test", (None, None))
-    predictions = translate(trainer, encoded) if encoded is not None else []
+    predictions = trainer.scorer.translate() if trainer.scorer else []
     if not trainer.is_world_process_zero():
         return
     folder = Path(s.output_dir)
-    if predictions:
-        references = [normalize_to_one_line(sentence) for sentence in text["target"]]
-        for name, lines in (("predictions.txt", predictions), ("references.txt", references)):
-            (folder / name).write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
-        about |= compute_scores(s, predictions, references)
+    if trainer.scorer:
+        about |= trainer.scorer.save_and_score(predictions, folder)
+        if about["meteor"] is None:
+            print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")
     files.write_json(folder / "summary.json", files.to_jsonable(about))
-    shown = ("bleu", "bleu_signature", "tokenized_bleu", "meteor", "val_loss", "tokens", "step_seconds")
+    shown = (*SCORES, "bleu_signature", "val_loss", "tokens", "step_seconds")
     print("\n".join(f"{name}: {about[name]}" for name in shown if name in about))
+
+
+def restore_settings(s: Settings, arguments: list[str]) -> Settings:
+    """Return the settings with which a resumed run began; those of a new run stay as they are. Collective."""
+    adopt_resume_variable(s)
+    resumed = find_resumed_checkpoint(s)
+    record = resumed / "trainer_state.json" if resumed else None
+    if recipe := kept_flags.find_former_recipe(s, record):
+        # Parsing the newer recipe has turned TF32 on for the process.
+        s = parse_flags_and_recipe(Settings, ["--tf32=false", *arguments, f"--recipe={recipe}"])
+        adopt_resume_variable(s)
+    kept_flags.restore_kept_flags(s, record)
+    return s
 
 
 def main(arguments: list[str]) -> None:
@@ -474,9 +404,7 @@ def main(arguments: list[str]) -> None:
     if s.process_index > 0:  # all read the same pairs: only one logs them
         logging.getLogger("hf_decentral.text").setLevel(logging.ERROR)
         datasets.disable_progress_bars()
-    adopt_resume_variable(s)
-    resumed = find_resumed_checkpoint(s)
-    kept_flags.restore_kept_flags(s, resumed / "trainer_state.json" if resumed else None)
+    s = restore_settings(s, arguments)
     if s.prepare_only:
         *_, data = load_model_and_data(s)
         print(

@@ -15,6 +15,7 @@ import math
 import shutil
 import statistics
 import sys
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from fractions import Fraction
@@ -30,16 +31,18 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
+from hf_decentral.bench.allocator import keep_freed_memory
 from hf_decentral.bench.baseline import tune_ddp
+from hf_decentral.bench.cores import pin_to_one_core
 from hf_decentral.config.settings import SettingFlags, get_settings_from_flags
 from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error, unknown_name_error
 from hf_decentral.experiments import identity, kept_flags, run_folder
-from hf_decentral.experiments.compare import add_time_to_baseline_loss, describe_methods_vs_baseline
 from hf_decentral.experiments.preparing import wait_for_data_preparation
 from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.run_folder import RunFolder, can_resume, get_hyperparameters, mark_unfinished
 from hf_decentral.experiments.run_length import TrainingDuration
+from hf_decentral.experiments.script_output import complete_summary, create_progress_bar
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
@@ -89,6 +92,7 @@ class Settings(SettingFlags):  # type: ignore[misc]
     clip: float = option("Largest norm of a worker's gradient; 0: unlimited.", 1.0)
     mixed_precision: str | None = option("no, bf16 or fp16; default: as launched.")
     compile: bool = option("Compile the model with torch.compile.", False)
+    one_core: bool = option("Without GPUs, keep each worker on one core, for a fair comparison.", False)
     seed: int = option("Seed of the weights, of dropout and of the order of the data.", 0)
     output_dir: str = option("Folder for metrics, checkpoints and the model.", "runs/pretrain_gpt2")
     baseline: str | None = option("Folder of a finished run: the summary says when its loss was reached.")
@@ -316,59 +320,68 @@ def train_step(run: Run) -> torch.Tensor:
     return loss_sum / s.gradient_accumulation_steps
 
 
-def create_progress_bar(run: Run) -> tqdm[Any]:
-    """Return worker 0's progress bar. In a log file it prints a short line now and then instead."""
-    line = "{n_fmt} of {total_fmt} steps, {remaining} left{postfix}\n"
-    style: dict[str, Any] = (
-        {} if sys.stderr.isatty() else {"bar_format": line, "mininterval": 20, "maxinterval": 60}
-    )
-    hidden = not run.accelerator.is_main_process
-    return tqdm(total=run.length.total, initial=run.step, disable=hidden, unit="step", **style)
-
-
 def train(run: Run) -> dict[str, Any]:
     """Train to the end of the run; return the last line of metrics.jsonl."""
     s, accelerator, length = run.settings, run.accelerator, run.length
     line = run.folder.start_metrics_log(run.step)
     if accelerator.is_main_process and run.step < length.total:
         mark_unfinished(run.folder.output)
-    bar = create_progress_bar(run)
+    bar = create_progress_bar(length.total, run.step, visible=accelerator.is_main_process)
     losses: list[torch.Tensor] = []
     run.meter.start(run.step)
     for done in length.iterate_steps(run.plugin, run.step, run.same):
         step = done + 1
-        losses.append(train_step(run))
-        if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
-            run.plugin.average_parameters()
-            run.meter.count_averaging_bytes(run.model)
-        run.step = step
-        run.other_steps += count_live_hosts(run) - 1
-        length.update_total_steps(step, run.meter, run.plugin.handler.gather)
-        bar.total = length.total
-        bar.update(step - bar.n)
-        evaluated = length.should_validate(step)
-        logged, saved = evaluated or step % s.log_every == 0, s.save_every > 0 and step % s.save_every == 0
-        paused, continues = evaluated or saved, step < length.total
-        if paused and continues and run.plugin.gossips:  # the mean of all workers may take too long
-            run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, losses if logged else []))
-        if paused:
-            run.meter.stop(step)
-        elif logged:
-            run.meter.update_totals(step)
-        if logged:
-            line = collect_metrics(run, torch.stack(losses).mean(), evaluated)
-            run.folder.log_metrics(line)
-            bar.set_postfix({name: line[name] for name in line if name.endswith("loss")}, refresh=False)
-            losses.clear()
-        if saved:
-            run.folder.save_checkpoint(step)
-        if paused:
-            run.meter.start(step)
-        if continues:
-            run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, [], saved))
+        with ExitStack() as postponed:
+            for gossip in run.plugin.handles:  # send after logging, so that the next step hides the exchange
+                postponed.enter_context(gossip.postpone_exchange())
+            losses.append(train_step(run))
+            if s.average_every and step % s.average_every == 0 and run.plugin.gossips:
+                run.plugin.average_parameters()
+                run.meter.count_averaging_bytes(run.model)
+            run.step = step
+            run.other_steps += count_live_hosts(run) - 1
+            length.update_total_steps(step, run.meter, run.plugin.handler.gather)
+            bar.total = length.total
+            bar.update(step - bar.n)
+            saves = s.save_every > 0 and step % s.save_every == 0
+            if saves or step >= length.total:
+                postponed.close()  # a checkpoint and the final model wait for the exchange, on the clock
+            line = log_and_save(run, bar, losses, saves) or line
+        if step < length.total:
+            run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, [], saves))
     bar.close()
     accelerator.wait_for_everyone()
     return line
+
+
+def log_and_save(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saves: bool) -> dict[str, Any] | None:
+    """Log, validate and save if this step is due; return the logged line, which empties ``losses``."""
+    evaluates = run.length.should_validate(run.step)
+    logs = evaluates or run.step % run.settings.log_every == 0
+    pauses = evaluates or saves
+    if pauses and run.step < run.length.total and run.plugin.gossips:  # the mean may take too long
+        run.plugin.exit_if_preempted(partial(save_before_exit, run, bar, losses if logs else []))
+    if pauses:
+        run.meter.stop(run.step)
+    elif logs:
+        run.meter.update_totals(run.step)
+    line = None
+    if logs:
+        line = collect_metrics(run, torch.stack(losses).mean(), evaluates)
+        run.folder.log_metrics(line)
+        bar.set_postfix({name: line[name] for name in line if name.endswith("loss")}, refresh=False)
+        losses.clear()
+    if saves:
+        save_checkpoint(run)
+    if pauses:
+        run.meter.start(run.step)
+    return line
+
+
+def save_checkpoint(run: Run) -> Path:
+    """Save a checkpoint whose totals count the bytes of all workers; return its path."""
+    run.meter.gather()
+    return run.folder.save_checkpoint(run.step)
 
 
 def count_live_hosts(run: Run) -> int:
@@ -384,19 +397,20 @@ def save_before_exit(run: Run, bar: tqdm[Any], losses: list[torch.Tensor], saved
     run.meter.stop(run.step)
     if losses:
         run.folder.log_metrics(collect_metrics(run, torch.stack(losses).mean(), evaluated=False))
-    return run.folder.save_checkpoint(run.step)
+    return save_checkpoint(run)
 
 
 def collect_metrics(run: Run, loss: torch.Tensor, evaluated: bool) -> dict[str, Any]:
     """Return a line of metrics.jsonl. Every worker must call it, since it averages over workers."""
     s, plugin = run.settings, run.plugin
     step_tokens = run.mean_batch * s.gradient_accumulation_steps * plugin.processes * s.block_size
+    losses = run.meter.gather(loss.item())  # also adds up the bytes between machines
     line = {
         "step": run.step,
         "tokens": int((run.step + run.other_steps) * step_tokens),
         **run.meter.get_time_and_byte_totals(),
         "train_loss_worker": loss.item(),
-        "train_loss": statistics.fmean(plugin.handler.gather(loss.item())),
+        "train_loss": statistics.fmean(losses),
         "learning_rate": run.scheduler.get_last_lr()[0],
         "tokens_per_second": float(step_tokens * count_live_hosts(run)) * run.meter.steps_per_second,
         "consensus_distance": estimate_consensus_distance(plugin),
@@ -449,25 +463,11 @@ def save_results(run: Run, line: dict[str, Any]) -> None:
         }  # fmt: skip
         if "val_loss" in line:  # else it was resumed beyond --max_steps
             run.folder.write_json("summary.json", about)
-            print_result(run)
+            print(complete_summary(run.folder, run.settings.baseline))
     if run.plugin.elastic and run.plugin.publishes:
         own = run.folder.output
         shutil.copytree(own, own.parent, ignore=shutil.ignore_patterns("checkpoints"), dirs_exist_ok=True)
     accelerator.end_training()
-
-
-def print_result(run: Run) -> None:
-    """Print the result, and add the time to the baseline's loss to summary.json."""
-    folders = [Path(run.settings.baseline or run.folder.output), run.folder.output]
-    runs = [read_run(folder, str(folder)) for folder in folders]
-    add_time_to_baseline_loss(runs)
-    own = runs[-1].summary
-    run.folder.write_json("summary.json", own)
-    loss = own["val_loss"] or math.nan  # not finite: null in JSON
-    print(f"Validation loss {loss:.4f} after {run.step} steps, {own['seconds']:.0f} s of training.")
-    if run.settings.baseline:
-        print(*describe_methods_vs_baseline(runs), sep="\n")
-    print(f"Next: hf-decentral report {' '.join(map(str, dict.fromkeys(folders)))}")
 
 
 def main(arguments: list[str]) -> None:
@@ -478,6 +478,10 @@ def main(arguments: list[str]) -> None:
     if settings.prepare_only:
         print(f"Prepared {identity.describe_pretraining_data(load_data(settings))}.")
         return
+    if settings.one_core and should_use_cpu():
+        pin_to_one_core()
+        torch.set_num_threads(1)
+        keep_freed_memory(2**30)  # or page faults take a tenth of a small model's step
     run = build_run(settings)
     run.accelerator.register_for_checkpointing(run)
     set_seed(settings.seed, device_specific=True)  # equal initial weights, but different dropout

@@ -19,13 +19,14 @@ from typing import Any
 from hf_decentral.bench.namespaces import NamespaceHosts
 from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.errors import LaunchError
+from hf_decentral.utils.launched import SHUTDOWN_SECONDS, get_shutdown_timeout
 
 RESULT_FILE_VARIABLE = "HF_DECENTRAL_BENCH"
 """The environment variable with the path for worker 0's result. Only :func:`rerun_command_on_workers` sets
 it.
 """
 
-_POLL_SECONDS, _GRACE_SECONDS = 0.05, 35.0  # time to save; torchrun ends its own workers after 30 s
+_POLL_SECONDS, _GRACE_SECONDS = 0.05, 35.0  # time to save; torchrun ends its workers after 30 s by default
 _LAST_LINES = 40
 _PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
@@ -133,7 +134,7 @@ def terminate_workers(workers: Sequence[subprocess.Popen[bytes]]) -> None:
     running = [worker for worker in workers if worker.poll() is None]
     for worker in running:
         signal_process_group(worker, signal.SIGTERM)
-    until = time.monotonic() + _GRACE_SECONDS
+    until = time.monotonic() + _GRACE_SECONDS + max(0, get_shutdown_timeout() - SHUTDOWN_SECONDS)
     for worker in running:
         try:
             worker.wait(max(0.0, until - time.monotonic()))
@@ -148,14 +149,14 @@ _received_signals: list[int] = []  # signals that asked this process to end
 
 @contextmanager
 def exit_on_signals() -> Iterator[None]:
-    """Turn SIGTERM and SIGHUP inside the block into ``SystemExit``, so that cleanup code runs."""
+    """Turn SIGTERM, SIGHUP and SIGUSR1 inside the block into ``SystemExit``, so that cleanup code runs."""
 
     def raise_exit(number: int, frame: object) -> None:
         _received_signals.append(number)
         raise SystemExit(128 + number)
 
     _received_signals.clear()
-    numbers = (signal.SIGTERM, signal.SIGHUP)
+    numbers = (signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
     handled = [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]  # respect nohup
     before = {number: signal.signal(number, raise_exit) for number in handled}
     try:

@@ -20,6 +20,7 @@ from torch._C._profiler import _ExperimentalConfig
 from tqdm import tqdm
 
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.bench.allocator import keep_freed_memory, return_freed_memory
 from hf_decentral.bench.models import (
     MEMORY_FACTOR,
     BenchmarkTrainingRun,
@@ -36,9 +37,6 @@ from hf_decentral.errors import LaunchError
 
 _BYTES_SENT = slice(200, 208)  # tcpi_bytes_sent in struct tcp_info of linux/tcp.h
 _CLEAR_PEAK = "5"  # see clear_refs in proc(5)
-# Options of mallopt(3); the large value is the highest to which glibc raises the threshold by itself.
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
-_SMALL, _LARGE = 64 * 1024, 32 * 1024 * 1024
 _FIRST_STEPS = 3  # after building: DDP rebuilds its buckets, PowerSGD allocates its state
 
 
@@ -125,21 +123,11 @@ def release_freed_memory() -> Iterator[None]:
     glibc normally caches freed memory, so parameters that were moved to a new buffer would count twice. After
     the block, caching is set to its maximum, so that timed steps are not slowed down.
     """
-    _set_malloc_option(_MMAP_THRESHOLD, _SMALL)
+    return_freed_memory()
     try:
         yield
     finally:
-        _cache_freed_memory()
-
-
-def _cache_freed_memory() -> None:
-    _set_malloc_option(_MMAP_THRESHOLD, _LARGE)
-    _set_malloc_option(_TRIM_THRESHOLD, 2 * _LARGE)
-
-
-def _set_malloc_option(option: int, value: int) -> None:
-    with suppress(AttributeError):  # only glibc has it
-        ctypes.CDLL(None).mallopt(option, value)
+        keep_freed_memory()
 
 
 class MeanStepMeasurement(NamedTuple):
@@ -324,7 +312,7 @@ def run_benchmark(settings: BenchmarkSettings) -> dict[str, Any]:
     if not settings.memory:
         bench.tune_ddp_bucket_size()
     if settings.time_only:
-        _cache_freed_memory()
+        keep_freed_memory()
     else:
         bench.measure_memory()
     if not settings.memory:

@@ -15,7 +15,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from hf_decentral.bench.delay import emulate_link_latency
@@ -31,21 +31,22 @@ _NAMESPACES = Path("/run/netns")
 _DEVICES = Path("/sys/class/net")
 _STATISTICS_COMMAND = ("tc", "-statistics", "-json", "qdisc", "show", "dev", DEVICE)
 QUEUE_SECONDS = 0.2
+_BURST_BYTES = 64 * 1024  # the smallest token bucket
 _NETEM_QUEUE_FRAMES = "1000000"  # a queue of delayed frames must not drop any
 
 
 class NamespaceHosts:
-    """Hosts emulated by network namespaces with rate-limited links, for the duration of a ``with`` block.
+    """Hosts emulated by network namespaces with links of limited bandwidth, inside a ``with`` block.
 
     Args:
-        rates: the rate of each host's link, such as ``"200mbit"``.
+        rates: the bandwidth of each host's link, such as ``"200mbit"``.
         latency: seconds from one host to another, one way.
         loss: the probability that a packet from one host to another is dropped.
-        uploads: the rate at which each host sends, if ``rates`` are only those at which it receives.
+        uploads: each host's upload bandwidth, if ``rates`` are only those of its downloads.
         queue_seconds: the longest wait in a link's queue; frames that would wait longer are dropped.
 
     Raises:
-        SettingsError: a rate that cannot be read.
+        SettingsError: a bandwidth that cannot be parsed.
         LaunchError: no root, no iproute2, or a kernel that refuses (on entering).
     """
 
@@ -107,6 +108,16 @@ class NamespaceHosts:
     def wrap_command(self, host: int, command: Sequence[str]) -> list[str]:
         """Return the command line that runs ``command`` inside a host."""
         return ["ip", "netns", "exec", f"{self._name}n{host}", *command]
+
+    def reduce_cpu_cost(self) -> None:
+        """Let the links pass TCP's large segments whole, as a network card with segmentation offload does.
+
+        A segment above the token bucket's size is split into frames, which takes CPU time from the workers.
+        """
+        for host in range(self.hosts):
+            words = ("ip", "link", "set", DEVICE, "gso_max_size", str(_BURST_BYTES * 3 // 4))
+            with suppress(LaunchError):  # older kernels cannot change it
+                _run_command(*self.wrap_command(host, words))
 
     def read_sent_bytes(self, host: int) -> int:
         """Return the bytes that a host has sent since it was created, including frame headers."""
@@ -336,7 +347,7 @@ def _make_rate_limit_command(
     The bucket holds 0.5 ms of traffic, which fast links need to reach their rate.
     """
     bits = parse_bit_rate(rate) or 0.0
-    burst = max(64 * 1024, int(bits / 8 / 2000))
+    burst = max(_BURST_BYTES, int(bits / 8 / 2000))
     words = ("tc", "qdisc", "replace", "dev", device, *parent, "tbf", "rate", f"{bits:.0f}bit")
     return (*words, "burst", f"{burst}b", "latency", f"{queue_seconds * 1e6:.0f}us")
 

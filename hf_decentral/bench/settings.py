@@ -38,13 +38,13 @@ class WorkloadSettings:
     )
     workers_per_host: int | None = option("Workers of each host; 1 if left out.", None)
     link: str = option(
-        "Rate of each host's link in both directions, such as 200mbit or 1gbit: every host is then a network "
-        "namespace (needs root and iproute2). none: plain processes on loopback. Under a launcher nothing is "
-        "shaped; there it names the network's own rate, for ratio_to_limit.",
+        "Bandwidth of each host's link in both directions, such as 200mbit or 1gbit: every host is then a "
+        "network namespace (needs root and iproute2). none: plain processes on loopback. Under a launcher "
+        "nothing is shaped, and this names the real network's bandwidth, for ratio_to_limit.",
         "none",
         metavar="RATE",
     )
-    rate_of: str | None = option("Other rates for some hosts: 2=50mbit,3=100mbit.", None, metavar="LIST")
+    rate_of: str | None = option("Other bandwidths for some hosts: 2=50mbit,3=100mbit.", None, metavar="LIST")
     latency: float = option(
         "Seconds from host to host, one way, such as 0.02; needs --link.", 0.0, kw_only=True
     )
@@ -199,10 +199,10 @@ class BenchmarkSettings(WorkloadSettings):
         kw_only=True,
     )
     memory_mb: int = option("MiB of parameters in that measurement.", 256)
-    json: str | None = option("Write the result there.", None, metavar="FILE")
-    png: str | None = option("Draw the result there (needs matplotlib).", None, metavar="FILE")
+    json: str | None = option("Write the result to this JSON file.", None, metavar="FILE")
+    png: str | None = option("Plot the result to this file (needs matplotlib).", None, metavar="FILE")
     profile: str | None = option(
-        "Write worker 0's Chrome trace of one extra block per variant there.", None, metavar="FOLDER"
+        "Write worker 0's Chrome trace of one extra block per variant to this folder.", None, metavar="FOLDER"
     )
 
     def check(self) -> None:
@@ -227,5 +227,5 @@ class CalibrationSettings(WorkloadSettings):
     """The flags of ``hf-decentral calibrate``."""
 
     seconds: float = option("Approximate seconds to measure, excluding startup and warm-up.", 60.0)
-    out: str = option("Write the result there.", "cluster.json", metavar="FILE")
+    out: str = option("Write the result to this JSON file.", "cluster.json", metavar="FILE")
     force: bool = option("Write the result even if repeats differ too much.", False)

@@ -23,8 +23,8 @@ from torch._C._distributed_c10d import TCPStore
 
 from hf_decentral.bench.launch import signal_process_group, start_worker
 from hf_decentral.bench.two_gpus_report import RUN_MARK, Outcome, Run, judge_figures
-from hf_decentral.launch.environment import make_rank_variables
-from hf_decentral.launch.store import serve_tcp_store
+from hf_decentral.launch.cluster.store import serve_tcp_store
+from hf_decentral.launch.workers.environment import make_rank_variables
 from hf_decentral.utils.launched import FORWARD_REQUESTS, LaunchInfo
 from hf_decentral.utils.network import LOOPBACK, make_socket_ifname_vars
 
@@ -122,8 +122,8 @@ def train_all(runs: Sequence[Run], model: str, seconds: float, folder: Path) -> 
     """Do the runs within ``seconds``, and yield the outcome of each. ``folder`` gets the workers' logs."""
     began = time.monotonic()
     if find_spec("peft") is None:
-        yield from ((run, Outcome("not run: pip install peft")) for run in runs if run.job == "lora")
-        runs = [run for run in runs if run.job != "lora"]
+        yield from ((run, Outcome("not run: pip install peft")) for run in runs if run.trains_adapter)
+        runs = [run for run in runs if not run.trains_adapter]
     for route, share in _DEADLINES.items():
         pending, deadline = [run for run in runs if run.route == route], began + share * seconds
         while pending and time.monotonic() < deadline:

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hf_decentral.codecs.gradients.formats import GRADIENT_ONLY
-from hf_decentral.launch.nccl import find_nccl_version
+from hf_decentral.codecs.gradients.formats import GRADIENT_ONLY, IDLE
+from hf_decentral.launch.cluster.nccl import find_nccl_version
 from hf_decentral.launch.versions import get_library_versions, get_package_versions
 
 STEPS = 12
@@ -19,11 +19,15 @@ _COARSEST = GRADIENT_ONLY[-1]
 # The largest distance from the reference's weights, as a share of how far those have moved. On virtual
 # GPUs the full job has 0 in plain and resumed, 0.13 in int4, 0.59 in subbit(2) and 0.51 in gossip.
 _TOLERANCES = {"stock": 0.0, "plain": 0.02, "int4": 0.5, _COARSEST: 1.0, "gossip": 0.9, "resumed": 0.02}
+_TOLERANCES[_COARSEST + IDLE] = _TOLERANCES[_COARSEST]
 _COLUMNS = {"loss": ".4f", "distance": ".2g", "step_ms": ".0f", "peak_mib": ".1f", "sent_mib": ".2f"}
 
 
 class Run(NamedTuple):
-    """One training run. The methods ``killed`` and ``resumed`` are the two parts of a run in ``int4``."""
+    """One training run. The methods ``killed`` and ``resumed`` are the two parts of a run in ``int4``.
+
+    The job ``lora_bf16`` keeps its adapter in bf16, as TRL does for QLoRA.
+    """
 
     route: str
     job: str
@@ -39,16 +43,25 @@ class Run(NamedTuple):
         """The run with whose weights this one's are compared."""
         return Run("direct", self.job, "int4" if self.method == "resumed" else "stock")
 
+    @property
+    def trains_adapter(self) -> bool:
+        """Whether the run trains LoRA, and so needs peft."""
+        return self.job in _ADAPTER_JOBS
+
     def get_figures_path(self, folder: Path, rank: int) -> Path:
         """Return the file that a worker writes at the end of this run."""
         return folder / f"{self.name}.{rank}.json"
 
 
 _JOBS, _METHODS = ("full", "lora"), ("plain", "int4", _COARSEST, "gossip")
+_ADAPTER_JOBS = "lora", "lora_bf16"
 RUNS = (
     *(Run("direct", job, method) for method in ("stock", *_METHODS) for job in _JOBS),
+    Run("direct", "lora_bf16", "stock"),
+    *(Run("direct", job, _COARSEST + IDLE) for job in _ADAPTER_JOBS),
     Run("direct", "full", "killed"),
     *(Run("tunnel", job, method) for method in _METHODS for job in _JOBS),
+    *(Run("tunnel", job, _COARSEST + IDLE) for job in _ADAPTER_JOBS),
     Run("tunnel", "full", "resumed"),
 )
 
@@ -93,11 +106,11 @@ def describe_machine() -> list[str]:
 
 def format_block(heading: Sequence[str], outcomes: Mapping[Run, Outcome]) -> str:
     """Return the report as a code block of Markdown."""
-    lines = [*heading, "", f"{'run':20}" + "".join(f"{name:>10}" for name in _COLUMNS)]
+    lines = [*heading, "", f"{'run':28}" + "".join(f"{name:>10}" for name in _COLUMNS)]
     for run, (status, figures, _) in outcomes.items():
         known = {name: value for name, value in (figures or {}).items() if value is not None}
         cells = (format(known[name], spec) if name in known else "-" for name, spec in _COLUMNS.items())
-        lines.append(f"{run.name:20}{''.join(cell.rjust(10) for cell in cells)}  {status}")
+        lines.append(f"{run.name:28}{''.join(cell.rjust(10) for cell in cells)}  {status}")
     lines += ["", f"{sum(own.status == 'ok' for own in outcomes.values())} of {len(outcomes)} runs passed."]
     outputs = [f"\nLast output of {run.name}:\n{own.output}" for run, own in outcomes.items() if own.output]
     return "\n".join(["```text", *lines, *outputs[:3], "```"])  # more might not fit into an issue

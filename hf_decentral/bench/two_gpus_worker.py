@@ -48,17 +48,20 @@ class _StepWatcher(TrainerCallback):
 def _build_trainer(run: Run, model_name: str, folder: Path) -> Any:
     model: Any = build_model(WorkloadSettings(model=model_name))
     model.set_attn_implementation("eager")  # the fused backward is not deterministic
-    if run.job == "lora":
+    if run.trains_adapter:
         from peft import LoraConfig, get_peft_model
 
         lora = LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear", fan_in_fan_out=True)
         model = get_peft_model(model, lora)
+    if is_bf16 := run.job == "lora_bf16":
+        for weight in filter(lambda weight: weight.requires_grad, model.parameters()):
+            weight.data = weight.data.bfloat16()
     options: dict[str, Any] = {
         "output_dir": str(folder / run.job),
         "max_steps": STEPS,
         "per_device_train_batch_size": _BATCH_SIZE,
         "learning_rate": 3e-4,
-        "fp16": True,  # a T4 cannot compute in bf16
+        "fp16": not is_bf16,  # a T4 only emulates bf16, and GradScaler cannot unscale it
         "save_strategy": "steps" if run.method == "killed" else "no",
         "save_steps": _SAVED_STEP,
         "ddp_find_unused_parameters": False,
@@ -80,7 +83,8 @@ def _build_trainer(run: Run, model_name: str, folder: Path) -> Any:
 def _read_loss_and_weights(model: Any) -> tuple[float, torch.Tensor]:
     tokens = _TOKENS[:32:8].to(model.device)
     loss = float(model.eval()(input_ids=tokens, labels=tokens).loss)
-    return loss, torch.cat([weight.flatten().cpu() for weight in model.parameters() if weight.requires_grad])
+    trained = [weight.flatten().cpu() for weight in model.parameters() if weight.requires_grad]
+    return loss, torch.cat(trained).float()
 
 
 def train(run: Run, model_name: str, folder: Path) -> dict[str, Any]:

@@ -21,14 +21,15 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import WorkerContext, init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.codecs.gradients.formats import FORMATS, QUANTIZED
+from hf_decentral.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS, QUANTIZED
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.transport.background import run_on_side_stream
 from hf_decentral.utils.log import logger
 from hf_decentral.workers.managed_ddp import manage_ddp
 from hf_decentral.workers.parameters import to_local
 
-_WIDTH, _STEPS = 256, 8
+_WIDTH, _RANK, _STEPS = 256, 16, 8
+_IDLE = ADAPTER_CHOICES[-2]
 _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward pass
 NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 
@@ -36,6 +37,12 @@ NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 def _build_model(worker_context: WorkerContext, layers: int = 2) -> nn.Sequential:
     torch.manual_seed(worker_context.worker)
     return nn.Sequential(*(nn.Linear(_WIDTH, _WIDTH) for _ in range(layers))).to(worker_context.device)
+
+
+def _build_bf16_adapter(worker_context: WorkerContext) -> nn.Sequential:
+    torch.manual_seed(worker_context.worker)
+    pair = nn.Linear(_WIDTH, _RANK, bias=False), nn.Linear(_RANK, _WIDTH, bias=False)
+    return nn.Sequential(*pair).to(worker_context.device, torch.bfloat16)
 
 
 def _flatten(tensors: Iterable[Tensor | None]) -> Tensor:
@@ -93,13 +100,14 @@ def _measure_all_reduce_error(
     worker_context: WorkerContext,
     multi_worker_hosts: bool = False,
     compiled: bool = False,
+    build: Callable[[WorkerContext], nn.Module] = _build_model,
 ) -> float | None:
     """Return the relative error of the quantized All-Reduce's gradients, summed over several steps.
 
     In that sum, error feedback cancels all but the last step's quantization error. Return None if
     ``torch.compile`` was requested and fails.
     """
-    model = _build_model(worker_context)
+    model = build(worker_context)
     with manage_ddp():
         wrapped = DistributedDataParallel(model)
     handler = QuantizedAllReduce(
@@ -109,14 +117,16 @@ def _measure_all_reduce_error(
     if compiled and not all(worker_context.gather(handler.compile())):
         handler.close()
         return None
-    reference, means = deepcopy(model), []
-    for x in torch.randn(_STEPS, 32, _WIDTH, device=worker_context.device):
+    reference, means, dtype = deepcopy(model), [], next(model.parameters()).dtype
+    for x in torch.randn(_STEPS, 32, _WIDTH, device=worker_context.device, dtype=dtype):
+        handler.send_residuals()
         model.zero_grad()
         for module in (reference, wrapped):
             module(x).sin().sum().backward()
         means.append(_flatten(p.grad for p in model.parameters()))
-    total = torch.stack(means).sum(0)
-    error = _relative_error(total, _all_reduce_mean_(_flatten(p.grad for p in reference.parameters())))
+    total = torch.stack(means).sum(0, dtype=torch.float32)
+    expected = _all_reduce_mean_(_flatten(p.grad for p in reference.parameters()).float())
+    error = _relative_error(total, expected)
     equal = len(set(worker_context.gather(int(total.view(torch.int32).sum())))) == 1
     handler.close()
     return error if equal else float("inf")  # replicas would drift apart
@@ -174,6 +184,10 @@ CASES: Cases = {
     "int4 on shared hosts": (
         partial(_measure_all_reduce_error, "int4", multi_worker_hosts=True),
         FORMATS["int4"].tolerance,
+    ),
+    f"{_IDLE} for a bf16 adapter": (
+        partial(_measure_all_reduce_error, _IDLE, build=_build_bf16_adapter),
+        0.3,
     ),
     "int8 under FSDP2 in bf16": (_measure_fsdp_all_reduce_error, 0.05),
 }

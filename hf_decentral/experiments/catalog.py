@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,6 +14,7 @@ from hf_decentral.checkpoint.directory import (
 )
 from hf_decentral.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
 from hf_decentral.errors import LaunchError
+from hf_decentral.experiments import paper_steps
 
 PACKAGE = Path(__file__).resolve().parent.parent
 Flags = Mapping[str, Any]
@@ -52,9 +54,13 @@ VARIANTS = {
     },
     "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
+    "dadam_complete": TrainingVariant("{optim} on complete", "complete", flags={"optim": "adamw"}),
+    "sgp": TrainingVariant("SGP", "one_peer_exponential", "push_sum", {"order": "atc", "optim": "adamw"}),
     ALONE: TrainingVariant("one machine", "allreduce"),
     "untouched": TrainingVariant("untouched", "allreduce", flags={"eval_only": True}),
 }
+_USUAL_VARIANTS = ("allreduce", "aer", "allreduce+int4")
+_TABLE_2 = ("allreduce", "aer", "complete", "dadam", "dadam_complete")  # the paper's rows for translation
 
 
 def get_variant(name: str) -> TrainingVariant:
@@ -66,6 +72,11 @@ def get_variant(name: str) -> TrainingVariant:
     return VARIANTS.get(name) or TrainingVariant(label, topology, averaging or "plain")
 
 
+def get_folder_name(variant: str) -> str:
+    """Return the name of a variant's run folder, without the seed."""
+    return re.sub(r"[^\w.]", "_", variant)
+
+
 @dataclass(frozen=True)
 class ModelSizePreset:
     """An experiment's defaults for one model size: its recipe, the methods to compare and the worker count.
@@ -75,15 +86,17 @@ class ModelSizePreset:
         flags: the training script's flags that override the recipe for all methods.
         gossip_flags: further overrides for the methods that gossip with the AccumAdam optimizer.
         needs_data: whether the user must give a dataset, because the bundled sample is too small.
+        former_variants: earlier releases' default methods, for the folders that they began.
     """
 
     recipe: str
-    variants: tuple[str, ...] = ("allreduce", "aer", "allreduce+int4")
+    variants: tuple[str, ...] = _USUAL_VARIANTS
     workers: int = 4
     hosts: int = 1
     flags: Flags = field(default_factory=dict)
     gossip_flags: Flags = field(default_factory=dict)
     needs_data: bool = False
+    former_variants: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -111,10 +124,19 @@ TASKS = {
                 gossip_flags={"horizon": "steps"},  # the published horizon suits long runs
             ),
             "small": ModelSizePreset("gpt2_10m.yaml", needs_data=True),
+            "medium": ModelSizePreset(
+                "gpt2_medium.yaml", ("allreduce", "allreduce+bf16", "aer", ALONE), workers=2, needs_data=True
+            ),
             "long": ModelSizePreset(
                 "gpt2_long.yaml", ("allreduce", "allreduce+bf16", "aer", ALONE), needs_data=True
             ),
-            "paper": ModelSizePreset("gpt2_small_paper.yaml", workers=16, hosts=4),
+            "paper": ModelSizePreset(
+                "gpt2_small_paper.yaml",
+                ("allreduce", "aer"),
+                workers=16,
+                hosts=4,
+                former_variants=_USUAL_VARIANTS,
+            ),
         },
     ),
     "translation": TaskDefinition(
@@ -129,7 +151,11 @@ TASKS = {
                 workers=2,
                 needs_data=True,
             ),
-            "paper": ModelSizePreset("transformer_base_paper.yaml", workers=16, hosts=4),
+            "paper": ModelSizePreset(
+                "transformer_base_paper.yaml", _TABLE_2, workers=16, hosts=4, former_variants=_USUAL_VARIANTS
+            ),
+            "paper-en-fr": ModelSizePreset("transformer_big_paper.yaml", _TABLE_2, workers=16, hosts=4),
+            "times": ModelSizePreset("transformer_base_times.yaml", tuple(paper_steps.METHODS)),
         },
     ),
 }

@@ -6,10 +6,17 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from hf_decentral.experiments.results import FinishedRun, MethodRuns, wrap_as_method_runs
+from hf_decentral.experiments.results import (
+    FinishedRun,
+    MethodRuns,
+    find_one_machine,
+    pair_by_seed,
+    wrap_as_method_runs,
+)
 from hf_decentral.timing.units import MODELS
 
 TIME_TO_LOSS = "seconds_to_baseline_loss"
+TIME_TO_ONE_MACHINE_LOSS = "seconds_to_one_machine_loss"
 LEVEL = 0.005
 """Losses this close to the baseline's are level: equally good methods differ by up to 0.4 % between seeds."""
 _SAME_TIME = 0.05  # repeated runs differ by this much
@@ -54,15 +61,22 @@ def get_final_validation_loss(baseline: FinishedRun) -> float | None:
 
 def add_time_to_baseline_loss(runs: Sequence[FinishedRun | MethodRuns]) -> None:
     """Add to each run's summary the time it took to reach the baseline's final loss
-    (``seconds_to_baseline_loss``).
+    (``seconds_to_baseline_loss``), and that of one machine if it is among them
+    (``seconds_to_one_machine_loss``).
 
     The first entry is the baseline; runs are paired by seed.
     """
     methods = wrap_as_method_runs(runs)
     for method in methods:
-        for baseline, run in zip(methods[0].runs, method.runs, strict=False):
-            target, curve = get_final_validation_loss(baseline), run.get_metric_curve("seconds", "val_loss")
-            run.summary[TIME_TO_LOSS] = None if target is None else time_to_loss(*curve, target)
+        _add_time_to_loss(method, methods[0], TIME_TO_LOSS)
+        if one_machine := find_one_machine(methods):
+            _add_time_to_loss(method, one_machine, TIME_TO_ONE_MACHINE_LOSS)
+
+
+def _add_time_to_loss(method: MethodRuns, reference: MethodRuns, key: str) -> None:
+    for run, other in pair_by_seed(method, reference):
+        target, curve = get_final_validation_loss(other), run.get_metric_curve("seconds", "val_loss")
+        run.summary[key] = None if target is None else time_to_loss(*curve, target)
 
 
 def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | None:
@@ -80,10 +94,8 @@ def is_loss_tied_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) ->
 
 
 def _compute_loss_gaps_by_seed(method_runs: MethodRuns, baseline: MethodRuns) -> list[float]:
-    pairs = zip(
-        method_runs.get_values_per_seed("val_loss"), baseline.get_values_per_seed("val_loss"), strict=False
-    )
-    return [loss / target - 1 for loss, target in pairs if target]
+    losses = [[run.get("val_loss") for run in pair] for pair in pair_by_seed(method_runs, baseline)]
+    return [loss / target - 1 for loss, target in losses if loss is not None and target]
 
 
 def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
@@ -110,7 +122,9 @@ def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> li
 
 
 def format_duration(seconds: float) -> str:
-    """Format a training time in seconds."""
+    """Format a training time in seconds, or in hours from two hours on."""
+    if seconds >= 7200:
+        return f"{seconds / 3600:,.1f} h"
     return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
 
 

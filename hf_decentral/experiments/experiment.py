@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import json
 import math
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -13,8 +13,10 @@ from typing import Any
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.catalog import Flags
+from hf_decentral.experiments.former_defaults import choose_size_preset
 from hf_decentral.timing.units import parse_bit_rate
 
+RECORD = "job.json"  # in a run's folder: its settings
 EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
@@ -132,15 +134,18 @@ class Experiment:
                 "add --data with a file, a folder or a dataset of the hub",
             )
 
-    @property
+    @cached_property
     def size_preset(self) -> catalog.ModelSizePreset:
         """The default recipe, training methods and worker count for this task and model size."""
-        return catalog.TASKS[self.task].sizes[self.size]
+        return choose_size_preset(self.task, self.size, self.output_dir, self.recipe)
 
     @property
     def recipe_file(self) -> Path:
         """The recipe file that all runs use."""
-        return self.recipe or catalog.find_bundled_file("scripts", f"recipes/{self.size_preset.recipe}")
+        keeps_former = self.size_preset.recipe != catalog.TASKS[self.task].sizes[self.size].recipe
+        if self.recipe and not keeps_former:
+            return self.recipe
+        return catalog.find_bundled_file("scripts", f"recipes/{self.size_preset.recipe}")
 
     @cached_property
     def recipe_values(self) -> dict[str, Any]:
@@ -149,13 +154,14 @@ class Experiment:
 
         return read_launch_file(self.recipe_file, "--recipe")
 
-    def list_jobs(self, estimated_times: bool = False) -> list[TrainingJob]:
+    def list_jobs(self, estimated_times: bool = False, by_seed: bool = True) -> list[TrainingJob]:
         """Return the experiment's training runs in order: all methods with the first seed, then with the
         next.
 
         Args:
             estimated_times: whether the slow link is estimated rather than emulated. If so, a run's time
                 limit also counts the time that its sent bytes would take on that link.
+            by_seed: whether the first seed's folders are named by it too, so that jobs can share the folder.
         """
         jobs = []
         limit: Flags = {}
@@ -163,10 +169,11 @@ class Experiment:
             limit = {"max_seconds": self.seconds, **({"assumed_link": self.link} if estimated_times else {})}
         for number, seed in enumerate(self.seeds):
             for name in self.variants:
-                folder = re.sub(r"[^\w.]", "_", name) + (f"-seed{seed}" if number else "")
+                plain = self.output_dir / catalog.get_folder_name(name)
+                folder = _choose_run_folder(plain, seed) if by_seed or number else plain
                 if number == 0 or catalog.get_variant(name).requires_training:
                     flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
-                    jobs.append(TrainingJob(name, self.output_dir / folder, flags))
+                    jobs.append(TrainingJob(name, folder, flags))
         return jobs
 
     def _merge_variant_flags(self, name: str) -> dict[str, Any]:
@@ -202,6 +209,24 @@ class Experiment:
         for name, value in {"recipe": self.recipe_file, **job.flags, "output_dir": job.folder}.items():
             command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]
         return command
+
+
+def read_record(folder: Path) -> dict[str, Any] | None:
+    """Return the settings that a run's folder has recorded, or None if it has no readable ones."""
+    try:
+        return dict(json.loads((folder / RECORD).read_text(encoding="utf-8")))
+    except (OSError, ValueError, TypeError):
+        return None
+
+
+def _choose_run_folder(plain: Path, seed: int) -> Path:
+    """Return ``plain`` for seed 0, and ``plain-seedN`` for others.
+
+    Earlier releases gave the plain name to an experiment's first seed, whichever it was. That run keeps it.
+    """
+    named = plain.with_name(f"{plain.name}-seed{seed}")
+    owner = (read_record(plain) or {}).get("seed", "0")
+    return plain if owner == str(seed) and read_record(named) is None else named
 
 
 def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:

@@ -11,12 +11,14 @@ from typing import Any
 import torch.distributed as dist
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
+from hf_decentral.experiments.catalog import find_bundled_file
 from hf_decentral.transport import messages
 
 logger = logging.getLogger(__name__)
 
 # A checkpoint restores an optimizer's `fused`, but not how a gradient scaler must call that optimizer.
 _NAMES = ("paper_protocol", "mixed_lengths", "fused")
+_FORMER_RECIPE = "former_recipe"
 _STATE_KEY = "KeptFlags"
 
 
@@ -29,12 +31,12 @@ class KeptFlags(TrainerCallback, ExportableState):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add the flags to the Trainer's state."""
-        vars(self).update(_get_flags(args))
+        vars(self).update(_get_flags(args), former_recipe=getattr(args, _FORMER_RECIPE, None))
         state.stateful_callbacks[_STATE_KEY] = self.state()  # an older checkpoint's state has no such entry
 
     def state(self) -> dict[str, Any]:
         """Return the flags in the form in which the Trainer saves a callback."""
-        return {"args": {}, "attributes": _get_flags(self)}
+        return {"args": {}, "attributes": dict(vars(self))}
 
 
 def _read_flags(record: Path) -> Mapping[str, Any] | None:
@@ -45,18 +47,43 @@ def _read_flags(record: Path) -> Mapping[str, Any] | None:
     return dict((saved.get("stateful_callbacks") or {}).get(_STATE_KEY, {}).get("attributes", saved))
 
 
+def _gather_saved_flags(record: Path | None) -> Mapping[str, Any] | None:
+    """Return the flags of the first worker that can read its record. Collective."""
+    local = _read_flags(record) if record else None
+    gathered = messages.gather(local) if dist.is_initialized() else [local]
+    return next((flags for flags in gathered if flags is not None), None)
+
+
+def _warn(message: str) -> None:
+    if not dist.is_initialized() or dist.get_rank() == 0:
+        logger.warning(message)
+
+
+def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
+    """Return the recipe that a resumed run keeps, if it began before its ``--recipe`` changed. Collective.
+
+    Args:
+        record: as for :func:`restore_kept_flags`.
+    """
+    saved = _gather_saved_flags(record)
+    if saved is None or saved.get(_FORMER_RECIPE) or not settings.former_recipe:
+        return None
+    recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
+    _warn(f"The run began before {settings.recipe} changed, and resumes with the settings of {recipe}.")
+    return recipe
+
+
 def restore_kept_flags(settings: object, record: Path | None) -> None:
     """Set the flags as a run's settings.json or trainer_state.json has them. Collective.
 
     Args:
         record: that file; None for a new run, or on a machine that has no checkpoint yet.
     """
-    own, is_alone = _read_flags(record) if record else None, not dist.is_initialized()
-    found = [flags for flags in ([own] if is_alone else messages.gather(own)) if flags is not None]
-    if not found:
+    flags = _gather_saved_flags(record)
+    if flags is None:
         return
     for name, asked in _get_flags(settings).items():
-        saved = bool(found[0].get(name))
+        saved = bool(flags.get(name))
         setattr(settings, name, saved)
-        if saved != asked and (is_alone or dist.get_rank() == 0):
-            logger.warning("The run resumes with --%s %s, as it began.", name, str(saved).lower())
+        if saved != asked:
+            _warn(f"The run resumes with --{name} {str(saved).lower()}, as it began.")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import subprocess
 import sys
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -15,7 +16,11 @@ from hf_decentral.bench import launch
 from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from hf_decentral.errors import LaunchError
 from hf_decentral.experiments.catalog import ALONE, find_bundled_file
+from hf_decentral.experiments.locks import LOCK
+from hf_decentral.experiments.preflight import RunCheck
+from hf_decentral.launch.slurm.node import NODE_LAUNCHER
 
+_STOCK_LAUNCHER = ("accelerate.commands.launch",)
 _FIRST_PORT = 29500
 _LOG_LINES = 12
 # A shell runs no trap while a command is in the foreground, and `wait` returns at a trapped signal.
@@ -36,11 +41,19 @@ run() {
   launcher=
   [ "${stopped:-$status}" = 0 ] || exit "${stopped:-$status}"
 }"""
+# The file may be run twice, or again long after it was written.
+_CLAIM_FOLDER = f"""
+claim() {{
+  [ ! -e "$1/summary.json" ] || {{ echo "$1 is finished. Repeat hf-decentral reproduce." >&2; exit 1; }}
+  [ "$MACHINE_RANK" = 0 ] || return 0
+  exec 9>>"$1/{LOCK}"
+  flock -n -E 75 9 || [ $? != 75 ] || {{ echo "Another job is training into $1." >&2; exit 1; }}
+}}"""
 
 
-def _build_accelerate_command(config: str, workers: int) -> list[str]:
+def _build_accelerate_command(config: str, workers: int, module: Sequence[str]) -> list[str]:
     return [
-        *(sys.executable, "-m", "accelerate.commands.launch"),
+        *(sys.executable, "-m", *module),
         *(
             "--config_file",
             str(find_bundled_file("accelerate_configs", config)),
@@ -50,10 +63,21 @@ def _build_accelerate_command(config: str, workers: int) -> list[str]:
     ]
 
 
-def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts: int) -> str:
+def build_cluster_launcher(workers: int) -> list[str]:
+    """Return the command that starts one host's workers, without the flags that describe the hosts."""
+    return [
+        *_build_env_unset_command(),
+        *_build_accelerate_command("several_hosts.yaml", workers, NODE_LAUNCHER),
+    ]
+
+
+def build_cluster_script(
+    commands: Sequence[Sequence[str]], workers: int, hosts: int, folders: Sequence[Path] = ()
+) -> str:
     """Return a shell script, to be run on each host, that launches the training ``commands`` in order.
 
     On a signal it forwards it to the launcher, waits until that has ended, and starts no further run.
+    It refuses a run whose folder, in ``folders``, is finished or locked.
     """
     lines = [
         "#!/bin/sh",
@@ -62,16 +86,18 @@ def build_cluster_script(commands: Sequence[Sequence[str]], workers: int, hosts:
         f': "${{MACHINE_RANK:?the number of this host, 0 to {hosts - 1}}}"',
         ': "${MASTER_ADDR:?the address of host 0}"',
         f"cd {shlex.quote(os.getcwd())}",
+        'export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-360}"  # seconds to save',
         _PASS_ON_SIGNALS,
+        _CLAIM_FOLDER,
     ]
     # One port per run: a host that is ahead must not join the run that is still ending.
-    for port, command in enumerate(commands, _FIRST_PORT):
-        launcher = [*_build_env_unset_command(), *_build_accelerate_command("several_hosts.yaml", workers)]
+    for number, command in enumerate(commands):
         lines += [
             "",
-            f"run {shlex.join(launcher)} \\",
+            *([shlex.join(["claim", str(folders[number])])] if folders else []),
+            f"run {shlex.join(build_cluster_launcher(workers))} \\",
             f'  --num_machines {hosts} --machine_rank "$MACHINE_RANK" \\',
-            f'  --main_process_ip "$MASTER_ADDR" --main_process_port {port} \\',
+            f'  --main_process_ip "$MASTER_ADDR" --main_process_port {_FIRST_PORT + number} \\',
             f"  {shlex.join(command)}",
         ]
     return "\n".join(lines) + "\n"
@@ -89,9 +115,12 @@ def emulate_hosts(stack: ExitStack, link: str, workers: int) -> NamespaceHosts:
     Raises:
         LaunchError: this machine allows neither.
     """
-    with suppress(LaunchError):
-        return stack.enter_context(NamespaceHosts([link] * workers))
-    return stack.enter_context(RootlessNamespaceHosts([link] * workers))
+    try:
+        hosts = stack.enter_context(NamespaceHosts([link] * workers))
+    except LaunchError:
+        hosts = stack.enter_context(RootlessNamespaceHosts([link] * workers))
+    hosts.reduce_cpu_cost()
+    return hosts
 
 
 @dataclass(frozen=True)
@@ -115,9 +144,9 @@ class LocalLauncher:
             return f"CPUs with an emulated network of {self.emulated.rates[0]}"
         return f"the {'GPUs' if self.gpus else 'CPUs'} of one machine"
 
-    def build_command(self, script: Sequence[str]) -> list[str]:
+    def build_command(self, script: Sequence[str], module: Sequence[str] = _STOCK_LAUNCHER) -> list[str]:
         """Return the command line that launches a training script; with emulated hosts, each worker runs it
-        separately.
+        separately. ``module`` is the launcher, as ``python -m`` takes it.
         """
         prefix = [*_build_env_unset_command(), f"DECENTRAL_HOSTS={','.join('1' * self.workers)}"]
         if not self.save_on_signal:
@@ -130,7 +159,7 @@ class LocalLauncher:
             return [*prefix, "HF_HUB_OFFLINE=1", sys.executable, *script]
         if self.workers == 1:
             return [*prefix, sys.executable, *script]
-        return [*prefix, *_build_accelerate_command("decentralized_aer.yaml", self.workers), *script]
+        return [*prefix, *_build_accelerate_command("decentralized_aer.yaml", self.workers, module), *script]
 
     def run(self, script: Sequence[str], log: Path) -> None:
         """Run a script to its end, and append its output to a log.
@@ -153,12 +182,14 @@ class LocalLauncher:
             ) from error
 
 
-def run_data_preparation(script: Sequence[str], log: Path) -> None:
-    """Run a script with ``--prepare_only``, so that it checks its flags and caches its model and data."""
-    _run_with_log_file([*_build_env_unset_command(), sys.executable, *script, "--prepare_only"], log)
+def run_preflight(script: str, runs: Sequence[RunCheck], log: Path) -> None:
+    """Check the flags of all runs, and then cache the model and data of those that ask for it."""
+    python = [*_build_env_unset_command(), "CUDA_VISIBLE_DEVICES=", sys.executable]
+    command = [*python, "-m", RunCheck.__module__, script, json.dumps(runs)]
+    _run_with_log_file(command, log, "the check of flags and data")
 
 
-def _run_with_log_file(command: Sequence[str], log: Path) -> None:
+def _run_with_log_file(command: Sequence[str], log: Path, subject: str = "") -> None:
     """Run a command and append its output to a log; raise LaunchError if it fails."""
     with log.open("ab") as stream:
         start = stream.tell()
@@ -171,10 +202,10 @@ def _run_with_log_file(command: Sequence[str], log: Path) -> None:
         finally:
             launch.terminate_workers([process])
     if code:
-        raise _make_failed_run_error(f"exit code {code}", log, start)
+        raise _make_failed_run_error(f"exit code {code}", log, start, subject)
 
 
-def _make_failed_run_error(cause: str, log: Path, log_offset: int) -> LaunchError:
+def _make_failed_run_error(cause: str, log: Path, log_offset: int, subject: str = "") -> LaunchError:
     """Return the error for a failed run, quoting the end of its log.
 
     Output before byte ``log_offset`` is from earlier attempts and is left out.
@@ -183,8 +214,9 @@ def _make_failed_run_error(cause: str, log: Path, log_offset: int) -> LaunchErro
     # The launcher's own traceback follows the workers' output, and names no cause.
     reports = [number for number, line in enumerate(lines) if "failed (exitcode" in line]
     output = [line for line in lines[: max(reports, default=None)] if "distributed/elastic" not in line]
+    subject = subject or f"the run {log.parent.name!r}"
     return LaunchError(
-        "\n    ".join([f"the run {log.parent.name!r} failed ({cause}):", *output[-_LOG_LINES:]]),
+        "\n    ".join([f"{subject} failed ({cause}):", *output[-_LOG_LINES:]]),
         f"expected it to finish; its whole output is in {str(log)!r}",
         "fix the cause and repeat the command (`reproduce` takes the script's flags after `--`); "
         "`hf-decentral doctor` examines this machine",

@@ -2,7 +2,8 @@
 
 ``name: value`` means what ``--name value`` means. The flag's type decides, not YAML's guess: ``no`` stays
 text for ``--save_strategy``, and so does ``007`` for ``--output_dir``. Values in the section ``allreduce:``
-replace the others when the run uses All-Reduce, so one recipe holds both sides of a comparison.
+replace the others when the run uses All-Reduce, and those in ``dadam:`` when it gossips with plain Adam or
+AdamW. So one recipe holds all sides of a comparison.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ logger = logging.getLogger(__name__)
 
 S = TypeVar("S")
 _TAG = "tag:yaml.org,2002:"
+_DADAM = "dadam"
+_SECTIONS = (ALLREDUCE, _DADAM)
 _COMMA_SEPARATED = ("hosts", "report_to")
 
 
@@ -74,10 +77,10 @@ def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description:
             for field in fields(kind)  # type: ignore[arg-type]
             if field.init
         }
-        common, baseline = _read_recipe(Path(given.recipe).expanduser(), known)
+        common, sections = _read_recipe(Path(given.recipe).expanduser(), known)
         given = parser.parse_args(arguments, Namespace(**common))
-        if baseline and _uses_allreduce(kind, given):
-            given = parser.parse_args(arguments, Namespace(**common | baseline))
+        if sections and (overrides := sections.get(_choose_section(kind, given))):
+            given = parser.parse_args(arguments, Namespace(**common | overrides))
     return kind(**vars(given))
 
 
@@ -103,6 +106,14 @@ def _read_args_file() -> list[str]:
         ) from error
 
 
+def _choose_section(settings_class: type, parsed_flags: Any) -> str:
+    """Return the name of the recipe's section for the run's method; empty if the method has none."""
+    if _uses_allreduce(settings_class, parsed_flags):
+        return ALLREDUCE
+    optim = getattr(parsed_flags, "optim", None)
+    return _DADAM if re.fullmatch(r"d?adamw?(_.*)?", str(getattr(optim, "value", optim)).lower()) else ""
+
+
 def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
     """Return whether flags, recipe, environment and launch file together select All-Reduce."""
     if hasattr(settings_class, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
@@ -113,15 +124,19 @@ def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
 
 
 def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Read a recipe file; return its common settings, and its overrides for All-Reduce runs."""
+    """Read a recipe file; return its common settings, and each section's overrides by its name."""
     try:
         root = read_config_as_yaml_nodes(path)
     except ValueError as error:
         raise _make_recipe_error(path, str(error)) from error
     try:
         common = _get_yaml_mapping_entries(root, path)
-        baseline = _get_yaml_mapping_entries(common.pop(ALLREDUCE), path) if ALLREDUCE in common else {}
-        return _convert_recipe_values(common, flags, path), _convert_recipe_values(baseline, flags, path)
+        sections = {
+            name: _convert_recipe_values(_get_yaml_mapping_entries(common.pop(name), path), flags, path)
+            for name in _SECTIONS
+            if name in common
+        }
+        return _convert_recipe_values(common, flags, path), sections
     except yaml.YAMLError as error:  # an unknown tag, or a merge of something other than mappings
         raise _make_recipe_error(path, f"no valid YAML: {error}") from error
 
@@ -151,7 +166,7 @@ def _convert_recipe_values(
     values = {}
     for name, node in nodes.items():
         if name not in flags:
-            raise unknown_name_error(f"setting in {path}:", name, [*flags, ALLREDUCE])
+            raise unknown_name_error(f"setting in {path}:", name, [*flags, *_SECTIONS])
         if node.tag == f"{_TAG}null" and not node.value:
             logger.warning("%s gives no value for %s; the default is used", path, name)
         try:

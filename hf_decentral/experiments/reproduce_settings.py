@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import MISSING, dataclass
+from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import Any
 
@@ -20,14 +20,17 @@ from hf_decentral.config.options import option
 from hf_decentral.errors import out_of_range_error
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.experiment import Experiment, build_data_flags, build_steps_flags, parse_flags
+from hf_decentral.experiments.former_defaults import choose_size_preset
 
 VARIANTS_HELP = (
     "Comma-separated variants, the baseline first: TOPOLOGY or TOPOLOGY+AVERAGING, such as aer+int8, or "
     f"{', '.join(catalog.VARIANTS)}."
 )
 SIZE_HELP = (
-    "tiny: minutes, on bundled data; small: on your --data; long (gpt2): the paper's comparison on a very "
-    "small model and your --data; paper: on a cluster."
+    "tiny: minutes, on bundled data; small: on your --data; medium (gpt2): the paper's comparison in under "
+    "an hour on two cores, on your --data; long (gpt2): the same with a very small model and many steps; "
+    "times (translation): the paper's step times, in minutes, without a download; "
+    "paper: on a cluster; paper-en-fr (translation): the same for English-French with the big model."
 )
 
 
@@ -45,34 +48,42 @@ class ReproduceSettings:
     seed: int = option("The first seed.", 0)
     data: str | None = option("A file, a folder, or a dataset of the hub (NAME or NAME:CONFIG).")
     model: str | None = option("The translation model to fine-tune, by name or folder.")
-    recipe: Path | None = option("A recipe of your own, instead of the size's.")
+    recipe: Path | None = option("A custom recipe, instead of the size's.")
     steps: int | None = option("Optimizer steps of each run; default: the size's.")
     seconds: float | None = option("Instead of equal steps, train each run this long (gpt2 only).")
     set: list[str] | None = option("A script flag for one variant, as aer:lr=1e-3; repeatable.")
     workers: int | None = option("Workers over all hosts; default: the size's.")
     hosts: int | None = option("Real machines; default: 1, and 4 for --size paper.")
-    link: str = option("Emulate a link of this rate for each worker, such as 200mbit; uses CPUs.", "none")
+    link: str = option(
+        "Emulate a link of this bandwidth for each worker, such as 200mbit; uses CPUs.", "none"
+    )
     output_dir: Path | None = option("Output folder; default: runs/TASK-SIZE.", metavar="FOLDER")
     json: Path | None = option("Where to write the JSON; default: report.json in the output folder.")
     overwrite: bool = option("Replace runs that were made with other settings, and their checkpoints.", False)
-    dry_run: bool = option("Print the commands and any problems of the data; neither train nor write.", False)
+    dry_run: bool = option(
+        "Print the commands, hours, disk space and problems of the data; run nothing.", False
+    )
 
     def build_experiment(self) -> Experiment:
         """Check the flags and return the experiment, with the size's defaults for flags not given."""
         check_known_name("task", self.task, catalog.TASKS)
         check_known_name("size", self.size, catalog.TASKS[self.task].sizes)
         check_flag_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
-        size = catalog.TASKS[self.task].sizes[self.size]
+        output_dir = self.output_dir or Path("runs", f"{self.task}-{self.size}")
+        size = choose_size_preset(self.task, self.size, output_dir, self.recipe)
         hosts = self.hosts or size.hosts
         workers = self.workers or hosts * size.workers // size.hosts
         defaults = [name for name in size.variants if hosts == 1 or name != catalog.ALONE]
+        # A command of an earlier release may tune a method that is no longer a default.
+        tuned = self._parse_variant_flags()
+        defaults += [name for name in size.former_variants if name in tuned and name not in defaults]
         variants = parse_name_list("--variants", self.variants or "all", defaults)
         for name in variants:
             _check_variant_name(name, workers)
         return Experiment(
             self.task,
             self.size,
-            self.output_dir or Path("runs", f"{self.task}-{self.size}"),
+            output_dir,
             variants,
             workers,
             hosts=hosts,
@@ -83,6 +94,17 @@ class ReproduceSettings:
             variant_flags=self._parse_variant_flags(),
             seconds=self.seconds,
         )
+
+    def list_arguments(self) -> list[str]:
+        """Return the task and the flags that give these settings on a command line."""
+        words = [self.task]
+        for field in fields(ReproduceSettings):
+            flag, value = f"--{field.name.replace('_', '-')}", getattr(self, field.name)
+            if isinstance(value, bool):
+                words += [flag] * value
+            elif value is not None and not field.metadata.get("positional"):
+                words += [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
+        return [*words, "--", *self.script_flags] if self.script_flags else words
 
     def _collect_shared_flags(self) -> dict[str, Any]:
         flags = build_steps_flags(self.task, self.steps) | build_data_flags(self.task, self.data)

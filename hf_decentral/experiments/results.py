@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -84,6 +84,20 @@ class MethodRuns:
 def wrap_as_method_runs(runs: Iterable[FinishedRun | MethodRuns]) -> list[MethodRuns]:
     """Return a list of :class:`MethodRuns` objects, wrapping each single run as a method with one seed."""
     return [run if isinstance(run, MethodRuns) else MethodRuns([run]) for run in runs]
+
+
+def find_one_machine(methods: Sequence[MethodRuns]) -> MethodRuns | None:
+    """Return the method that trained on one worker while others had several; None if there is none."""
+    trained = [method for method in methods if method.runs[0].was_trained]
+    alone = [method for method in trained if method.runs[0].get("workers") == 1]
+    return alone[0] if 0 < len(alone) < len(trained) else None
+
+
+def pair_by_seed(method: MethodRuns, baseline: MethodRuns) -> list[tuple[FinishedRun, FinishedRun]]:
+    """Pair a method's runs with the baseline's of the same seed; in order, if they share no known seed."""
+    by_seed = {run.get("seed"): run for run in baseline.runs if run.get("seed") is not None}
+    pairs = [(run, by_seed[run.get("seed")]) for run in method.runs if run.get("seed") in by_seed]
+    return pairs or list(zip(method.runs, baseline.runs, strict=False))
 
 
 def read_run(folder: Path, label: str | None = None) -> FinishedRun:

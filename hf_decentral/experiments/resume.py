@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
+import re
 import shutil
 from pathlib import Path
-from typing import Any
 
 from hf_decentral import __version__
 from hf_decentral.checkpoint.directory import (
@@ -15,16 +14,16 @@ from hf_decentral.checkpoint.directory import (
 )
 from hf_decentral.errors import CheckpointError, DataError, not_writable_error
 from hf_decentral.experiments.catalog import TASKS
-from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
+from hf_decentral.experiments.experiment import DATA_FLAGS, RECORD, Experiment, TrainingJob, read_record
 from hf_decentral.experiments.results import read_run
 from hf_decentral.utils.files import write_json
 from hf_decentral.utils.log import warn_once
 
-RECORD = "job.json"
 LOG = "log.txt"
-_RESULTS = ("summary.json", "metrics.jsonl", "predictions.txt", "references.txt", LOG)
+_RESULTS = ("metrics.jsonl", "predictions.txt", "references.txt", LOG)
 _INPUT_FLAGS = (*DATA_FLAGS, "validation_file", "test_file", "model", "tokenizer")
 _HASHED_BYTES = 64 * 2**20  # larger files are identified by size and modification time
+_TOKEN_CACHE = re.compile(r"cache-\w+\.arrow|tmp\w{8}")  # what `datasets` writes into a saved dataset
 
 
 class RunFolderState:
@@ -32,10 +31,10 @@ class RunFolderState:
 
     Args:
         platform: a description of the devices and network. It is recorded as a setting, since it affects
-            timing.
+            timing. None accepts any, for a process that does not run on those devices.
     """
 
-    def __init__(self, experiment: Experiment, job: TrainingJob, platform: str) -> None:
+    def __init__(self, experiment: Experiment, job: TrainingJob, platform: str | None) -> None:
         self.job = job
         self._task = experiment.task
         self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)
@@ -43,13 +42,14 @@ class RunFolderState:
         self._added_flags = {"paper_protocol"} - set(job.flags) if experiment.recipe is None else set()
         values = {**experiment.recipe_values, **job.flags}
         self.settings = {name: str(value) for name, value in values.items()}
+        record = read_record(job.folder) or {}
         for name in _INPUT_FLAGS:
             if values.get(name) and os.path.exists(path := os.path.expanduser(self.settings[name])):
-                self.settings[name] = f"files with hash {_hash_files(Path(path), experiment.output_dir)}"
+                self.settings[name] = _describe_files(Path(path), experiment.output_dir, record.get(name))
         self.settings.update(
             task=experiment.task,
             workers=f"{experiment.workers} on {experiment.hosts} host(s)",
-            platform=platform,
+            platform=platform or record.get("platform", ""),
             version=__version__,
         )
 
@@ -62,11 +62,16 @@ class RunFolderState:
             return False
         return True
 
+    @property
+    def saved_step(self) -> int:
+        """The step of the latest complete checkpoint, or 0."""
+        return max(self._checkpoints.list_complete_checkpoints(), default=0)
+
     def list_changed_settings(self) -> list[str]:
         """List how the settings of the folder's results or checkpoints differ from the job's."""
         if not self.finished and not self._checkpoints.list_all_checkpoints():
             return []
-        if (before := self._read_record()) is None:
+        if (before := read_record(self.job.folder)) is None:
             return [f"it has no readable {RECORD}"]
         return [
             f"{name} was {before.get(name, 'not set')} and is {self.settings.get(name, 'not set')}"
@@ -75,12 +80,6 @@ class RunFolderState:
             and (name in before or name not in self._added_flags)
             and name != "version"  # the runs of an earlier release stay usable
         ]
-
-    def _read_record(self) -> dict[str, Any] | None:
-        try:
-            return dict(json.loads((self.job.folder / RECORD).read_text(encoding="utf-8")))
-        except (OSError, ValueError, TypeError):
-            return None
 
     def check_settings(self) -> None:
         """Raise CheckpointError if the folder holds a run with other settings; warn of another version."""
@@ -91,7 +90,7 @@ class RunFolderState:
                 "give another --output-dir, or replace such runs with --overwrite",
             )
         has_run = self.finished or self._checkpoints.list_all_checkpoints()
-        if has_run and (version := (self._read_record() or {}).get("version")) != __version__:
+        if has_run and (version := (read_record(self.job.folder) or {}).get("version")) != __version__:
             warn_once(
                 f"{str(self.job.folder)!r} holds a run of hf-decentral {version}, and this is {__version__}. "
                 "The run is kept, but its times may not compare with new ones. To repeat it, delete it."
@@ -106,13 +105,21 @@ class RunFolderState:
             return ["--resume"]
         return [f"--resume_from_checkpoint={latest}"]
 
+    def delete_checkpoints(self) -> None:
+        """Delete the run's checkpoints. Its final model, metrics and scores stay."""
+        try:
+            for checkpoint in self._checkpoints.list_all_checkpoints().values():
+                shutil.rmtree(checkpoint)
+        except OSError as error:
+            raise not_writable_error(self.job.folder, str(error)) from error
+
     def prepare_folder(self, overwrite: bool) -> None:
         """Prepare the output folder for training: delete outdated results, and record the run's settings."""
         folder = self.job.folder
+        if overwrite and self.list_changed_settings():
+            self.delete_checkpoints()
         try:
-            if overwrite and self.list_changed_settings():
-                for checkpoint in self._checkpoints.list_all_checkpoints().values():
-                    shutil.rmtree(checkpoint)
+            (folder / "summary.json").unlink(missing_ok=True)
             if not self.get_resume_flags():
                 for name in _RESULTS:
                     (folder / name).unlink(missing_ok=True)
@@ -122,13 +129,24 @@ class RunFolderState:
             write_json(folder / RECORD, self.settings)
 
 
-def _hash_files(path: Path, output_dir: Path) -> str:
+def _describe_files(path: Path, output_dir: Path, recorded: str | None) -> str:
+    """Return the text that identifies input files; ``recorded`` if that is an earlier release's for them."""
+    text = f"files with hash {_hash_files(path, output_dir)}"
+    if recorded in (None, text):
+        return text
+    former = f"files with hash {_hash_files(path, output_dir, with_caches=True)}"
+    return former if former == recorded else text
+
+
+def _hash_files(path: Path, output_dir: Path, with_caches: bool = False) -> str:
     """Hash a file, or the visible files of a folder other than the experiment's own output."""
     path, output_dir, digest = path.resolve(), output_dir.resolve(), hashlib.sha256()
     for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
         relative = file.relative_to(path)
         is_output = output_dir.is_relative_to(path) and file.is_relative_to(output_dir)
         if is_output or not file.is_file() or any(part.startswith(".") for part in relative.parts):
+            continue
+        if not with_caches and _TOKEN_CACHE.fullmatch(file.name) and file.with_name("state.json").exists():
             continue
         stat = file.stat()
         hashed = stat.st_size <= _HASHED_BYTES and os.access(file, os.R_OK)

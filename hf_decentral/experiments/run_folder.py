@@ -20,7 +20,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils import files
 
-_KEPT_CHECKPOINTS = 2  # how many are kept
+KEPT_CHECKPOINTS = 2
 logger = logging.getLogger(__name__)
 _HYPERPARAMETERS = ("initial_lr", "betas", "momentum", "weight_decay", "accum", "horizon")
 # No warning if these change: `load` warns of the optimizer's, and the others do not affect training.
@@ -149,7 +149,7 @@ class RunFolder:
         path = self._directory.get_checkpoint_path(step, digits=8)
         self.accelerator.save_state(str(path))
         if self.accelerator.is_local_main_process:
-            self._directory.rotate_checkpoints(_KEPT_CHECKPOINTS, candidates=self.list_checkpoints())
+            self._directory.rotate_checkpoints(KEPT_CHECKPOINTS, candidates=self.list_checkpoints())
         return path
 
     def load_latest_checkpoint(self, optimizer: Optimizer) -> None:

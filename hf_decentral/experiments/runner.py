@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from threading import Event, Thread
 
 from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
 from hf_decentral.bench.launch import exit_on_signals
-from hf_decentral.errors import LaunchError
+from hf_decentral.errors import LaunchError, unknown_name_error
 from hf_decentral.experiments import catalog, launchers, report
-from hf_decentral.experiments.experiment import Experiment
+from hf_decentral.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.experiments.launchers import LocalLauncher
-from hf_decentral.experiments.results import read_last_metrics, read_run
+from hf_decentral.experiments.locks import lock_folder
+from hf_decentral.experiments.preflight import RunCheck
+from hf_decentral.experiments.progress import show_progress
+from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.resume import LOG, RunFolderState
+from hf_decentral.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission
 from hf_decentral.text.metrics import get_meteor_unavailable_warning
 from hf_decentral.utils import files
 
 COMMANDS = "commands.sh"
-POLL_SECONDS = 0.5
+PREPARATION_LOG = "preparation.txt"
 _OPTIMIZERS = {name.lower(): name for name in ("Adam", "AdamW", "AccumAdam", "AccumAdamW")}
 
 
@@ -37,6 +38,10 @@ class ExperimentRunner:
         reuse: keep finished runs that have the same settings. If False, every run is trained again.
         overwrite: replace runs that have other settings, instead of refusing them.
         with_paper: show the paper's published results too.
+        brief: print a short table and one sentence, and leave the details to the JSON.
+        only: the folder name of the one run to train. Other jobs train the rest, and the last one reports.
+        drops_checkpoints: delete the checkpoints of finished runs.
+        slurm: trains the runs as steps of the Slurm job that has started this process.
     """
 
     experiment: Experiment
@@ -46,55 +51,97 @@ class ExperimentRunner:
     reuse: bool = True
     overwrite: bool = False
     with_paper: bool = True
+    brief: bool = False
+    only: str | None = None
+    drops_checkpoints: bool = False
+    slurm: SlurmTrainer | None = None
 
     def run(self) -> None:
         """Train the unfinished runs and report. For several hosts, write a script that runs them instead."""
         for path in filter(None, (self.png, self.json)):
             files.check_writable(path)
         self._warn_about_edited_scripts()
-        if self.experiment.hosts > 1:
-            self._run_on_cluster()
+        if self.experiment.hosts > 1 and self.slurm is None:
+            self._write_cluster_script()
             return
-        link = self.experiment.link
         with exit_on_signals(), ExitStack() as stack:
+            if self.slurm is not None:
+                stack.enter_context(self.slurm.job.catch_notice())
             launcher = self._create_launcher(stack)
-            computed = self._must_estimate_transfer_times(launcher)
-            about = self._describe_setup(launcher.hardware_description) + (
-                f", times computed for {link}" if computed else ""
+            platform, computed = (
+                self._describe_platform(launcher),
+                self._must_estimate_transfer_times(launcher),
             )
+            about = self._describe_setup(platform) + f", times computed for {self.experiment.link}" * computed
             self._print(about)
-            pending = self._list_pending_runs(launcher.hardware_description, computed)
+            pending = self._claim_pending_runs(stack, platform, computed)
             self._warn_if_wordnet_missing(pending)
-            self._check_flags_and_data(pending, offline=launcher.emulated is not None)
+            self._check_before_training(pending, is_offline=launcher.emulated is not None)
             for state in pending:
                 self._launch_training_run(state, launcher)
-        self._write_report(about, computed)
+                if self.drops_checkpoints and state.finished:
+                    state.delete_checkpoints()
+        self._report_if_finished(platform, about, computed)
+
+    def prepare(self) -> None:
+        """Check the flags of the unfinished runs and prepare their data, without a GPU."""
+        pending = self._list_pending_runs(None)
+        self._warn_if_wordnet_missing(pending)
+        self._check_flags(pending, prepared_runs=pending)
+        self._print("# The flags are valid, and the data is prepared.")
+
+    def submit(self, submission: Submission, dry_run: bool) -> None:
+        """Check the unfinished runs, and submit their Slurm jobs. A dry run prints the commands instead."""
+        self._warn_about_edited_scripts({SBATCH_FILE: "give its options to --sbatch, or submit it yourself"})
+        pending = self._list_pending_runs(None)
+        names = [state.job.folder.name for state in pending]
+        if not dry_run:
+            self._drop_finished_checkpoints(None)
+        if not pending:
+            self._print(f"# Nothing to submit. Compare: hf-decentral report {self.experiment.output_dir}")
+            return
+        self._print_notes(pending)
+        if dry_run:
+            self._print("\n".join(map(shlex.join, submission.list_commands(names))))
+            return
+        for state in pending:
+            with lock_folder(state.job.folder):  # refuses a run that is training
+                pass
+        self._warn_if_wordnet_missing(pending)
+        self._check_flags(pending)
+        for line in submission.submit(names):
+            self._print(line)
+        self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
 
     def dry_run(self) -> None:
-        """Print the commands of the unfinished runs and the problems of their data, and write nothing."""
-        from hf_decentral.experiments.data_notes import list_data_notes  # numpy would slow --help
-
+        """Print the unfinished runs' commands, their cost and the problems of their data; write nothing."""
         self._warn_about_edited_scripts()
-        for note in list_data_notes(self.experiment):
-            self._print(f"# {note}")
-        if self.experiment.hosts > 1:
-            self._print(self._build_cluster_script(self._list_pending_runs(self._cluster_description)))
-            return
         with ExitStack() as stack:
             launcher = self._create_launcher(stack)
-            self._print(f"# {self._describe_setup(launcher.hardware_description)}")
+            platform = self._describe_platform(launcher)
+            self._print(f"# {self._describe_setup(platform)}")
+            pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
+            self._print_notes(pending)
+            if self.experiment.hosts > 1:
+                self._print(self._build_cluster_script(pending))
+                return
             if launcher.emulated is not None:
                 self._print("# Each command is started once per emulated host, with torchrun's variables.")
-            for state in self._list_pending_runs(
-                launcher.hardware_description, self._must_estimate_transfer_times(launcher)
-            ):
-                own = launcher.adapt_to_variant(state.job.variant)
-                self._print(shlex.join(own.build_command(self._build_script_command(state))))
+            for state in pending:
+                adapted = launcher.adapt_to_variant(state.job.variant)
+                self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
+
+    def _print_notes(self, pending_runs: Sequence[RunFolderState]) -> None:
+        from hf_decentral.experiments.data_notes import list_data_notes  # these would slow --help
+        from hf_decentral.experiments.estimates import list_estimates
+
+        for note in (*list_data_notes(self.experiment), *list_estimates(self.experiment, pending_runs)):
+            self._print(f"# {note}")
 
     def _print(self, text: str) -> None:
         self.console.out(text, highlight=False)
 
-    def _warn_about_edited_scripts(self) -> None:
+    def _warn_about_edited_scripts(self, more_advice: dict[str, str] | None = None) -> None:
         """Tell the user if ``./scripts`` holds an edited copy of the training script or recipe, because the
         installed one is used instead.
         """
@@ -102,7 +149,7 @@ class ExperimentRunner:
         advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
         if experiment.recipe is None:
             advice[f"recipes/{experiment.size_preset.recipe}"] = "pass it to `reproduce` as --recipe"
-        for name, instead in advice.items():
+        for name, instead in (advice | (more_advice or {})).items():
             copy = Path("scripts", name)
             if (
                 copy.is_file()
@@ -111,16 +158,24 @@ class ExperimentRunner:
                 self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
 
     def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
-        if pending_runs and self.experiment.task == "translation":
+        if pending_runs and self.experiment.task == "translation" and not self._is_only_timed:
             warning = get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))
             if warning:
                 self._print(f"# {warning}")
+
+    @property
+    def _is_only_timed(self) -> bool:
+        """Whether the runs neither score nor save a model."""
+        return bool(self.experiment.recipe_values.get("time_only"))
 
     def _must_estimate_transfer_times(self, launcher: LocalLauncher) -> bool:
         """Return whether transfer times must be estimated from the bytes sent, because the requested slow
         link cannot be emulated.
         """
         return self.experiment.link != "none" and launcher.emulated is None
+
+    def _describe_platform(self, launcher: LocalLauncher) -> str:
+        return self._cluster_description if self.experiment.hosts > 1 else launcher.hardware_description
 
     def _describe_setup(self, platform: str) -> str:
         return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
@@ -131,6 +186,8 @@ class ExperimentRunner:
     def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
         """Return a launcher on GPUs, on CPUs or on emulated hosts, whichever the link and machine allow."""
         workers, link = self.experiment.workers, self.experiment.link
+        if self.experiment.hosts > 1:
+            return LocalLauncher(workers)  # unused: the hosts have launchers of their own
         if link == "none":
             import torch
 
@@ -147,45 +204,96 @@ class ExperimentRunner:
             self._print(f"# No network can be emulated here. {str(error).splitlines()[0]}")
             return LocalLauncher(workers)
 
-    def _list_pending_runs(self, platform: str, estimated_times: bool = False) -> list[RunFolderState]:
+    def _list_jobs(self, estimated_times: bool = False) -> list[TrainingJob]:
+        return self.experiment.list_jobs(estimated_times, by_seed=self.reuse)
+
+    def _list_runs(self, platform: str | None, estimated_times: bool) -> list[RunFolderState]:
+        """Return the runs that this process is responsible for."""
+        jobs = {job.folder.name: job for job in self._list_jobs(estimated_times)}
+        if self.only is not None and self.only not in jobs:
+            raise unknown_name_error("run in --only:", self.only, jobs)
+        chosen = jobs.values() if self.only is None else [jobs[self.only]]
+        return [RunFolderState(self.experiment, job, platform) for job in chosen]
+
+    def _is_pending(self, state: RunFolderState) -> bool:
+        if self.reuse and not self.overwrite:
+            state.check_settings()
+        return not (self.reuse and state.finished and not state.list_changed_settings())
+
+    def _list_pending_runs(self, platform: str | None, estimated_times: bool = False) -> list[RunFolderState]:
         """Check the folders of all runs, and return those that still need training."""
         pending = []
-        for job in self.experiment.list_jobs(estimated_times):
-            state = RunFolderState(self.experiment, job, platform)
-            if self.reuse and not self.overwrite:
-                state.check_settings()
-            if self.reuse and state.finished and not state.list_changed_settings():
-                self._print(f"# {job.folder.name} is finished already")
-            else:
+        for state in self._list_runs(platform, estimated_times):
+            if self._is_pending(state):
                 pending.append(state)
+            else:
+                self._print(f"# {state.job.folder.name} is finished already")
         return pending
+
+    def _claim_pending_runs(
+        self, stack: ExitStack, platform: str, estimated_times: bool = False
+    ) -> list[RunFolderState]:
+        """Return the runs that still need training, with their folders locked until ``stack`` closes."""
+        pending = self._list_pending_runs(platform, estimated_times)
+        for state in pending:
+            stack.enter_context(lock_folder(state.job.folder))
+        self._drop_finished_checkpoints(platform, estimated_times)
+        return [state for state in pending if self._is_pending(state)]  # another job may just have ended
+
+    def _drop_finished_checkpoints(self, platform: str | None, estimated_times: bool = False) -> None:
+        for state in self._list_runs(platform, estimated_times) if self.drops_checkpoints else ():
+            if not self._is_pending(state):
+                state.delete_checkpoints()
 
     def _prepare_run_folder(self, run_state: RunFolderState) -> None:
         # The index must never describe a mix of old and new runs.
-        (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
+        with lock_folder(self.experiment.output_dir, wait=True):
+            (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
         run_state.prepare_folder(self.overwrite)
 
-    def _check_flags_and_data(self, pending_runs: Sequence[RunFolderState], offline: bool) -> None:
-        """Run the training script with ``--prepare_only`` before any training, to validate per-variant flags
-        and to download data for emulated hosts, which are offline.
-        """
-        own_flags = self.experiment.variant_flags
-        distinct = {
-            state.job.variant if state.job.variant in own_flags else "": state for state in pending_runs
-        }
-        for name, state in distinct.items():
-            if name or (offline and _may_download_from_hub(state)):
-                log = state.job.folder / LOG
-                files.check_writable(log)
-                self._print(f"# Checking flags and preparing data; see {log}")
-                launchers.run_data_preparation(self.experiment.build_script_command(state.job), log)
+    def _check_before_training(self, pending_runs: Sequence[RunFolderState], is_offline: bool) -> None:
+        """Check flags and prepare data, unless the first run would meet any problem as soon."""
+        prepared = [
+            state
+            for state in pending_runs
+            if self.slurm is not None
+            or state.job.variant in self.experiment.variant_flags
+            or (is_offline and _may_download_from_hub(state))
+        ]
+        if prepared:
+            self._check_flags(pending_runs, prepared)
+
+    def _check_flags(
+        self, runs: Sequence[RunFolderState], prepared_runs: Sequence[RunFolderState] = ()
+    ) -> None:
+        """Have the training script check the flags of ``runs``, and prepare the data of ``prepared_runs``."""
+        if not runs:
+            return
+        experiment, checks = self.experiment, []
+        # Only a variant's --set can give it other data.
+        distinct = {str(experiment.variant_flags.get(state.job.variant)): state for state in prepared_runs}
+        for state in runs:
+            script, *arguments = experiment.build_script_command(state.job)
+            workers = 1 if state.job.variant == catalog.ALONE else experiment.workers
+            checks.append(RunCheck(state.job.folder.name, arguments, workers, state in distinct.values()))
+        log = runs[0].job.folder / PREPARATION_LOG
+        files.check_writable(log)
+        self._print(f"# Checking flags{' and preparing data' * bool(distinct)}; see {log}")
+        launchers.run_preflight(script, checks, log)
 
     def _launch_training_run(self, run_state: RunFolderState, launcher: LocalLauncher) -> None:
         self._prepare_run_folder(run_state)
-        launcher = launcher.adapt_to_variant(run_state.job.variant)
+        launcher, script = (
+            launcher.adapt_to_variant(run_state.job.variant),
+            self._build_script_command(run_state),
+        )
+        if self.slurm is not None:
+            self._print(f"# Training {run_state.job.folder}")
+            self.slurm.train(run_state, script, launcher)
+            return
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
-        with _show_progress(self.console, run_state):
-            launcher.run(self._build_script_command(run_state), run_state.job.folder / LOG)
+        with show_progress(self.console, run_state):
+            launcher.run(script, run_state.job.folder / LOG)
 
     @property
     def _cluster_description(self) -> str:
@@ -193,24 +301,41 @@ class ExperimentRunner:
 
     def _build_cluster_script(self, pending_runs: Sequence[RunFolderState]) -> str:
         commands = [self._build_script_command(state) for state in pending_runs]
-        return launchers.build_cluster_script(commands, self.experiment.workers, self.experiment.hosts)
+        folders = [state.job.folder for state in pending_runs]
+        return launchers.build_cluster_script(
+            commands, self.experiment.workers, self.experiment.hosts, folders
+        )
 
-    def _run_on_cluster(self) -> None:
-        pending = self._list_pending_runs(self._cluster_description)
-        for state in pending:
-            self._prepare_run_folder(state)
-        script, path = self._build_cluster_script(pending), self.experiment.output_dir / COMMANDS
-        files.write_text(path, script)
+    def _write_cluster_script(self) -> None:
+        platform, path = self._cluster_description, self.experiment.output_dir / COMMANDS
+        with exit_on_signals(), ExitStack() as stack:
+            pending = self._claim_pending_runs(stack, platform)
+            self._check_flags(pending)
+            for state in pending:
+                self._prepare_run_folder(state)
+            script = self._build_cluster_script(pending)
+            files.write_text(path, script)
         if pending:
             self._print(
                 f"{script}\n# Saved as {path}. Afterwards repeat this command to continue or to report."
             )
+            self._print("# To prepare the data before you reserve GPUs, repeat it with --prepare-only.")
         else:
-            self._write_report(self._describe_setup(self._cluster_description), estimated_times=False)
+            self._report_if_finished(platform, self._describe_setup(platform), estimated_times=False)
+
+    def _report_if_finished(self, platform: str, setup_text: str, estimated_times: bool) -> None:
+        """Write the report, unless other jobs have runs left."""
+        with lock_folder(self.experiment.output_dir, wait=True):  # jobs may end at the same time
+            others = replace(self, only=None)._list_runs(platform, estimated_times) if self.only else []
+            left = [run.job.folder.name for run in others if not run.finished or run.list_changed_settings()]
+            if left:
+                self._print(f"# The report follows when these are finished too: {', '.join(left)}")
+            else:
+                self._write_report(setup_text, estimated_times)
 
     def _write_report(self, setup_text: str, estimated_times: bool) -> None:
         """Print the comparison of the finished runs, and write its index, JSON and plot."""
-        output, jobs, link = self.experiment.output_dir, self.experiment.list_jobs(), self.experiment.link
+        output, jobs, link = self.experiment.output_dir, self._list_jobs(), self.experiment.link
         groups = []
         for name in self.experiment.variants:
             folders = [job.folder for job in jobs if job.variant == name]
@@ -223,61 +348,17 @@ class ExperimentRunner:
         )
         comparison = report.load_comparison([output])
         files.write_json(self.json, comparison.as_dict())
-        comparison.print_tables(self.console)
+        comparison.print_tables(self.console, self.brief)
         if find_spec("matplotlib"):
-            comparison.plot(self.png)
+            comparison.plot(self.png, self.brief)
             self._print(f"plot: {self.png}")
         else:
             self._print("no plot: pip install 'hf-decentral[report]' installs matplotlib")
         if self.json is not None:
             self._print(f"JSON: {self.json}")
-        self._print(f"logs and models: {output}")
+        self._print(f"logs{'' if self._is_only_timed else ' and models'}: {output}")
 
 
 def _may_download_from_hub(run_state: RunFolderState) -> bool:
     named = any(name in run_state.settings for name in ("model", "dataset", "dataset_name"))
     return named or not run_state.settings.get("tokenizer", "bpe:").startswith("bpe:")
-
-
-@contextmanager
-def _show_progress(console: Console, run_state: RunFolderState) -> Iterator[None]:
-    """Show a progress bar that follows the run's metrics.jsonl."""
-    folder, steps = run_state.job.folder, run_state.settings.get("max_steps", "")
-    name = TextColumn("{task.description:<22}", markup=False)
-    count = (
-        MofNCompleteColumn()
-        if catalog.get_variant(run_state.job.variant).requires_training
-        else TextColumn("evaluating")
-    )
-    with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:
-        task = progress.add_task(folder.name, total=int(steps) if steps.isdigit() else None)
-        with poll_training_progress(folder, partial(progress.update, task)):
-            yield
-
-
-@contextmanager
-def poll_training_progress(folder: Path, on_progress: Callable[..., None]) -> Iterator[None]:
-    """Return a context that polls the metrics.jsonl in ``folder`` and calls ``on_progress(completed=steps)``,
-    regularly and once on exit.
-
-    For a run with a time limit it also passes ``total``, the estimated number of steps.
-    """
-    ended = Event()
-
-    def poll() -> None:
-        line = read_last_metrics(folder)
-        total = {"total": line["planned_steps"]} if "planned_steps" in line else {}
-        on_progress(completed=line.get("step", 0), **total)
-
-    def watch() -> None:
-        while not ended.wait(POLL_SECONDS):
-            poll()
-
-    watcher = Thread(target=watch, daemon=True)
-    watcher.start()
-    try:
-        yield
-    finally:
-        ended.set()
-        watcher.join()
-    poll()

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.experiments.run_folder import append_metrics, mark_unfinished, truncate_metrics
+from hf_decentral.experiments.translation_scores import SCORES
+from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.consensus import StepTimer
 
 _COLUMNS = {
@@ -14,13 +16,22 @@ _COLUMNS = {
     "eval_loss": "val_loss",
     "learning_rate": "learning_rate",
     "consensus_distance": "consensus_distance",
+    **{f"test_{name}": name for name in SCORES},
 }
 
 
 class MetricsLogCallback(StepTimer):
     """A Trainer callback that times steps and appends a line to metrics.jsonl for every log entry, validation
     and checkpoint.
+
+    Args:
+        counts_network_bytes: add up ``network_bytes`` over the workers. All of them must then log together.
     """
+
+    def __init__(self, plugin: DecentralizedPlugin, counts_network_bytes: bool = False) -> None:
+        super().__init__(plugin)
+        self._counts_network_bytes = counts_network_bytes
+        self._gathered_step = 0
 
     def begin(self, args: Any, state: Any) -> None:
         """Start metrics.jsonl; a resumed run keeps the lines and totals up to its checkpoint."""
@@ -33,7 +44,7 @@ class MetricsLogCallback(StepTimer):
         self.begin(args, state)
 
     def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Append the logged training or validation loss to metrics.jsonl."""
+        """Append the logged losses or scores to metrics.jsonl."""
         values = {_COLUMNS[name]: value for name, value in kwargs["logs"].items() if name in _COLUMNS}
         if values:
             self._append_metrics_line(args, state, values)
@@ -44,7 +55,15 @@ class MetricsLogCallback(StepTimer):
         """
         self._append_metrics_line(args, state, {})
 
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Add up the bytes between machines, for a summary of the run."""
+        if self._counts_network_bytes:
+            self.meter.gather()
+
     def _append_metrics_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
+        if self._counts_network_bytes and self._gathered_step != state.global_step:
+            self._gathered_step = state.global_step
+            self.meter.gather()
         if state.is_world_process_zero:
-            line = {"step": state.global_step, **self.meter.get_time_and_byte_totals(), **values}
-            append_metrics(Path(args.output_dir), line)
+            totals = self.meter.get_time_and_byte_totals()
+            append_metrics(Path(args.output_dir), {"step": state.global_step, **totals, **values})

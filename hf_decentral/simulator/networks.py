@@ -19,7 +19,6 @@ MNIST_VARIABLE = "HF_DECENTRAL_MNIST"
 """The environment variable that names the MNIST file."""
 
 MNIST_ARRAYS = ("x_train", "y_train", "x_test", "y_test")
-_DEFAULT_PATH = Path("shared", "data", "mnist", "mnist10k.npz")  # beside a checkout of this repository
 _EXPECTED = "expected a .npz file with arrays x_train, y_train, x_test and y_test, images of 28 x 28 bytes"
 
 VALIDATION_CONTEXTS = 128
@@ -71,8 +70,7 @@ def load_mnist(data: str | Path | None = None) -> tuple[Data, Data]:
 
     Args:
         data: an .npz file with the arrays :data:`MNIST_ARRAYS`, whose images are uint8 ``[N, 28, 28]``. The
-            default is the path in the environment variable :data:`MNIST_VARIABLE`, else the file next to the
-            source checkout.
+            default is the path in the environment variable :data:`MNIST_VARIABLE`.
 
     Raises:
         DataError: no such file, or other arrays in it.
@@ -100,10 +98,10 @@ def load_mnist(data: str | Path | None = None) -> tuple[Data, Data]:
 
 def _find_mnist_file(data: str | Path | None) -> Path:
     name = data or os.environ.get(MNIST_VARIABLE)
-    path = Path(name).expanduser() if name else Path(__file__).resolve().parents[3] / _DEFAULT_PATH
+    path = Path(name or "").expanduser()
     if not path.is_file():
         raise DataError(
-            f"there is no file {str(path if name else Path('..') / _DEFAULT_PATH)!r} with MNIST",
+            f"there is no file {str(path)!r} with MNIST" if name else "no file with MNIST was named",
             _EXPECTED,
             f"write one with numpy.savez_compressed, and pass it as data=... or in {MNIST_VARIABLE}",
         )

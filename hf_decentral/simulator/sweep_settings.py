@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 ORDERS, NAN = ("awc", "atc", "cta"), ("stop", "skip")
 _training_option = partial(option, rich_help_panel="How each run trains")
-_clock_option = partial(option, rich_help_panel="Virtual time, deaths and joins")
+_clock_option = partial(option, rich_help_panel="Virtual time, and workers that fail or join")
 _output_option = partial(option, rich_help_panel="Output")
 
 
@@ -92,7 +92,7 @@ class SweepSettings:
         "'lognormal(0.1, 0.3)'.",
         metavar="DISTRIBUTION",
     )
-    link: str | None = _clock_option("Rate of each host's link: 1gbit, 200mbit.", metavar="RATE")
+    link: str | None = _clock_option("Bandwidth of each host's link: 1gbit, 200mbit.", metavar="RATE")
     latency: float | None = _clock_option("Latency between hosts, in seconds.")
     hosts: str | None = _clock_option(
         "Number of hosts, or the workers of each: 4,4,2. Messages inside a host take no time. "

@@ -14,6 +14,7 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from torch.utils.data import Sampler
 from hf_decentral.errors import DataError, out_of_range_error
 from hf_decentral.text.corpus import Corpus
 from hf_decentral.text.packing import Tokens, tokenize
+from hf_decentral.text.read_ahead import DEPTH, ReadAhead
 
 logger = logging.getLogger(__name__)
 
@@ -47,6 +49,9 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
 
     ``batch_size`` may be a fraction, for a global batch size that is not a multiple of the number of workers.
     With 15/2, batches have 7 or 8 contexts.
+
+    Threads read the epoch's next batches while the caller computes, since each context lies elsewhere in a
+    file that may be much larger than the memory.
     """
 
     def __init__(
@@ -75,6 +80,7 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         self.per_epoch = contexts // cycle_contexts * cycle_batches
         self.epoch = self.taken = 0
         self._order = self._shuffle_sequence_order()
+        self._reader: ReadAhead[tuple[int, int], Tokens] = ReadAhead()
 
     def _shuffle_sequence_order(self) -> IntArray:
         return np.random.default_rng((self.seed, self.epoch)).permutation(len(self.contexts))
@@ -83,9 +89,15 @@ class PackedSequenceBatches(Iterator[torch.Tensor]):
         if self.taken == self.per_epoch:
             self.epoch, self.taken = self.epoch + 1, 0
             self._order = self._shuffle_sequence_order()
-        first, end = _get_batch_index_range(self.taken * self.workers + self.worker, self.batch_size)
+        upcoming = range(self.taken, min(self.taken + 1 + DEPTH, self.per_epoch))
         self.taken += 1
-        return torch.from_numpy(self._read_contexts(self._order[first:end]).astype(np.int64))
+        keys = [(self.epoch, number) for number in upcoming]
+        contexts = self._reader.take(keys, partial(self._read_batch, self._order))
+        return torch.from_numpy(contexts.astype(np.int64))
+
+    def _read_batch(self, order: IntArray, epoch_and_number: tuple[int, int]) -> Tokens:
+        first, end = _get_batch_index_range(epoch_and_number[1] * self.workers + self.worker, self.batch_size)
+        return self._read_contexts(order[first:end])
 
     def _read_contexts(self, drawn: IntArray) -> Tokens:
         return self.contexts[drawn]
@@ -221,25 +233,25 @@ def read_validation_tokens(
 
 
 class TokenBudgetBatchSampler(Sampler[list[int]]):
-    """A ``batch_sampler`` that yields one worker's batches of row indices, each within a token budget.
+    """A ``batch_sampler`` that yields one worker's batches of sample indices, each within a token budget.
 
-    Rows are sorted by length and split into steps of ``workers * k`` consecutive rows, with ``k`` as large as
-    ``max_tokens`` allows. A step's rows go to the workers round-robin, so all get batches of similar size and
-    length.
+    Samples are sorted by length and split into steps of ``workers * k`` consecutive samples, with ``k`` as
+    large as ``max_tokens`` allows. A step's samples go to the workers round-robin, so all get batches of
+    similar size and length.
 
-    A row's length is that of its source or target, whichever is longer. So the padded sources and the padded
-    targets each fit ``max_tokens``. The seed and the epoch shuffle the steps and the rows of equal length,
-    identically on all workers.
+    A sample's length is that of its source or target, whichever is longer. So the padded sources and the
+    padded targets each fit ``max_tokens``. The seed and the epoch shuffle the steps and the samples of equal
+    length, identically on all workers.
 
-    Every row appears once in an epoch, with one exception: if all batches have a single row and the workers
-    do not divide the number of rows, up to ``workers - 1`` rows appear twice. A row longer than
-    ``max_tokens`` forms a batch of its own.
+    Every sample appears once in an epoch, with one exception: if all batches have a single sample and the
+    workers do not divide the number of samples, up to ``workers - 1`` samples appear twice. A sample longer
+    than ``max_tokens`` forms a batch of its own.
 
     The sampler is already sharded, so its DataLoader must not be sharded again.
 
     Attributes:
         epoch: the current epoch, from 0.
-        left_out: the number of rows that were dropped for being longer than ``drop_longer_than``.
+        left_out: the number of samples that were dropped for being longer than ``drop_longer_than``.
     """
 
     def __init__(

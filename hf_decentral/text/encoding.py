@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.text import packing
+from hf_decentral.text import packing, pair_cache
 
 logger = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ def tokenize_pairs(
     target_lang: str | None = None,
     prefix: str = "",
 ) -> Any:
-    """Tokenize pairs for a seq2seq model, and cache the result next to the pairs.
+    """Tokenize pairs for a seq2seq model, and cache the result unless the pairs are in memory.
 
     Sentences that are too long are truncated but keep their eos token, and their number is logged.
 
@@ -105,17 +105,10 @@ def tokenize_pairs(
         if length < least:
             raise out_of_range_error(name, length, f"at least {least}", "256 is enough for most sentences")
     settings: dict[str, Any] = {"prefix": prefix, **longest}
-    digest = _fingerprint_tokenizer(tokenizer)
-    # A tokenizer pickles differently after use, so the default fingerprint would miss the cache.
-    key = packing.make_cache_key(form=2, pairs=pairs._fingerprint, tokenizer=digest, **settings)
-    encoded = pairs.map(
-        _tokenize_batch,
-        batched=True,
-        remove_columns=pairs.column_names,
-        fn_kwargs={"tokenizer": tokenizer, **settings},
-        new_fingerprint=key,
-    )
-    cut = sum(sum(batch["cut"]) for batch in encoded.select_columns("cut").iter(10_000))
+    # A tokenizer pickles differently after use, so the fingerprint of `datasets` would miss the cache.
+    key = {"form": 2, "tokenizer": _fingerprint_tokenizer(tokenizer), **settings}
+    encoded = pair_cache.map_once(pairs, _tokenize_batch, key, tokenizer=tokenizer, **settings)
+    cut = pair_cache.compute_once(encoded, _count_truncated, {"value": "truncated pairs"})
     if cut:
         limits = f"{max_source_length} source or {max_target_length} target tokens"
         logger.warning("%d of %d pairs are longer than %s and were truncated", cut, len(encoded), limits)
@@ -131,6 +124,10 @@ def get_token_counts(encoded: Any) -> npt.NDArray[np.int64]:
         for batch in encoded.select_columns(["input_ids", "labels"]).with_format("arrow").iter(10_000)
     ]
     return np.concatenate([np.zeros((0, 2), dtype=np.int64), *counts]).astype(np.int64)
+
+
+def _count_truncated(encoded: Any) -> int:
+    return sum(sum(batch["cut"]) for batch in encoded.select_columns("cut").iter(10_000))
 
 
 def _fingerprint_tokenizer(tokenizer: Any) -> str:

@@ -122,7 +122,7 @@ def build_transformer(
     inner = rate if inner_dropout is None else inner_dropout
     for name, value in (("dropout", rate), ("inner_dropout", inner)):
         if not 0 <= value < 1:
-            raise out_of_range_error(name, value, "from 0 to below 1", "the paper's is 0.1, or 0.3 for big")
+            raise out_of_range_error(name, value, "from 0 to below 1", "0.1 is usual")
     if max_positions < 2:
         raise out_of_range_error(
             "max_positions", max_positions, "at least 2", "512 is enough for most sentences"

@@ -5,17 +5,20 @@ Each cache entry is built once, under a file lock, in a temporary folder that is
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import itertools
 import json
 import logging
 import os
 import shutil
+import socket
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -38,6 +41,7 @@ CHUNK = 512
 TASK_CHARACTERS = 1 << 18
 # Work or waiting that takes less than this is not reported.
 QUIET_SECONDS = 5
+_ABANDONED_SECONDS = 3600
 
 
 def get_cache_root(cache_dir: str | None = None) -> Path:
@@ -68,13 +72,15 @@ def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Ca
         with _acquire_cache_lock(folder):
             if is_complete(folder):
                 return folder
-            temporary = folder.with_name(f"{folder.name}.partial-{os.getpid()}")
-            shutil.rmtree(temporary, ignore_errors=True)
-            temporary.mkdir()
+            _remove_abandoned_builds(folder)
+            temporary = folder.with_name(f"{folder.name}.partial-{os.getpid()}@{socket.gethostname()}")
+            temporary.mkdir()  # this also refreshes NFS's cached answer that the folder is missing
             try:
-                build(temporary)
-                shutil.rmtree(folder, ignore_errors=True)
-                os.replace(temporary, folder)
+                if not is_complete(folder):
+                    build(temporary)
+                if not is_complete(folder):  # where locks are local, another machine may have been first
+                    shutil.rmtree(folder, ignore_errors=True)
+                    os.replace(temporary, folder)
             finally:
                 shutil.rmtree(temporary, ignore_errors=True)
     except OSError as error:
@@ -84,6 +90,19 @@ def build_cache_once(folder: Path, build: Callable[[Path], Any], is_complete: Ca
             "give another one with --cache_dir, or set HF_HOME",
         ) from error
     return folder
+
+
+def _remove_abandoned_builds(folder: Path) -> None:
+    """Remove the temporary folders of killed builds. The caller holds the lock.
+
+    On some file systems that lock is local, so another machine's folder stays while it is still written.
+    """
+    for path in folder.parent.glob(f"{glob.escape(folder.name)}.partial-*"):
+        with suppress(OSError):
+            written = max(each.stat().st_mtime for each in (path, *path.iterdir()))
+            is_local = path.name.partition("@")[2] in ("", socket.gethostname())
+            if is_local or time.time() - written > _ABANDONED_SECONDS:
+                shutil.rmtree(path)
 
 
 def _acquire_cache_lock(folder: Path) -> AbstractContextManager[Any]:

@@ -15,8 +15,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error
-from hf_decentral.text import corpus, decoding, folders, hub, packing, parallel, readers
+from hf_decentral.text import corpus, decoding, folders, hub, packing, pair_cache, parallel, readers
 from hf_decentral.text.columns import ColumnSelection
 
 logger = logging.getLogger(__name__)
@@ -63,8 +65,8 @@ def load_pairs(
 ) -> Any:
     """Load sentence pairs from files or a dataset; with neither, load the sample bundled with the package.
 
-    Training rows with a blank source or target are dropped and counted in the log. Other splits keep them,
-    since an empty reference is scored too. Rows whose source equals the target are kept. Each text is put on
+    Training pairs with a blank source or target are dropped and counted in the log. Other splits keep them,
+    since an empty reference is scored too. Pairs whose source equals the target are kept. Each text is put on
     one line, and a file with NUL bytes is rejected. The result is stored in the cache of `datasets`.
 
     Args:
@@ -74,7 +76,7 @@ def load_pairs(
         dataset_name: a dataset of the hub (``wmt/wmt14``), or a folder of such files, named by split.
         dataset_config: its configuration (``de-en``).
         source_column, target_column: the two columns, if not named as the languages; numbers if no header.
-        limit: the maximum number of rows to read from each split.
+        limit: the maximum number of pairs to read from each split.
 
     Returns:
         A `datasets.DatasetDict` of ``train``, ``validation`` and ``test``, where they exist, each
@@ -181,11 +183,10 @@ def _load_pairs_from_files(paths: Sequence[Path], columns: ColumnSelection, limi
 
     groups = [parallel.find_source_and_target_files(path, columns) for path in paths]
     files = [(path.resolve(), folders.stat_files(path, [path])) for group in groups for path in group]
-    name = packing.make_cache_key(
-        form=CACHE_VERSION, files=files, columns=columns.names, languages=columns.languages, limit=limit
-    )
     folder = packing.build_cache_once(
-        Path(datasets.config.HF_DATASETS_CACHE) / "hf_decentral_pairs" / name,
+        pair_cache.get_entry_folder(
+            form=CACHE_VERSION, files=files, columns=columns.names, languages=columns.languages, limit=limit
+        ),
         lambda temporary: _write_pairs_cache(groups, columns, limit, temporary),
         lambda entry: (entry / "pairs.arrow").exists() and (entry / "warnings.json").exists(),
     )
@@ -343,11 +344,12 @@ def _load_hub_pairs(
         if split in SPLITS and SPLITS[split] not in splits:
             if len(rows) == 0:
                 raise _make_no_pairs_error(f"{name}, {split}")
-            splits[SPLITS[split]] = rows.select(range(min(limit or len(rows), len(rows)))).map(
+            splits[SPLITS[split]] = pair_cache.map_once(
+                rows.select(range(min(limit or len(rows), len(rows)))),
                 _extract_pairs,
-                batched=True,
-                fn_kwargs={"location": f"a row of {f'{name}, {split}'!r}", "columns": columns},
-                remove_columns=rows.column_names,
+                {"form": CACHE_VERSION, "columns": columns.names, "languages": columns.languages},
+                location=f"a row of {f'{name}, {split}'!r}",
+                columns=columns,
             )
     if not splits:
         raise _make_no_pairs_error(name)
@@ -362,21 +364,24 @@ def _extract_pairs(
 
 
 def _drop_blank_pairs(rows: Any, name: str) -> Any:
-    whole = rows.filter(
-        lambda sources, targets: [bool(s and t) for s, t in zip(sources, targets, strict=True)],
-        batched=True,
-        input_columns=["source", "target"],
-    )
-    if len(whole) == 0:
+    blank = pair_cache.compute_once(rows, _find_blank_pairs, {"form": CACHE_VERSION, "value": "blank pairs"})
+    if len(blank) == len(rows):
         raise DataError(
             f"all {len(rows)} training rows of {name!r} are blank on one side",
             "expected pairs of two sentences",
             "look at the file, and whether the languages or columns are the ones you mean",
         )
-    if len(whole) < len(rows):
-        blank = len(rows) - len(whole)
-        logger.warning("%s: %d of %d training pairs are blank on one side, left out", name, blank, len(rows))
-    return whole
+    if not blank:
+        return rows
+    logger.warning("%s: %d of %d training pairs are blank on one side, left out", name, len(blank), len(rows))
+    return rows.select(np.delete(np.arange(len(rows)), blank))
+
+
+def _find_blank_pairs(rows: Any) -> list[int]:
+    pairs = (
+        pair for batch in rows.iter(BATCH) for pair in zip(batch["source"], batch["target"], strict=True)
+    )
+    return [number for number, pair in enumerate(pairs) if not all(pair)]
 
 
 def _load_bundled_pairs(source_lang: str, target_lang: str, limit: int | None) -> dict[str, Any]:

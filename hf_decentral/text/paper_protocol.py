@@ -11,24 +11,26 @@ import numpy as np
 import torch
 from transformers import LogitsProcessorList
 
-from hf_decentral.text.metrics import import_optional
+from hf_decentral.text.metrics import import_optional, meteor
 
 logger = logging.getLogger(__name__)
 
-_VALIDATION_STRIDE = 100
+VALIDATION_STRIDE = 100  # for English-German
 _EXTRA_TOKENS = 50  # by which a translation may be longer than its source
 _PLAIN_PUNCTUATION = str.maketrans(
     dict.fromkeys("«»\u2039\u203a“”„‟", '"') | dict.fromkeys("`\u2018\u201b", "'") | {"\u2013": "--"}
 )
 
 
-def hold_out_training_pairs(splits: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the splits with every 100th training pair moved to a new validation split."""
+def hold_out_training_pairs(splits: Mapping[str, Any], stride: int = VALIDATION_STRIDE) -> dict[str, Any]:
+    """Return the splits with the last of every ``stride`` training pairs moved to a new validation split."""
     count = len(splits.get("train", ()))
-    if count < _VALIDATION_STRIDE:
-        logger.warning("%d training pairs are too few to validate on every 100th; none is held out", count)
+    if count < stride:
+        logger.warning(
+            "%d training pairs are too few to validate on one in %d; none is held out", count, stride
+        )
         return dict(splits)
-    held = np.arange(1, count + 1) % _VALIDATION_STRIDE == 0
+    held = np.arange(1, count + 1) % stride == 0
     train, validation = (splits["train"].select(np.flatnonzero(rows)) for rows in (~held, held))
     fallback = {"test": splits["validation"]} if "validation" in splits else {}
     return {**fallback, **splits, "train": train, "validation": validation}
@@ -66,3 +68,11 @@ def compute_tokenized_bleu(predictions: Sequence[str], references: Sequence[str]
     metric = import_optional("sacrebleu").BLEU(tokenize="13a", smooth_method="none", force=True)
     ours, theirs = (tokenize_with_moses(lines, language) for lines in (predictions, references))
     return float(metric.corpus_score(ours, [theirs]).score)
+
+
+def compute_tokenized_meteor(
+    predictions: Sequence[str], references: Sequence[str], language: str, wordnet: str | None = None
+) -> float:
+    """Return METEOR, 0 … 1, of Moses tokens. As for the authors, nltk splits those again."""
+    ours, theirs = (tokenize_with_moses(lines, language) for lines in (predictions, references))
+    return meteor(ours, theirs, wordnet=wordnet)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError, out_of_range_error
-from hf_decentral.text import packing
+from hf_decentral.text import packing, pair_cache
 from hf_decentral.text.corpus import READER_VERSION, Corpus, make_empty_dataset_error
 
 logger = logging.getLogger(__name__)
@@ -153,12 +153,15 @@ def load_or_train_joint_bpe(pairs: Any, size: int = 32_000, cache_dir: str | Non
             "32000 is the paper's",
         )
     # Hash the content, not paths or times: workers on different hosts must get the same key.
+    digest = pair_cache.compute_once(pairs, _hash_sentences, {"value": "hash", "pairs": MAX_TRAINING_PAIRS})
+    return _load_or_train_bpe(_iter_sentence_batches(pairs), digest, size, cache_dir, for_translation=True)
+
+
+def _hash_sentences(pairs: Any) -> str:
     digest = hashlib.sha256()
     for chunk in _iter_sentence_batches(pairs):
         digest.update("\n".join(chunk).encode())
-    return _load_or_train_bpe(
-        _iter_sentence_batches(pairs), digest.hexdigest(), size, cache_dir, for_translation=True
-    )
+    return digest.hexdigest()
 
 
 def _iter_sentence_batches(pairs: Any) -> Iterator[list[str]]:

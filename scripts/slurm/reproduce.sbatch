@@ -1,34 +1,25 @@
 #!/bin/bash
-# The paper's comparisons on a SLURM cluster. Submit from a folder that all nodes share, with the Python
-# environment active. Further arguments go to `hf-decentral reproduce`:
+# The paper's comparisons on a Slurm cluster; see docs/slurm.md. Submit from a folder that all nodes share, with
+# the Python environment active. Further arguments go to `hf-decentral reproduce`:
 #
 #   sbatch scripts/slurm/reproduce.sbatch gpt2
 #   sbatch --nodes 2 scripts/slurm/reproduce.sbatch translation --seeds 3
 #
-# After a time-out submit it again: finished runs are kept, and the interrupted one resumes from its checkpoint.
+# At its time limit the job saves and requeues itself. It prepares the data while it holds the GPUs, which
+# `hf-decentral reproduce gpt2 --size paper --submit` avoids.
 #SBATCH --job-name=hf-decentral
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1
 #SBATCH --gpus-per-node=4
 #SBATCH --exclusive
 #SBATCH --time=48:00:00
-#SBATCH --signal=TERM@300
+#SBATCH --requeue
+#SBATCH --open-mode=append
+#SBATCH --signal=B:USR1@300
 set -euo pipefail
-# That signal reaches only what srun started. This shell must outlive the save, or SLURM ends the job.
-trap 'exit 143' TERM # runs when the present command has ended
+# The time to save: that notice, and the minute by which it may come early.
+export TORCH_ELASTIC_SHUTDOWN_TIMEOUT=${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-360}
 
 task=${1:?give the task: gpt2 or translation}
 shift
-output=${OUTPUT_DIR:-runs/$task-paper}
-reproduce=(hf-decentral reproduce "$task" --size paper --output-dir "$output"
-    --hosts "$SLURM_NNODES" --workers "$((SLURM_NNODES * SLURM_GPUS_ON_NODE))" "$@")
-
-if ((SLURM_NNODES > 1)); then
-    "${reproduce[@]}" # writes commands.sh for the unfinished runs
-    MASTER_ADDR=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
-    export MASTER_ADDR
-    srun --kill-on-bad-exit=1 sh -c 'MACHINE_RANK=$SLURM_NODEID exec sh "$0"' "$output/commands.sh"
-    "${reproduce[@]}" # reports
-else
-    srun "${reproduce[@]}" # trains and reports
-fi
+exec hf-decentral reproduce "$task" --slurm --size paper ${OUTPUT_DIR:+--output-dir "$OUTPUT_DIR"} "$@"

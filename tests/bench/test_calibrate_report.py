@@ -73,5 +73,8 @@ def test_slow_hosts_are_found(rates: tuple[float, ...], odd: dict[int, float]):
     assert find_slow_hosts(link(0.0, rates)) == odd
 
 
-def test_the_load_of_this_machine_is_a_number():
-    assert get_cpu_load_per_core() >= 0
+@pytest.mark.parametrize(("cores", "load"), [(4, 1.5), (None, 6.0)])
+def test_the_load_is_that_of_the_last_minute_for_each_core(monkeypatch, cores, load):
+    monkeypatch.setattr("psutil.getloadavg", lambda: (6.0, 2.0, 1.0))
+    monkeypatch.setattr("psutil.cpu_count", lambda: cores)
+    assert get_cpu_load_per_core() == load

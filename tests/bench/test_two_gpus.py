@@ -50,7 +50,7 @@ def test_bad_input_is_refused(flags, message, monkeypatch):
 def test_runs_without_time_or_peft_say_so(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "peft", None)
     outcomes = dict(two_gpus.train_all(RUNS, "gpt2-nano", 0, tmp_path))
-    assert all(("peft" if run.job == "lora" else "--minutes") in outcomes[run].status for run in RUNS)
+    assert all(("peft" if "lora" in run.job else "--minutes") in outcomes[run].status for run in RUNS)
 
 
 def test_ctrl_c_keeps_the_block(monkeypatch, capsys):
@@ -62,4 +62,4 @@ def test_ctrl_c_keeps_the_block(monkeypatch, capsys):
     monkeypatch.setattr(two_gpus, "train_all", interrupt)
     with pytest.raises(KeyboardInterrupt):
         DoctorCommand(two_gpus=True).run()
-    assert "1 of 20 runs passed" in capsys.readouterr().out
+    assert "1 of 25 runs passed" in capsys.readouterr().out

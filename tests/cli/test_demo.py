@@ -33,7 +33,7 @@ from hf_decentral.experiments.tables import build_comparison_table
 from hf_decentral.utils import pictures
 from tests.warm import PYTHON
 
-FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer")
+FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer", "alone")
 KEYS = {
     "topology",
     "optim",
@@ -75,10 +75,12 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     size = ("--steps", "3", "--workers", "2")
     text = run_cli("demo", *size, "--output-dir", output, "--json", output / "demo.json")
     assert text.returncode == 0, text.stdout + text.stderr
-    assert "DDP bf16 hook ends level with All-Reduce" in text.stdout
     shaped = os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
-    assert "network of 50mbit" in text.stdout or (not shaped and "Times are computed" in text.stdout)
-    assert "AccumAdamW on aer" in text.stdout
+    assert "network of 100mbit" in text.stdout or (not shaped and "Times are computed" in text.stdout)
+    names = ("one machine", "DDP", "DDP with the bf16 hook", "4-bit compression", "gossip with AccumAdam")
+    table = [line.split("│") for line in text.stdout.splitlines() if line.startswith("│")]
+    assert tuple(cells[1].strip() for cells in table) == names
+    assert table[0][3].strip() == "1.00"
     return output
 
 
@@ -89,20 +91,23 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
         ("allreduce", "bf16"),
         ("allreduce", "int4"),
         ("aer", "plain"),
+        ("allreduce", "plain"),
     ]
-    assert [run["optim"] for run in runs] == ["adamw", "adamw", "adamw", "accumadamw"]
+    assert [run["optim"] for run in runs] == ["adamw", "adamw", "adamw", "accumadamw", "adamw"]
+    assert [run["workers"] for run in runs] == [2, 2, 2, 2, 1]
+    assert [run["sent_bytes"] > 0 for run in runs] == [True, True, True, True, False]
     assert runs[1]["sent_bytes"] == runs[0]["sent_bytes"] / 2
     for run in runs:
         assert run.keys() >= KEYS
-        assert run["workers"] == 2
         assert run["steps"] == 3
         assert run["val_loss"] > 0
-        assert run["sent_bytes"] > 0
-        assert run["tokens"] == 3 * 2 * 8 * 64
+        assert run["tokens"] == 3 * 32 * 64
     own = {"topology", "averaging", "optim", "horizon", "output_dir"}
     settings = [{k: v for k, v in run["settings"].items() if k not in own} for run in runs]
     assert settings[0] == settings[1] == settings[2] == settings[3]
     assert 0 < runs[0]["seconds_to_baseline_loss"] <= runs[0]["seconds"]
+    assert settings[4] == settings[0] | {"batch_size": 32, "hosts": settings[4]["hosts"]}
+    assert 0 < runs[4]["seconds_to_one_machine_loss"] <= runs[4]["seconds"]
     assert [run["consensus_distance"] for run in runs[:3]] == [0, 0, 0]
     assert runs[3]["consensus_distance"] > 0
     assert runs[0]["waited_seconds"] is None  # not measured
@@ -167,7 +172,7 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     assert all(box.x0 > left.get_window_extent().x1 for box in boxes)
     assert all(low.y1 <= high.y0 for low, high in pairwise(boxes))
     one, two = left.lines[1:3]
-    assert one.get_color() == two.get_color() and one.get_linestyle() != two.get_linestyle()
+    assert one.get_color() != two.get_color()
 
 
 def test_the_picture_is_one(finished: Path):
@@ -241,6 +246,16 @@ def test_the_demo_gives_equal_time_unless_steps_are_named(monkeypatch: pytest.Mo
     for given in ({}, {"seconds": 7}, {"steps": 6}):
         demo.DemoCommand(**given).run()
     assert [each.get("max_seconds") for each in flags] == [demo.DEFAULT_SECONDS, 7, None]
+
+
+@pytest.mark.parametrize(("workers", "batch", "note"), [(2, 32, "one CPU core"), (6, 48, "share the cores")])
+def test_all_runs_have_one_global_batch_and_shared_cores_are_named(workers, batch, note, monkeypatch, capsys):
+    jobs = []
+    monkeypatch.setattr(demo, "list_cores", lambda: [0, 1])
+    monkeypatch.setattr(demo.ExperimentRunner, "run", lambda self: jobs.extend(self.experiment.list_jobs()))
+    demo.DemoCommand(workers=workers).run()
+    assert [int(job.flags["global_batch_size"]) for job in jobs] == [batch] * 5
+    assert note in capsys.readouterr().out
 
 
 def test_files_are_found_in_a_clone_and_their_lack_is_reported():

@@ -57,6 +57,7 @@ def test_a_healthy_machine(tmp_path: Path):
     assert {"torch", "backends", "world", "loopback", "shared memory", "settings", "exchange"} <= rows.keys()
     assert rows["exchange"]["status"] == "ok"
     assert all(case in rows["exchange"]["found"] for case in ("gossip", "All-Reduce int4", "All-Reduce int1"))
+    assert "subbit-idle for a bf16 adapter" in rows["exchange"]["found"]
     assert all(check["fix"] for check in rows.values() if check["status"] != "ok")
     assert all(case in rows["exchange"]["found"] for case in ("2 processes", "shared hosts", "FSDP2"))
 

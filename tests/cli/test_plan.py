@@ -20,6 +20,7 @@ from hf_decentral.timing.measured import write_cluster_file
 from hf_decentral.timing.plan_report import MAX_ROWS, select_rows_to_print
 from hf_decentral.timing.planning import predict_scaling
 from hf_decentral.utils import pictures
+from tests.manual import read_page
 from tests.timing.clusters import CODINGS, cluster
 
 ASSUMED = (
@@ -56,24 +57,21 @@ def file(tmp_path: Path) -> str:
     return str(path)
 
 
-def test_the_readmes_gains_are_the_planners(typed):
-    readme = (Path(__file__).parents[2] / "README.md").read_text(encoding="utf-8")
-    links = re.findall(r"`(\d+[mg]bit)`", readme)
-    jobs = [line.split("|")[2:-1] for line in readme.splitlines() if line.startswith("|") and "→" in line]
-    assert jobs
-    for params, seconds, *cells in jobs:
-        for link, cell in zip(links, cells, strict=True):
-            flags = (
-                f"--hosts 2 --params {params} --step-seconds {seconds} --link {link} --averaging auto,subbit"
-            )
-            code, out, _ = typed(*flags.split())
-            assert code == 0 and (get_caution("subbit") in out) == ("--averaging subbit" in out)
-            rows = re.findall(r"allreduce\+(\w+) (\d+) x ([\d.]+)", out.replace(",", ""))
-            steps = {name: int(ms) / 1000 * float(ratio) for name, ms, ratio in rows}
-            names = ["bf16", "int4", *re.findall(r"`(\w+)`", cell)]
-            assert re.findall(r"\d\.\d", cell) == [
-                f"{2 * float(seconds) / steps[name]:.1f}" for name in names
-            ]
+def test_the_manuals_estimates_are_the_planners(typed):
+    section = read_page("planner.md").partition("## Estimates for typical jobs")[2].partition("\n## ")[0]
+    jobs = [line.replace("`", "").split("|")[2:-1] for line in section.splitlines() if line.startswith("|")]
+    [with_subbit] = re.findall(r"the first line's speedup becomes (\d\.\d)", section)
+    assert jobs[2:]
+    for number, (params, seconds, link, bf16, int4) in enumerate(jobs[2:]):
+        flags = f"--hosts 2 --params {params} --step-seconds {seconds} --link {link} --averaging auto,subbit"
+        code, out, _ = typed(*flags.split())
+        assert code == 0 and (get_caution("subbit") in out) == ("--averaging subbit" in out)
+        rows = re.findall(r"allreduce\+(\w+) (\d+) x ([\d.]+)", out.replace(",", ""))
+        steps = {name: int(ms) / 1000 * float(ratio) for name, ms, ratio in rows}
+        shown = {"bf16": bf16.strip(), "int4": int4.strip()}
+        if number == 0:
+            shown["subbit"] = with_subbit
+        assert shown == {name: f"{2 * float(seconds) / steps[name]:.1f}" for name in shown}
 
 
 def test_from_plain_figures(typed, tmp_path: Path):
@@ -184,6 +182,12 @@ def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
     assert "e+0" not in out and "start with --topology allreduce --averaging int4" in out
     names = {row["topology"] for row in json.loads(path.read_text())["rows"]}
     assert "every(4, complete)" in names and "every(4, aer)" not in names  # that is every eighth step
+
+
+@pytest.mark.parametrize(("link", "warns"), [("500mbit", True), ("1gbit", False)])
+def test_it_warns_if_the_default_format_loses_to_one_machine(typed, link, warns):
+    _, out, _ = typed("--params", "1B", "--hosts", "2", "--link", link, "--step-seconds", "4")
+    assert ("launch's default, int4, would be only 0." in out) == warns
 
 
 def test_auto_stands_for_its_formats_and_the_choice_is_named(typed):

@@ -24,6 +24,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "reproducing.md"
 @pytest.fixture(autouse=True)
 def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "executable", PYTHON)
 
 
 def reproduce(arguments):
@@ -134,7 +135,6 @@ def test_bad_input_is_refused_before_any_work(arguments, message):
         ("text.txt", "", "dataset was files with hash"),
         ("recipe.yaml", "", "lr was 1 and is 2"),
         ("unrelated", "--workers 2", "workers was 8"),
-        ("unrelated", "--seed 1", "seed was 0 and is 1"),
         ("unrelated", "-- --clip 0", "clip was not set and is 0"),
     ],
 )
@@ -156,8 +156,7 @@ def test_a_checkpoint_is_resumed_only_with_its_own_settings(file, flags, message
     assert "--resume" not in reproduce(f"{same} --overwrite {flags}") and not checkpoint.exists()
 
 
-def test_translation_is_trained_compared_and_resumed(monkeypatch):
-    monkeypatch.setattr(sys, "executable", PYTHON)
+def test_translation_is_trained_compared_and_resumed():
     same = (
         "translation --workers 2 --steps 2 --variants allreduce,aer --output-dir out -- --max_samples 16 "
         "--max_tokens 200 --max_target_length 8 --save_strategy steps --save_steps 1"
@@ -191,15 +190,14 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
 
 @pytest.mark.quick
 def test_equal_seconds_give_more_steps_to_the_method_that_sends_less(monkeypatch):
-    monkeypatch.setattr(sys, "executable", PYTHON)
     monkeypatch.setattr(shutil, "which", lambda *args, **kwargs: None)
     # At this computed rate a step's bytes take minutes, so the speed of this machine does not matter.
     same = (
         "gpt2 --seconds 2700 --link 1kbit --workers 2 --variants allreduce,aer --output-dir out "
         "-- --n_layer 1 --n_embd 16 --block_size 16 --tokenizer bpe:300 --eval_contexts 8"
     )
-    # Two workers on aer exchange in every second step, and the 19th sends the tenth model.
-    assert "in the same time, with 19 steps instead of 10" in reproduce(same)
+    # Two workers on aer exchange in every second step, and the 20th counts the tenth model.
+    assert "in the same time, with 20 steps instead of 10" in reproduce(same)
     for run in json.loads(Path("out/report.json").read_text())["runs"]:
         assert run["learning_rate"] == pytest.approx(run["settings"]["lr"] / 10, rel=0.25)
     with pytest.raises(CheckpointError, match=r"max_seconds was 2700\.0 and is 9\.0"):
@@ -219,7 +217,7 @@ def test_a_failure_does_not_quote_an_earlier_attempt():
     log = Path("log.txt")
     log.write_text("old cause\nfailed (exitcode: 1)\n")
     with pytest.raises(LaunchError, match="new cause") as caught:
-        launchers.run_data_preparation(["-c", "raise SystemExit('new cause')"], log)
+        launchers.LocalLauncher(1).run(["-c", "raise SystemExit('new cause')"], log)
     assert "old cause" not in str(caught.value)
 
 
@@ -238,6 +236,7 @@ def test_one_machine_is_no_variant_between_real_hosts():
         reproduce("gpt2 --hosts 2 --variants allreduce,alone")
 
 
+@pytest.mark.processes
 def test_a_paper_run_from_before_the_protocol_is_resumed():
     same = "gpt2 --size paper --variants aer --output-dir out"
     reproduce(same)
@@ -252,6 +251,7 @@ def test_a_paper_run_from_before_the_protocol_is_resumed():
     assert "--resume" in reproduce(same)
 
 
+@pytest.mark.processes
 def test_a_run_of_an_earlier_release_is_resumed_with_a_warning(caplog):
     same = "gpt2 --size paper --variants aer --output-dir out"
     reproduce(same)

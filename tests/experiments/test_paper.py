@@ -4,6 +4,7 @@ import pytest
 
 from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.experiments import paper, report
+from hf_decentral.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.experiments.runner import ExperimentRunner
 from tests.experiments.test_report import gpt2, translation
 
@@ -50,3 +51,43 @@ def test_the_note_on_missing_meteor_names_the_baseline_too(tmp_path):
         [translation(tmp_path / name, 0.1) for name in ("baseline", "other")]
     ).notes
     assert "METEOR" in note and "baseline, other" in note
+
+
+def make_method(label="aer", lr=7e-4, **changes):
+    """Return a method whose one run has the settings of the paper's English-German run."""
+    summary = {"topology": "aer", "optim": "accumadam", "steps": 9, "tokens": 9, "size": "base"}
+    summary |= {"source_lang": "en", "target_lang": "de", "dataset_name": "wmt/wmt14", "num_train_epochs": 24}
+    return MethodRuns([FinishedRun(label, summary | changes | {"settings": {"learning_rate": lr}}, [])])
+
+
+@pytest.mark.parametrize(
+    ("changes", "figures"),
+    [
+        ({}, {"bleu": 27.71, "meteor": 0.5481, "seconds": 11_000}),
+        ({"max_steps": 9}, {"bleu": 27.71, "meteor": 0.5481}),
+        ({"max_samples": 9}, {"bleu": 27.71, "meteor": 0.5481}),
+        ({"size": "tiny", "tokenized_meteor": 0.1}, {"bleu": 27.71, "tokenized_meteor": 0.5481}),
+        ({"target_lang": "fr"}, {"bleu": 46.05, "meteor": 0.6715}),
+        ({"source_lang": "en_XX", "target_lang": "fr_XX"}, {"bleu": 46.05, "meteor": 0.6715}),
+        ({"source_lang": "de", "target_lang": "en"}, {}),
+        ({"source_lang": "fr"}, {}),
+        ({"target_lang": "ro"}, {}),
+    ],
+)
+def test_published_figures_are_of_the_run_s_languages_and_size(changes, figures):
+    matches = paper.match_published_results([make_method(**changes)])
+    assert {figure.metric: figure.mean for _, figure in matches} == figures
+
+
+def test_each_method_s_learning_rate_is_compared_with_its_published_one():
+    methods = (
+        make_method(topology="allreduce", optim="adam"),
+        make_method("tuned", lr=1e-3),
+        make_method("dadam", optim="adamw"),
+        make_method("published", optim="adamw", lr=4e-3),
+    )
+    baseline, *others = (method.runs[0] for method in methods)
+    assert [text for text in paper.list_differences_from_paper(baseline, others) if "lr:" in text] == [
+        "tuned, lr: 0.001 (paper: 0.0007)",
+        "dadam, lr: 0.0007 (paper: 0.004)",
+    ]

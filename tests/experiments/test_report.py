@@ -8,11 +8,12 @@ import sys
 import pytest
 
 from hf_decentral.cli.report import ReportCommand
-from hf_decentral.errors import SettingsError
+from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.experiments import paper, report, significance, tables
 from hf_decentral.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
 from hf_decentral.experiments.results import read_run
 from hf_decentral.text.metrics import bleu
+from hf_decentral.utils import pictures
 from hf_decentral.utils.files import make_console
 from tests.text import small_wordnet
 
@@ -189,3 +190,87 @@ def test_published_figures_stand_only_beside_the_same_method(tmp_path):
     } == {"same"}
     differences = "\n".join(paper.list_differences_from_paper(read_run(folders[0])))
     assert "steps: 1 (paper: 600000)" in differences and "n_layer" not in differences
+
+
+def write_job(folder, label, topology, seed, loss, about="two hosts"):
+    """The output folder of a job that trained one method with one seed."""
+    folder.mkdir()
+    run = gpt2(folder / "run", [9.0, loss], topology=topology, settings={"seed": seed, "lr": 1e-3})
+    report.write_experiment_index(
+        folder, [(label, [run])], about=about, link="none", computed=False, with_paper=False
+    )
+    return folder
+
+
+@pytest.mark.parametrize("as_run_folders", [False, True])
+def test_separate_jobs_are_joined_by_method_and_paired_by_seed(tmp_path, as_run_folders):
+    jobs = [("DDP", "allreduce", 1, 6.0), ("aer", "aer", 0, 3.6), ("DDP", "allreduce", 0, 4.0)]
+    jobs.append(("aer", "aer", 1, 5.4))
+    folders = [write_job(tmp_path / str(number), *job) for number, job in enumerate(jobs)]
+    if as_run_folders:
+        folders = [folder / "run" for folder in folders]
+        assert len(report.load_comparison(folders).methods) == 4
+    comparison = report.load_comparison(folders, join=as_run_folders)
+    assert [method.get_values_per_seed("val_loss") for method in comparison.methods] == [[4, 6], [3.6, 5.4]]
+    assert "ends 10.0 % below" in comparison.as_dict()["verdict"][0]
+
+
+def test_join_adds_a_folder_s_unlisted_runs_also_of_a_later_release(tmp_path):
+    folder = write_job(tmp_path / "out", "DDP", "allreduce", 0, 4.0)
+    gpt2(
+        folder / "run-seed1", [6.0], topology="allreduce", settings={"seed": 1, "lr": 1e-3, "new_flag": False}
+    )
+    assert report.load_comparison([folder]).methods[0].get_values_per_seed("seed") == [0]
+    (method,) = report.load_comparison([folder], join=True).methods
+    assert (method.label, method.mean("val_loss")) == ("DDP", 5)
+
+
+def test_a_method_that_lacks_a_seed_is_compared_on_the_seeds_it_has(tmp_path):
+    jobs = [("DDP", "allreduce", 0, 1.0), ("DDP", "allreduce", 1, 7.0), ("aer", "aer", 1, 5.0)]
+    comparison = report.load_comparison([write_job(tmp_path / str(n), *job) for n, job in enumerate(jobs)])
+    assert comparison.methods[1].mean(TIME_TO_LOSS) == 15
+    assert comparison.notes == ["aer has the seeds [1], and DDP has [0, 1]"]
+
+
+@pytest.mark.parametrize(("seed", "about", "error"), [(0, "two hosts", "same run"), (1, "GPUs", "'GPUs'")])
+def test_a_repeated_seed_or_another_setup_is_not_joined(tmp_path, seed, about, error):
+    first = write_job(tmp_path / "a", "DDP", "allreduce", 0, 4.0)
+    with pytest.raises(DataError, match=error):
+        report.load_comparison([first, write_job(tmp_path / "b", "DDP", "allreduce", seed, 4.0, about)])
+
+
+def test_the_table_counts_bytes_between_machines_if_the_runs_do(tmp_path, capsys):
+    new, old = gpt2(tmp_path / "new", [2.0], network_bytes=7e6), gpt2(tmp_path / "old", [2.0])
+    local = gpt2(tmp_path / "local", [2.0], network_bytes=0)
+
+    def read_bytes(*folders):
+        ReportCommand(list(folders)).run()
+        lines = [line for line in capsys.readouterr().out.splitlines() if "MB" in line]
+        return [[cell.strip() for cell in line.split("│")[1:-1]] for line in lines]
+
+    between, sent = "MB to other machines, per worker", "MB sent by a worker"
+    assert read_bytes(new, local) == [[between, "7.0", "0.0"]]
+    assert read_bytes(new, old) == [[sent, "25.0", "25.0"], [between, "7.0", "–"]]
+    assert read_bytes(local, old) == [[sent, "25.0", "25.0"]]
+
+
+def test_steps_that_differ_between_seeds_are_listed_for_each_seed(tmp_path):
+    folders = [gpt2(tmp_path / str(seed), [2.0] * steps, workers=2) for seed, steps in enumerate([2, 2, 3])]
+    (method,) = report.compare_run_folders([("a", folders)]).methods
+    assert [tables.format_metric_cell(method, key) for key in ("steps", "workers")] == ["2, 2, 3", "2"]
+
+
+def test_long_runs_are_described_in_hours(tmp_path):
+    folders = [gpt2(tmp_path / "a", [2.0], seconds=116_860), gpt2(tmp_path / "b", [2.0], seconds=109_476)]
+    assert report.load_comparison(folders).as_dict()["verdict"][0].endswith("in 30.4 h instead of 32.5 h")
+
+
+def test_scores_that_were_logged_during_training_are_plotted_over_time(tmp_path, monkeypatch):
+    drawn = []
+    monkeypatch.setattr(pictures, "save_figure", lambda figure, path: drawn.append(figure))
+    folder = translation(tmp_path / "a", 0.1)
+    lines = [{"step": k, "seconds": 2.0 * k, "bleu": k, "tokenized_bleu": 10 * k} for k in (1, 2)]
+    (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    report.load_comparison([folder]).plot(tmp_path / "a.png")
+    (axes,) = [axes for axes in drawn[0].axes if axes.get_title() == "tokenized BLEU"]
+    assert axes.lines[0].get_xydata().tolist() == [[2, 10], [4, 20]]

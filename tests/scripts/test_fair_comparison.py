@@ -40,16 +40,20 @@ def test_gpt2_s_baseline_is_tuned(tmp_path):
     assert gpt2.Settings().batch_size == GPT2_BATCH_SIZE
 
 
-def test_translation_s_baseline_is_tuned_and_scored_as_in_the_paper(tmp_path):
+def test_translation_s_baseline_is_tuned_and_scored_as_in_the_paper(tmp_path, monkeypatch):
     script = launches.script("finetune_translation")
     flags = [*test_translation.SMALL, "--topology=allreduce", "--optim=adam", f"--output_dir={tmp_path}"]
     flags += ["--paper_protocol", "--max_samples=200", "--max_predict_samples=2", "--max_steps=1"]
     trainer, data, timer = script.build_trainer(parse_flags_and_recipe(script.Settings, flags))
     trainer.train()
     check_tuned(trainer.accelerator, trainer.optimizer)
+    assert len(trainer.scorer.translate()) == 2
+    # After one step the model scores 0, as a broken metric would. The references must score 100.
+    monkeypatch.setattr(trainer.scorer, "translate", lambda: trainer.scorer._references)
     script.save_results(trainer, data, timer)
     summary = read_summary(tmp_path)
-    assert "198 train, 2 validation" in summary["identity"]["data"] and summary["tokenized_bleu"] >= 0
+    assert "198 train, 2 validation" in summary["identity"]["data"]
+    assert summary["tokenized_bleu"] == pytest.approx(100)
 
 
 @pytest.mark.processes

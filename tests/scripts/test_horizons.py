@@ -15,7 +15,7 @@ def test_the_translation_script_counts_windows_by_default(tmp_path, monkeypatch,
     assert DecentralizedTrainer.get_optimizer_cls_and_kwargs(settings)[1]["horizon"] == horizon
 
 
-@pytest.mark.parametrize("name", ["gpt2_small_paper", "transformer_base_paper"])
+@pytest.mark.parametrize("name", ["gpt2_small_paper", "transformer_base_paper", "transformer_big_paper"])
 def test_the_paper_recipes_count_windows(name):
     recipe = yaml.safe_load((ROOT / "scripts" / "recipes" / f"{name}.yaml").read_text(encoding="utf-8"))
     assert (

@@ -105,8 +105,8 @@ def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launche
     assert list((tmp_path / "a").glob("**/events*"))
     first, second, third = lines(tmp_path / "a")
     assert second["consensus_distance"] < 1e-3 * third["consensus_distance"]
-    exchange = first["sent_bytes"] / 2  # one before the first step, one after it
-    assert second["sent_bytes"] == pytest.approx(4 * exchange, rel=0.05)  # one more, and the mean
+    exchange = first["sent_bytes"]  # before the first step; the next is sent after the log line
+    assert second["sent_bytes"] == pytest.approx(4 * exchange, rel=0.05)  # two more, and the mean
     model = weights(tmp_path / "a")
     assert model["transformer.wte.weight"].shape == (320, 16)
     assert all((value == 0).all() for name, value in model.items() if name.endswith(".bias"))

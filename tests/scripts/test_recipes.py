@@ -3,7 +3,6 @@
 from fractions import Fraction
 
 import pytest
-from accelerate.state import AcceleratorState
 from transformers import MarianConfig, T5Config
 
 from hf_decentral.errors import DecentralizedError, SettingsError
@@ -13,12 +12,6 @@ from tests.scripts.launches import CONFIGS, ROOT, refused, script
 
 RECIPES = ROOT / "scripts" / "recipes"
 PAPER = f"--recipe={RECIPES / 'gpt2_small_paper.yaml'}"
-
-
-@pytest.fixture
-def translation():
-    yield script("finetune_translation")
-    AcceleratorState._reset_state(reset_partial_state=True)
 
 
 @pytest.mark.parametrize(

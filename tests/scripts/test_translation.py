@@ -13,6 +13,7 @@ from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import LocalEntryNotFoundError
 from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
+from hf_decentral.text import bleu
 from tests.scripts.launches import ROOT, accelerate, begin, environment, finish, lines, summary_of
 from tests.text import small_wordnet
 from tests.warm import PYTHON
@@ -116,10 +117,15 @@ def test_a_test_set_with_an_empty_reference_an_empty_source_and_a_copy(tmp_path:
         f"--test_file={pairs(tmp_path / 'b.jsonl', test)}",
     ]
     summary = translated([PYTHON], tmp_path / "out", *files, "--max_steps=2", "--eval_strategy=steps")
-    assert summary["bleu"] >= 0 and "val_loss" not in summary
+    predictions, references = (
+        (tmp_path / "out" / name).read_text("utf-8").splitlines()
+        for name in ("predictions.txt", "references.txt")
+    )
+    assert references == [row["translation"]["de"].strip() for row in test] and len(predictions) == len(test)
+    assert summary["bleu"] == pytest.approx(bleu(predictions, references, target_lang="de").score)
+    assert "val_loss" not in summary
     log = (tmp_path / "out.log").read_text()
     assert summary["meteor"] is not None or log.index("WordNet was not found") < log.index("'loss'")
-    assert len((tmp_path / "out" / "predictions.txt").read_text().splitlines()) == 6
     wordnet = small_wordnet.packed(tmp_path / "nltk_data")
     summary = translated([PYTHON], tmp_path / "two", *files, f"--wordnet={wordnet}", "--max_steps=2")
     assert 0 <= summary["meteor"] <= 1

@@ -63,9 +63,10 @@ def test_groups_of_a_quadratic_differ_in_target_and_curvature():
 @needs_digits
 @pytest.mark.parametrize("name", ["mnist-mlp", "mnist-cnn"])
 def test_digits_are_normal_and_classes_are_reported(name: str):
-    problem = problems.build(name)
+    problem = problems.build(name, data=DIGITS)
     inputs, targets = problem.train
-    assert inputs.shape == (8000, 1, 28, 28)
+    with np.load(DIGITS) as arrays:
+        assert inputs.shape == (len(arrays["y_train"]), 1, 28, 28)
     assert abs(float(inputs.mean())) < 1e-4
     assert float(inputs.std()) == pytest.approx(1, abs=1e-3)
     assert sorted(set(targets.tolist())) == list(range(10))
@@ -79,7 +80,10 @@ def test_a_file_of_digits_may_be_named(tmp_path: Path, monkeypatch: pytest.Monke
     assert problems.build("mnist-cnn", dim=2).num_train_samples == 40
 
 
-def test_missing_or_invalid_mnist_files(tmp_path: Path):
+def test_missing_or_invalid_mnist_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delenv(MNIST_VARIABLE, raising=False)
+    with pytest.raises(DataError, match=f"(?s)No file with MNIST was named.*{MNIST_VARIABLE}"):
+        problems.build("mnist-mlp")
     with pytest.raises(DataError, match=MNIST_VARIABLE):
         problems.build("mnist-mlp", data=tmp_path / "none.npz")
     broken = tmp_path / "broken.npz"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import multiprocessing
+import os
+import socket
 import threading
 from pathlib import Path
 from typing import Any
@@ -127,6 +129,27 @@ def _build(folder: str, log: str) -> None:
         (aside / "done").write_text("yes")
 
     packing.build_cache_once(Path(folder) / "thing", build, lambda there: (there / "done").exists())
+
+
+def test_a_build_removes_what_killed_builds_left(tmp_path: Path) -> None:
+    left = ["thing.partial-1", f"thing.partial-2@{socket.gethostname()}", "thing.partial-3@old"]
+    for name in (*left, "thing.partial-4@still-writing"):
+        (tmp_path / name).mkdir()
+    os.utime(tmp_path / left[-1], (0, 0))
+    _build(str(tmp_path), str(tmp_path / "log"))
+    assert [path.name for path in tmp_path.glob("*.partial-*")] == ["thing.partial-4@still-writing"]
+
+
+def test_an_entry_that_another_machine_completed_first_is_kept(tmp_path: Path) -> None:
+    entry = tmp_path / "thing"
+
+    def build(temporary: Path) -> None:
+        entry.mkdir()
+        (entry / "done").write_text("theirs")
+        (temporary / "done").write_text("ours")
+
+    packing.build_cache_once(entry, build, lambda folder: (folder / "done").exists())
+    assert (entry / "done").read_text() == "theirs"
 
 
 def test_of_many_processes_one_builds(tmp_path: Path) -> None:

@@ -1,0 +1,146 @@
+"""Estimate the hours and the disk space of an experiment's runs, for a dry run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from hf_decentral.experiments import catalog, paper
+from hf_decentral.experiments.experiment import Experiment, TrainingJob
+from hf_decentral.experiments.results import read_last_metrics
+from hf_decentral.experiments.resume import RunFolderState
+from hf_decentral.experiments.run_folder import KEPT_CHECKPOINTS
+from hf_decentral.text.models import SIZES
+from hf_decentral.utils.log import format_seconds, format_with_unit
+
+
+class _PublishedWork(NamedTuple):
+    parameters: float
+    steps: int
+    hardware: str
+
+
+_PUBLISHED = {
+    "gpt2": _PublishedWork(124.4e6, 600_000, "16 A100"),
+    "translation": _PublishedWork(63.1e6, 137_000, "16 A40 at 25 Gbit/s"),
+}
+_PUBLISHED_WORKERS = 16
+_WMT14_PAIRS = {"de-en": 4.5e6, "fr-en": 40.8e6}
+_GPT2_VOCABULARY = 50_257
+# Bytes for each parameter in a checkpoint.
+_WEIGHTS, _ADAM, _ACCUM_ADAM = 4, 8, 12
+
+
+class _RunFlags:
+    """A run's flags over its recipe."""
+
+    def __init__(self, experiment: Experiment, job: TrainingJob) -> None:
+        self.values = {**experiment.recipe_values, **job.flags}
+
+    def get_number(self, name: str, default: float = 0) -> float:
+        """Return a flag's positive number. The script refuses any other value, with its own message."""
+        try:
+            number = float(self.values.get(name) or default)
+        except (TypeError, ValueError):
+            return default
+        return number if 0 < number < 1e18 else default
+
+
+def list_estimates(experiment: Experiment, pending_runs: Sequence[RunFolderState]) -> list[str]:
+    """Return a line with the time and disk space of each run, their sums, and how they are derived."""
+    runs = [state for state in pending_runs if catalog.get_variant(state.job.variant).requires_training]
+    if not runs:
+        return []
+    if experiment.recipe_values.get("time_only"):
+        steps = sum(_count_steps(_RunFlags(experiment, state.job)) for state in runs)
+        return [f"All runs: {steps:,.0f} steps, each below half a second in the paper, and no checkpoints."]
+    times, sources = zip(*(_estimate_seconds(experiment, state) for state in runs), strict=True)
+    disks = [_estimate_bytes(experiment, state.job) for state in runs]
+    rows = [*zip((state.job.folder.name for state in runs), times, disks, strict=True)]
+    rows.append(("All runs", sum(times) * all(times), sum(disks) * all(disks)))
+    return [
+        *(f"{name}: {_describe_time(time)}, {_describe_disk(disk)}." for name, time, disk in rows),
+        *(f"Time: {source}." for source in dict.fromkeys(sources)),
+        "Disk: the parameters and optimizer states in the kept checkpoints and in one being written, without "
+        "the data's cache. --drop-checkpoints frees it after each run.",
+    ]
+
+
+def _describe_time(seconds: float) -> str:
+    if not seconds:
+        return "unknown hours"
+    return f"about {seconds / 3600:.1f} hours" if seconds >= 360 else f"about {format_seconds(seconds)}"
+
+
+def _describe_disk(size: float) -> str:
+    return f"about {format_with_unit(size, 'B')} of disk" if size else "unknown disk space"
+
+
+def _estimate_seconds(experiment: Experiment, state: RunFolderState) -> tuple[float, str]:
+    """Return the training time that a run has left, or 0 if that is unknown, and its source."""
+    if experiment.seconds:
+        return experiment.seconds, "as --seconds gives it"
+    flags = _RunFlags(experiment, state.job)
+    done = state.saved_step if state.get_resume_flags() else 0
+    left = max(0, _count_steps(flags) - done)
+    line = read_last_metrics(state.job.folder) if done else {}
+    if left and line.get("step") and line.get("seconds"):
+        return left * line["seconds"] / line["step"], "the steps that are left, at the run's speed so far"
+    work, published = _PUBLISHED[experiment.task], paper.PUBLISHED[experiment.task]
+    step_tokens = flags.get_number("max_tokens")
+    step_tokens = step_tokens or flags.get_number("global_batch_size") * flags.get_number("block_size")
+    share = _count_parameters(experiment.task, flags) / work.parameters * left / work.steps
+    share *= step_tokens / published.step_tokens * _PUBLISHED_WORKERS / experiment.workers
+    if not share or not experiment.size.startswith("paper"):
+        return 0, "the paper has no such run, so time some steps with --steps"
+    times = {figure.topology: figure.mean for figure in published.figures if figure.metric == "seconds"}
+    return (
+        share * times.get(state.job.flags["topology"], times["aer"]),
+        f"the paper's for the topology (else for aer) on {work.hardware}, scaled by parameters, tokens and "
+        "workers; your hardware will differ",
+    )
+
+
+def _count_steps(flags: _RunFlags) -> float:
+    """Return a run's steps, or 0 for epochs over data of unknown size."""
+    if steps := flags.get_number("max_steps"):
+        return steps
+    if "wmt14" not in str(flags.values.get("dataset_name")):
+        return 0
+    published = paper.PUBLISHED["translation"]
+    pairs = _WMT14_PAIRS.get(str(flags.values.get("dataset_config_name")), 0)
+    pairs = min(pairs, flags.get_number("max_samples", pairs)) * flags.get_number("num_train_epochs")
+    share = pairs / (_WMT14_PAIRS["de-en"] * (published.epochs or 1))
+    batch = flags.get_number("max_tokens", published.step_tokens)
+    return share * _PUBLISHED["translation"].steps * published.step_tokens / batch
+
+
+def _count_parameters(task: str, flags: _RunFlags) -> float:
+    """Return the parameters of a model's matrices, or 0 for a pretrained model."""
+    if task == "gpt2":
+        tokenizer, width = str(flags.values.get("tokenizer")).removeprefix("bpe:"), flags.get_number("n_embd")
+        words = flags.get_number("vocab_size", int(tokenizer) if tokenizer.isdecimal() else _GPT2_VOCABULARY)
+        return width * (words + flags.get_number("block_size") + 12 * width * flags.get_number("n_layer"))
+    size = SIZES.get(str(flags.values.get("size")))
+    if size is None or flags.values.get("model"):
+        return 0
+    layer = 12 * size.width + 4 * size.feed_forward  # one of the encoder and one of the decoder
+    return size.width * (flags.get_number("vocabulary_size") + size.layers * layer)
+
+
+def _estimate_bytes(experiment: Experiment, job: TrainingJob) -> float:
+    """Return the most disk space that a run's checkpoints and model take, or 0 if that is unknown."""
+    flags = _RunFlags(experiment, job)
+    workers = 1 if job.variant == catalog.ALONE else experiment.workers
+    if job.flags["topology"] == "allreduce":
+        checkpoint = _WEIGHTS + _ADAM
+    else:
+        accumulates = "accum" in str(job.flags.get("optim", "accumadam"))
+        checkpoint = _WEIGHTS + workers * (_WEIGHTS + (_ACCUM_ADAM if accumulates else _ADAM))
+    if experiment.task == "gpt2":
+        count = KEPT_CHECKPOINTS + 1 if flags.get_number("save_every") else 0
+    elif limit := flags.get_number("save_total_limit"):
+        count = int(limit) + 1
+    else:
+        count = int(_count_steps(flags) / flags.get_number("save_steps", 500)) + 1
+    return _count_parameters(experiment.task, flags) * (count * checkpoint + _WEIGHTS)
