@@ -1,9 +1,11 @@
-# make demo   a small GPT-2 on a slow network, the same time for All-Reduce, bf16, 4 bits and gossip: table and plot
+# make demo   a small GPT-2 on one machine, and on two with a slow link under DDP, bf16, 4 bits and gossip: table and plot
 # make test   lint, types, and all tests but the slow ones
 # make test-all   everything that is checked before a change lands
+# make docs   the manual as a searchable site, in build/site; fails on a broken link
 # make soak   5 hosts train for 20 minutes through 50 random faults; then 300 runs are interrupted and resumed
+# make slurm   the sbatch files and `reproduce --submit` under a real Slurm; needs root, slurm-wlm and munge
 # make versions   tests of the Trainer, plugin and transport on the oldest and newest torch, transformers and accelerate
-# make clients   the newest TRL, sentence-transformers and Auto classes under the launcher, against stock DDP
+# make clients   other libraries' newest trainers and models against stock DDP; scripts for one GPU against their run alone
 #
 # All make their own virtual environment, .venv, from python3 (3.10 or newer); PYTHON=... names another one.
 
@@ -21,12 +23,19 @@ export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all types pytest versions oldest newest clients soak install clean
+.PHONY: demo docs test test-all types pytest versions oldest newest clients soak slurm install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
 
+# From nothing each time, since Sphinx checks only the links of the pages that it reads again.
+docs: install
+	rm -rf build/site build/doctrees
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --conf-dir docsite --doctree-dir build/doctrees . build/site
+	@echo "Open build/site/index.html"
+
 test: TIER = -m "not slow"
+test-all: docs
 test test-all: install
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -49,7 +58,7 @@ newest: WANTED = $(RANGES) trl
 clients: WANTED = transformers accelerate peft trl sentence-transformers scipy
 # Not side by side: the tests of a file share their launches.
 clients: LANES = 0
-clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py
+clients: TESTS = tests/clients/compare_trainers.py tests/clients/compare_tasks.py tests/clients/compare_habits.py
 
 versions:
 	$(MAKE) --no-print-directory --keep-going oldest newest
@@ -67,6 +76,9 @@ soak: install
 	$(BIN)/python scripts/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
 		--json runs/soak.json $(ARGS)
 	INTERRUPTIONS=300 $(BIN)/python -m pytest -n $(LANES) tests/launch/test_interruptions.py
+
+slurm: install
+	$(BIN)/python -m pytest -n 2 tests/slurm/test_time_limit.py tests/slurm/check_jobs.py $(ARGS)
 
 install: $(READY)
 

@@ -20,7 +20,7 @@ body:
     id: output
     attributes:
       label: Output of the run
-      description: From the start line to the error, of each machine. Remove tokens and private addresses.
+      description: From the startup message to the error, of each machine. Remove tokens and private addresses.
       render: text
   - type: textarea
     id: doctor
@@ -34,4 +34,4 @@ body:
     id: network
     attributes:
       label: Machines and network
-      description: How many machines and GPUs, and the link's rate and latency if you know them.
+      description: How many machines and GPUs, and the link's bandwidth and latency if you know them.

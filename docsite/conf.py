@@ -1,0 +1,117 @@
+"""Sphinx's configuration for `make docs`, which builds the manual into build/site.
+
+The source folder is the repository's root, so the pages' relative links work as they do on a forge. The pages
+hold no directives: the navigation is added to the index while it is read.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parent.parent
+
+# Every page but the index, in the order of the sidebar.
+NAVIGATION = {
+    "Getting started": [
+        "README.md",
+        "docs/installation.md",
+        "docs/quickstart.md",
+        "docs/choosing.md",
+        "docs/two_machines.md",
+    ],
+    "Guides": [
+        "docs/your_script.md",
+        "docs/single_gpu_scripts.md",
+        "docs/launch.md",
+        "docs/setup.md",
+        "docs/laptop.md",
+        "docs/mac.md",
+        "docs/runs.md",
+        "docs/checkpoints.md",
+        "docs/fault_tolerance.md",
+        "docs/balance.md",
+        "docs/lengths.md",
+        "docs/gpus.md",
+        "docs/slurm.md",
+        "docs/planner.md",
+        "docs/simulator.md",
+        "docs/reproducing.md",
+        "docs/troubleshooting.md",
+    ],
+    "Concepts": [
+        "docs/concepts/compression.md",
+        "docs/concepts/gossip.md",
+        "docs/concepts/remote_runs.md",
+    ],
+    "Reference": [
+        "docs/glossary.md",
+        "docs/reference/commands.md",
+        "docs/settings.md",
+        "docs/reference/variables.md",
+        "docs/api.md",
+        "docs/reference/python.md",
+        "docs/averaging.md",
+        "docs/topologies.md",
+        "docs/algorithms/accumadam.md",
+        "docs/algorithms/README.md",
+        "docs/clients.md",
+        "docs/reference/scripts.md",
+        "docs/reference/batch_sharing.md",
+        "docs/reference/metrics.md",
+        "docs/reference/report.md",
+        "docs/reference/nccl.md",
+        "docs/reference/launch.md",
+        "docs/reference/transfers.md",
+        "docs/reference/runs.md",
+        "docs/reference/checkpoints.md",
+        "docs/reference/failures.md",
+        "docs/reference/files.md",
+    ],
+    "Results": ["docs/results.md"],
+    "Development": [
+        "docs/architecture.md",
+        "CONTRIBUTING.md",
+        "scripts/maintenance/README.md",
+        "CHANGELOG.md",
+    ],
+}
+# Other pages appear under their headings.
+TITLES = {"README.md": "Overview"}
+
+project = "hf-decentral"
+release = re.findall(r'__version__ = "(.*)"', (ROOT / "hf_decentral" / "__init__.py").read_text("utf-8"))[0]
+extensions = ["myst_parser"]
+root_doc = "docs/index"
+# A page under docs/ that the navigation lacks is read too, so that the build fails on it.
+include_patterns = ["docs/**.md", *(page for pages in NAVIGATION.values() for page in pages)]
+exclude_patterns = [".*", "build", "dist", "hf_decentral", "runs", "tests"]  # not worth searching
+
+myst_heading_anchors = 6  # anchors as the forges make them
+smartquotes = False  # they would turn the two hyphens of a flag into a dash
+highlight_language = "text"
+suppress_warnings = ["misc.highlighting_failure"]  # an example may be a fragment
+
+html_theme = "furo"
+html_title = f"{project} {release}"
+html_static_path = ["static"]
+html_css_files = ["site.css"]
+html_extra_path = ["index.html"]  # leads to docs/index.html
+html_copy_source = False
+html_show_copyright = False
+html_use_index = False
+
+
+def add_navigation(app: Any, name: str, source: list[str]) -> None:
+    """Append a hidden table of contents for each kind of page to the index."""
+    if name != root_doc:
+        return
+    for caption, pages in NAVIGATION.items():
+        entries = [f"{TITLES[page]} </{page}>" if page in TITLES else f"/{page}" for page in pages]
+        source[0] += "\n".join(["\n```{toctree}", ":hidden:", f":caption: {caption}\n", *entries, "```\n"])
+
+
+def setup(app: Any) -> None:
+    """Register the navigation with Sphinx."""
+    app.connect("source-read", add_navigation)
