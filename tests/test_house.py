@@ -28,6 +28,7 @@ ROOMS = (
     "averaging",
     "workers",
     "engine",
+    "gradients",
     "allreduce",
     "handlers",
     "optimizers",
@@ -46,7 +47,7 @@ ROOMS = (
     "experiments",
     "cli",
 )
-LINES, FUNCTION_LINES, ARGUMENTS = 500, 50, 7
+MODULE_STATEMENTS, FUNCTION_STATEMENTS, ARGUMENTS = 325, 40, 7
 
 
 def name(path: Path) -> str:
@@ -85,16 +86,32 @@ def places(paths: Iterable[Path], *kinds: type[ast.AST]) -> Iterator[tuple[str, 
         yield from ((f"{file}:{node.lineno}", node) for kind in kinds for node in nodes[kind])
 
 
+def count_statements(node: ast.AST) -> int:
+    """The statements inside a node, without imports and docstrings. Counting lines rewards dense code."""
+    count = 0
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            is_docstring = isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant)
+            is_free = is_docstring or isinstance(child, ast.Import | ast.ImportFrom)
+            count += (isinstance(child, ast.stmt) and not is_free) + count_statements(child)
+    return count
+
+
+def test_statements_are_counted_whatever_their_layout():
+    dense = "try: a = f(1, 2); b = 3\nexcept E: pass"
+    airy = '"Text."\nimport f\ntry:\n    a = f(\n1,\n2)\n\n    b = 3  # why\nexcept E:\n    pass'
+    assert count_statements(ast.parse(dense)) == count_statements(ast.parse(airy)) == 4
+
+
 def test_modules_are_short():
-    lines = {name(path): len(text.splitlines()) for path, text in TEXTS.items()}
-    assert not {path: count for path, count in lines.items() if count > LINES}
+    counts = {name(path): count_statements(*nodes[ast.Module]) for path, nodes in parse_sources().items()}
+    assert not {path: count for path, count in counts.items() if count > MODULE_STATEMENTS}
 
 
 def test_functions_are_short():
     functions = places(PATHS, ast.FunctionDef, ast.AsyncFunctionDef)
-    assert not [
-        f"{place} {node.name}" for place, node in functions if node.end_lineno - node.lineno >= FUNCTION_LINES
-    ]
+    counts = {f"{place} {node.name}": count_statements(node) for place, node in functions}
+    assert not {function: count for function, count in counts.items() if count > FUNCTION_STATEMENTS}
 
 
 def constructor_arguments(cls: ast.ClassDef) -> int:

@@ -35,7 +35,7 @@ def test_weights_optimizer_state_and_residuals_are_loaded(archive, tmp_path):
         # More than the biases have entries: the residuals of a matrix are at stake.
         assert max(torch.as_tensor(x).count_nonzero() for x in tree_leaves(saved["residuals"])) > 100
         assert len(saved["optimizer"]) == len(saved["weights"]) == 4
-        if name.endswith("_adapter"):  # it has noted that it keeps the checkpoint's bits
+        if archive.match("released_e906e03/*_adapter.zip"):  # it notes that it keeps the checkpoint's bits
             del loaded["residuals"][0][f":format after {CASES[name][1]['averaging']}"]
         torch.testing.assert_close(loaded, saved, rtol=0, atol=0)
         if "adafactor" in name:  # a new run would not look ahead
@@ -68,6 +68,14 @@ def test_an_adapter_resumes_in_the_bits_that_it_had(name, steps, tmp_path):
     for formats in run(2, resume_adapter, name, str(tmp_path)):
         assert len(formats) == steps and all("IntegerFormat" in own for own in formats)
         assert not any("NarrowFormat" in own for own in formats)
+
+
+@pytest.mark.processes
+def test_an_adapter_resumes_in_its_adapter_format(tmp_path):
+    name = "trainer_idle_adapter"
+    shutil.unpack_archive(Path(__file__).parent / f"fixtures/released_7e5d9ba/{name}.zip", tmp_path)
+    for formats in run(2, resume_adapter, name, str(tmp_path)):
+        assert len(formats) == 2 and all("NarrowFormat" in step for step in formats)
 
 
 def resume_on_own_disk(rank, root, step):

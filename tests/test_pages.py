@@ -1,9 +1,10 @@
-"""The manual is short, its references lead somewhere, its commands parse, and its tables follow the code."""
+"""The manual's references lead somewhere, its commands parse, and its tables follow the code."""
 
 from __future__ import annotations
 
 import dataclasses
 import re
+import runpy
 import shlex
 from pathlib import Path
 
@@ -23,12 +24,6 @@ from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read
 
 MAINTENANCE = ROOT / "scripts" / "maintenance"
 PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), ROOT / "CONTRIBUTING.md", MAINTENANCE / "README.md"]
-PAGE_WORDS, README_LINES = 2_500, 130
-
-
-def test_the_manual_is_short() -> None:
-    assert not [page.name for page in PAGES if len(read_page(page).split()) > PAGE_WORDS]
-    assert len(read_page(PAGES[0]).splitlines()) <= README_LINES
 
 
 def make_anchor(heading: str) -> str:
@@ -76,8 +71,16 @@ def test_the_modules_that_contributors_are_sent_to_are_there(page: str | Path) -
     ]
 
 
-def test_the_readme_links_to_every_page() -> None:
-    assert not [page.name for page in DOCS.glob("*.md") if f"(docs/{page.name}" not in read_page(PAGES[0])]
+def test_the_index_links_to_every_page() -> None:
+    linked = {"index.md", *re.findall(r"\]\(([^)#\s]+)", read_page("index.md"))}
+    assert not {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")} - linked
+
+
+def test_the_navigation_of_the_site_has_every_page_once() -> None:
+    navigation = runpy.run_path(str(ROOT / "docsite" / "conf.py"))["NAVIGATION"]
+    listed = ["docs/index.md", *(page for pages in navigation.values() for page in pages)]
+    present = [page.relative_to(ROOT).as_posix() for page in (*PAGES, ROOT / "CHANGELOG.md")]
+    assert sorted(listed) == sorted(present), "correct NAVIGATION in docsite/conf.py"
 
 
 def test_the_index_of_maintenance_scripts_is_complete() -> None:

@@ -1,8 +1,9 @@
-"""The README's commands work as written."""
+"""The README's commands and Python work as written."""
 
 from __future__ import annotations
 
 import json
+import os
 import re
 import runpy
 import shlex
@@ -12,9 +13,13 @@ from pathlib import Path
 
 import pytest
 import torch
-from transformers import GPT2LMHeadModel
+from safetensors.torch import load_file
+from transformers import GPT2Config, GPT2LMHeadModel
 
 from tests import warm
+from tests.manual import find_example, read_blocks
+from tests.plugin.loops import accelerator
+from tests.processes import run
 from tests.scripts.launches import environment
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -23,7 +28,10 @@ COMMANDS = [
     shlex.split(line, comments=True)
     for block in re.findall(r"```bash\n(.*?)```", README, flags=re.S)
     for line in block.splitlines()
+    if not line.startswith("#")
 ]
+EXAMPLES = ("DecentralizedPlugin", "DecentralizedTrainer")
+TOKENS = (torch.arange(32)[:, None] + torch.arange(8)) % 32
 
 
 def measure_accuracy(model):
@@ -67,6 +75,59 @@ def test_the_launch_files_train_the_example(tmp_path, folder, python, synchroniz
     assert ("accum" in groups[0]) == ("accumadam" in words)
     if "gossip" in synchronization:
         assert json.loads((last / "decentral.json").read_text())["topology"] == "aer"
+
+
+def build_model():
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 32, "n_positions": 8, "n_embd": 32, "n_layer": 1, "n_head": 2}
+    return GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+
+
+def measure_loss(model):
+    with torch.no_grad():
+        return model.eval()(TOKENS, labels=TOKENS).loss.item()
+
+
+def run_example(rank, folder, code):
+    """Run the code with only the two names that the README leaves to the reader.
+
+    Returns:
+        Whether its optimizer is AccumAdam.
+    """
+    os.chdir(folder)
+    accelerator()  # sets the variables that a launcher would
+    names = {"model": build_model(), "dataset": [{"input_ids": row, "labels": row} for row in TOKENS]}
+    exec(code, names)
+    optimizer = names["trainer"].optimizer if "trainer" in names else names["optimizer"]
+    return "accum" in optimizer.param_groups[0]
+
+
+@pytest.mark.parametrize(
+    ("page", "name", "workers"),
+    [
+        *(("README.md", name, workers) for name in EXAMPLES for workers in (1, 2)),
+        ("docs/quickstart.md", "DecentralizedTrainer", 2),
+    ],
+)
+def test_the_python_saves_a_model_trained_with_accumadam(tmp_path, page, name, workers):
+    code = find_example(ROOT / page, name)
+    assert run(workers, run_example, str(tmp_path), code) == [True] * workers
+    model = build_model()
+    before = measure_loss(model)
+    # Not strict, since the file has only one of the two tied weights.
+    loaded = model.load_state_dict(load_file(tmp_path / "out/model/model.safetensors"), strict=False)
+    assert len(loaded.missing_keys) <= 1 and not loaded.unexpected_keys
+    assert measure_loss(model) < before
+
+
+def test_every_block_of_python_is_run():
+    tested = [find_example(ROOT / "README.md", name) for name in EXAMPLES]
+    assert read_blocks(ROOT / "README.md", "python") == tested
+
+
+def test_the_first_screen_has_the_demo_the_tests_and_the_main_limit():
+    screen = "\n".join(README.splitlines()[:30])
+    assert "make demo" in screen and "make test" in screen and "Nothing has run on a GPU" in screen
 
 
 @pytest.mark.quick

@@ -35,6 +35,7 @@ def test_its_commands_run(command: str, tmp_path: Path, monkeypatch: pytest.Monk
         few = ["--steps", "2", "--seeds", "1", "--workers", "4", "--output-dir", str(tmp_path)]
         if "mnist" in command and not DIGITS.is_file():
             pytest.skip("../shared/data is absent")
+        monkeypatch.setenv("HF_DECENTRAL_MNIST", str(DIGITS))
         words += few
     result = CliRunner().invoke(build_app(), words)
     assert result.exit_code == 0, result.output

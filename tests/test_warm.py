@@ -62,7 +62,14 @@ def test_only_what_a_fork_can_do_is_forked(tmp_path: Path) -> None:
     assert ended(PYTHON, ask, tmp_path)[1] == "True\n"
     assert ended(PYTHON, ["-O", *ask], tmp_path)[1] == "False\n"
     assert ended(PYTHON, ask, tmp_path, HF_HOME=str(tmp_path))[1] == "False\n"
-    assert ended(PYTHON, ask, tmp_path, PYTHONPATH=str(tmp_path))[1] == "False\n"
+
+
+@pytest.mark.parametrize("module", ["helpers", "sitecustomize", "tabulate", "torch_xla"])
+def test_a_fork_follows_a_pythonpath_that_changes_no_earlier_import(tmp_path: Path, module: str) -> None:
+    (tmp_path / "src").mkdir()
+    (file := tmp_path / f"src/{module}.py").touch()
+    ask = ["-c", f"import sys, {module}; print('torch' in sys.modules, {module}.__file__)"]
+    assert ended(PYTHON, ask, tmp_path, PYTHONPATH="src")[1] == f"{module == 'helpers'} {file}\n"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])

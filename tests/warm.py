@@ -5,9 +5,10 @@ A new process spends some seconds of processor time on importing torch, transfor
 ``sys.executable``: it has a server, which has imported them, fork itself, hands its own files, folder,
 arguments and environment to the fork, passes signals on, and ends as the fork ends. What such a process
 starts with its ``sys.executable`` is as quick. Where a fork could differ from a new process, a new one is
-started: for flags of the interpreter, and for variables that are read by imports and stand otherwise than
-here. Its end leaves out what the interpreter does last, taking modules apart. So that nothing works warm
-only, tests/test_readme.py launches with the real Python.
+started: for flags of the interpreter, for variables that are read by imports and stand otherwise than here,
+and for a PYTHONPATH in which those imports would have found something. Its end leaves out what the
+interpreter does last, taking modules apart. So that nothing works warm only, tests/test_readme.py launches
+with the real Python.
 
 The first to ask starts the server, which ends with the process that imported this module first: pytest, also
 where it has workers of its own. For psutil, a fork and its children are children of the program that was
@@ -28,6 +29,7 @@ import marshal
 import multiprocessing.connection
 import os
 import pkgutil
+import re
 import runpy
 import select
 import shutil
@@ -65,11 +67,12 @@ MODULES = (
 # Imported on first use; these come with extras or with some versions only.
 OPTIONAL_MODULES = (
     "torch.profiler._cupti_monitor", "torch.utils.serialization", "numpy.ctypeslib", "encodings.latin_1",
-    "typer._adapters", "rich.table", "hf_decentral.cli.app", "hf_decentral.launch.launcher", "nltk",
+    "typer._adapters", "rich.table", "hf_decentral.cli.app", "hf_decentral.launch.job.launcher", "nltk",
     "sacrebleu", "transformers.models.marian.modeling_marian", "transformers.trainer_seq2seq",
     "torch._dynamo.repro.after_dynamo", "torch._dynamo.backends.debugging", "encodings.idna",
     "torch._inductor.cudagraph_trees", "torch.distributed.tensor.experimental", "torch.distributed.optim",
-    "matplotlib.figure", "matplotlib.backends.backend_agg",
+    "matplotlib.figure", "matplotlib.backends.backend_agg", "transformers.hf_argparser", "rich._emoji_codes",
+    "typer._click.decorators", "hf_decentral.cli.launch", "hf_decentral.launch.job.control",
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
@@ -86,6 +89,8 @@ NO_MATTER = (
     "HF_DECENTRAL_LAUNCH", "HF_DECENTRAL_SSH", "HF_DECENTRAL_LAUNCH_FOLDER", "HF_DECENTRAL_RESUME",
     "HF_DECENTRAL_RESUME_CALL", "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC",
     "HF_DECENTRAL_LOG", "HF_DECENTRAL_OUTPUTS", "HF_DECENTRAL_DETACHED", "HF_DECENTRAL_ENVIRONMENT",
+    "HF_DECENTRAL_RUN_ID", "HF_DECENTRAL_RUN_LOCK", "HF_DECENTRAL_PYTHONPATH",
+    "PYTHONHASHSEED",  # all forks hash alike
 )  # fmt: skip
 ALWAYS = "--always-fork"  # a first word that skips the comparison with a new process
 FORWARDED = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
@@ -254,6 +259,39 @@ def _show_families() -> None:
 # --- the server ---
 
 
+class _SoughtModules:
+    """A finder that only notes what the server's imports look for, also in vain."""
+
+    def __init__(self) -> None:
+        self._names = {"sitecustomize", "usercustomize"}
+
+    def find_spec(self, name: str, *_: object) -> None:
+        self._names.add(name)
+
+    def could_be_in(self, folder: Path) -> bool:
+        """Return whether an entry of PYTHONPATH could have changed those imports."""
+        names = (re.split("[-.]", path.name)[0] for path in folder.glob("*"))
+        return folder.is_file() or any(name in self._names or name in sys.modules for name in names)
+
+
+_SOUGHT = _SoughtModules()
+
+
+def _cache_package_metadata() -> None:
+    """Parse each package's metadata once. A launch with --setup would parse all of it several times."""
+    kind: Any = importlib.metadata.Distribution
+    parse, parsed = kind.metadata.fget, {}
+
+    def read(package: importlib.metadata.Distribution) -> Any:
+        if (text := package.read_text("METADATA")) is None or text not in parsed:
+            parsed[text] = parse(package)
+        return parsed[text]
+
+    kind.metadata = property(read)
+    for package in importlib.metadata.distributions():
+        read(package)
+
+
 def _preload() -> None:
     """Import what most forks need, and build the tables that they would each build."""
     for module in MODULES:
@@ -268,6 +306,7 @@ def _preload() -> None:
                     importlib.import_module(f"hf_decentral.{package}.{module.name}")
     with suppress(ImportError):  # a thousand regular expressions, for saving or loading any model
         importlib.import_module("transformers.conversion_mapping").get_checkpoint_conversion_mapping("gpt2")
+    _cache_package_metadata()
     # Accelerate parses a package's metadata each time it asks whether the package is installed.
     importlib.metadata.metadata = cache(importlib.metadata.metadata)
     imports: Any = importlib.import_module("accelerate.utils.imports")
@@ -284,6 +323,12 @@ def _paths(environment: dict[str, str]) -> list[str]:
     """What ``PYTHONPATH`` adds; this project is always there."""
     paths = environment.get("PYTHONPATH", "").split(os.pathsep)
     return [path for path in dict.fromkeys(paths) if path and path != str(ROOT)]
+
+
+def _list_added_paths(environment: dict[str, str], folder: str) -> list[str]:
+    """Return the entries of PYTHONPATH that the server lacks, as absolute paths."""
+    added = (path for path in _paths(environment) if path not in _paths(dict(os.environ)))
+    return [os.path.abspath(os.path.join(folder, path)) for path in added]
 
 
 def _flags(words: list[str]) -> tuple[list[str], list[str]]:
@@ -315,7 +360,8 @@ def _as_new(words: list[str], folder: str, environment: dict[str, str]) -> bool:
     here = dict(os.environ)
     read = {name for name in (*environment, *here) if name.startswith(READ_BY_IMPORTS)}.difference(NO_MATTER)
     differing = sorted(name for name in read if environment.get(name) != here.get(name))
-    if _paths(environment) != _paths(here):
+    added = list(map(Path, _list_added_paths(environment, folder)))
+    if _paths(environment)[len(added) :] != _paths(here) or any(map(_SOUGHT.could_be_in, added)):
         differing.append("PYTHONPATH")
     if differing:
         _record("cold", _find_test(environment), " ".join(differing))
@@ -427,6 +473,7 @@ def _become(request: Any, files: list[int]) -> list[str]:
         os.dup2(file, number)
         os.close(file)
     os.chdir(folder)
+    sys.path[1:1] = _list_added_paths({"PYTHONPATH": os.fsdecode(environment.get(b"PYTHONPATH", ""))}, folder)
     os.environ.clear()
     os.environb.update(environment)
     for name in FORWARDED:
@@ -483,7 +530,9 @@ def _end(code: Any) -> None:
 
 if __name__ == "__main__":
     gc.disable()  # imports make many objects and little garbage
+    sys.meta_path.insert(0, _SOUGHT)
     _preload()
+    sys.meta_path.remove(_SOUGHT)
     import numpy as np
 
     _show_families()
