@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import count, product
+from itertools import product
 from typing import Any
 
 import torch
@@ -22,13 +22,14 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.transport.collectives import CollectivePipeline, Steps, UncountedRequest
 from hf_decentral.transport.layout import get_staged_backend
+from hf_decentral.transport.link import tags
 from hf_decentral.transport.link.channel import Channel
 from hf_decentral.transport.link.core import Link, find_gloo_backend
 from hf_decentral.transport.staged import ProcessGroup, make_completed_work
 from hf_decentral.workers.ddp import comm_hook
 
 _SMALL_BYTES = 1 << 16  # up to which latency matters more than a copy for each worker
-_first_tags = count(0x68660000, _SMALL_BYTES)  # a range for each model, far from a script's own tags
+_first_tags = tags.iter_first_model_tags(tags.DDP_BUFFERS)
 
 
 class UsedParametersGroup(ProcessGroup):  # type: ignore[misc]

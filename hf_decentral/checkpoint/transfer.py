@@ -29,6 +29,7 @@ from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.groups import get_backend_string_with_gloo
 from hf_decentral.transport.layout import destroy_group
 from hf_decentral.transport.link.core import Link
+from hf_decentral.transport.link.tags import ONLY_TAG
 from hf_decentral.transport.messages import get_group_device
 from hf_decentral.utils.log import format_with_unit, print_status
 from hf_decentral.workers.machines import get_machine, name_ranks
@@ -141,7 +142,7 @@ def _carry(group: Any, link: Link | None, receiver: int, chunk: Tensor, sender: 
     """Send a chunk on one rank, and receive it on the other."""
     sends = dist.get_rank() == sender
     if link is not None:
-        (link.send(chunk, receiver, 0) if sends else link.receive(chunk, sender, 0)).wait()
+        (link.send(chunk, receiver, ONLY_TAG) if sends else link.receive(chunk, sender, ONLY_TAG)).wait()
     elif sends:  # over NCCL, since gloo cannot connect
         dist.send(chunk.to(get_group_device(group)), receiver, group)
     else:

@@ -28,9 +28,10 @@ from hf_decentral.transport.background import BackgroundThread
 from hf_decentral.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest, Steps
 from hf_decentral.transport.exchange import Waits
 from hf_decentral.transport.link import stripes
-from hf_decentral.transport.link.channel import CHANNEL_TAGS, Channel, Messages
+from hf_decentral.transport.link.channel import Channel, Messages
 from hf_decentral.transport.link.chunks import CHUNK_BYTES, split_into_views
 from hf_decentral.transport.link.core import Link
+from hf_decentral.transport.link.tags import get_first_channel_tag
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host, join_host_port, split_host_port
@@ -188,7 +189,7 @@ class HostGroup:
         # Only gradients: weights are posted all at once, and their compressed copies would add up to a model.
         compressed = (MessageTag.GRADIENTS, MessageTag.GRADIENTS + 1) if read_launch_info().compresses else ()
         self._channels = {
-            k: Channel(link, k * CHANNEL_TAGS, k in compressed) for k in range(max(MessageTag) + 1)
+            k: Channel(link, get_first_channel_tag(k), k in compressed) for k in range(max(MessageTag) + 1)
         }
         self._link = link
         if self._closed:

@@ -16,6 +16,7 @@ from hf_decentral.elastic import transfer
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.transport import messages
 from hf_decentral.transport.link.channel import Messages
+from hf_decentral.transport.link.tags import ONLY_TAG
 
 T = TypeVar("T")
 
@@ -27,8 +28,8 @@ class _IntraHostChannel:
         self._group, self._on_progress = group, on_progress
 
     def post_sends_and_receives(self, inbox: Messages = (), outbox: Messages = ()) -> list[Any]:
-        works = [self._group.recv([tensor], peer, 0) for peer, tensor in inbox]
-        return works + [self._group.send([tensor], peer, 0) for peer, tensor in outbox]
+        works = [self._group.recv([tensor], peer, ONLY_TAG) for peer, tensor in inbox]
+        return works + [self._group.send([tensor], peer, ONLY_TAG) for peer, tensor in outbox]
 
     def wait_for_works(self, works: list[Any]) -> None:
         for work in works:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from itertools import count, product
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -12,10 +12,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_decentral.transport.link import tags
 from hf_decentral.transport.link.channel import Channel
 from hf_decentral.transport.link.core import Link, find_gloo_backend
 
-_first_tags = count(0x58660000, 1 << 16)  # a range for each model, far from a script's own tags
+_first_tags = tags.iter_first_model_tags(tags.USED_PARAMETERS)
 
 
 class UsageExchange:

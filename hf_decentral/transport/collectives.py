@@ -30,8 +30,9 @@ from hf_decentral.transport.layout import (
     destroy_group,
     get_staged_backend,
 )
-from hf_decentral.transport.link.channel import CHANNEL_TAGS, Channel
+from hf_decentral.transport.link.channel import Channel
 from hf_decentral.transport.link.core import Link
+from hf_decentral.transport.link.tags import get_first_channel_tag
 from hf_decentral.transport.lost import WorkerStatusStore
 from hf_decentral.transport.stopwatch import wait_wrappers
 from hf_decentral.utils.launched import read_launch_info
@@ -158,7 +159,7 @@ class CollectivePipeline:
         waiter = DeadlineWaiter(notes, seconds, timed=False)  # the groups have the deadline
         link = Link.open(groups[CollectiveKind.GATHER])
         hops, compresses = (CollectiveKind.SCATTER, CollectiveKind.GATHER), read_launch_info().compresses
-        channels = {hop: Channel(link, hop.value * CHANNEL_TAGS, compresses) for hop in hops if link}
+        channels = {hop: Channel(link, get_first_channel_tag(hop.value), compresses) for hop in hops if link}
         pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me), channels)
         across = next(group for group in zip(*machines, strict=True) if me in group)
         pipeline.partners = tuple(worker for worker in across if worker != me)

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import Work
 
+from hf_decentral.transport.link import tags
 from hf_decentral.transport.link.channel import Channel, hide_from_profiler
 from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import is_connection_error
 
 _HEADER = struct.Struct("<16sqq")  # the kind of call, its size, and the bytes that follow
 _DECLINED = -1
-_FIRST_TAG = 0x68600000  # far from a script's own tags
 _BYTES_TO_ALL = 1 << 17  # up to which latency matters more than a copy for each rank
 _MAX_UNREAD = 256
 _Receives = dict[int, tuple[Tensor, Work]]
@@ -34,7 +34,7 @@ class FrameExchange:
     """
 
     def __init__(self, gloo: Any) -> None:
-        self._channel = Channel(Link(gloo, gloo.options._timeout), _FIRST_TAG)
+        self._channel = Channel(Link(gloo, gloo.options._timeout), tags.FRAMES.start)
         self.rank, self.ranks = gloo.rank(), gloo.size()
         self.max_bytes, self._is_closed = _BYTES_TO_ALL // self.ranks, False
         # Kept after closing too: a message for a freed buffer would block its connection.

@@ -34,7 +34,7 @@ from hf_decentral.transport.groups import (
     destroy_unused_groups,
 )
 from hf_decentral.transport.layout import ShardLayout, destroy_group
-from hf_decentral.transport.link import rings
+from hf_decentral.transport.link import rings, tags
 from hf_decentral.transport.link.core import Link
 from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed_error
 from hf_decentral.transport.messages import gather
@@ -46,7 +46,6 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 _CPU_BACKEND = "gloo"
-_TAG_BUCKETS, _TAG_PHASES = 256, 4  # a message's tag holds its step, bucket and phase in 31 bits
 _serial = count()
 
 
@@ -295,11 +294,7 @@ class ProcessTransport:
         """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
         tensor)`` pairs, and return their work handles. Empty tensors are skipped.
         """
-        tag = (
-            step % (2**31 // (_TAG_BUCKETS * _TAG_PHASES)) * (_TAG_BUCKETS * _TAG_PHASES)
-            + bucket * _TAG_PHASES
-            + phase
-        )
+        tag = tags.compute_round_tag(step, bucket, phase)
         # Receives first: otherwise the two directions of a link take turns instead of running at once.
         calls: list[tuple[Any, Tensor, int]] = [(dist.irecv, box, j) for j, box in inbox if box.numel()]
         calls += [(dist.isend, box, j) for j, box in outbox if box.numel()]

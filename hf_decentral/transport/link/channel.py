@@ -20,11 +20,11 @@ from torch._C._autograd import _enable_record_function
 
 from hf_decentral.transport.link.core import Link, Transfer
 from hf_decentral.transport.link.staging import Stager
+from hf_decentral.transport.link.tags import CHANNEL_TAGS, ONLY_TAG
 from hf_decentral.transport.lost import is_connection_error
 
 Messages = Iterable[tuple[int, Tensor]]
 """Pairs of a peer and the tensor to send to it or to receive from it."""
-CHANNEL_TAGS = 1 << 26  # that a channel uses; all larger messages share its last one
 _MAX_EARLY_BYTES = 1 << 25  # beyond that, half a round trip is little beside the transfer
 _Slot = tuple[int, int]  # the sender, and the message's bytes
 
@@ -34,11 +34,11 @@ class Channel:
     so ranks need not agree on which receives are early. One thread uses it at a time.
 
     Args:
-        first_tag: added to the tags, which keeps a link's channels apart.
+        first_tag: added to the tags, which keeps a link's channels apart; see ``tags.py``.
         compresses: whether large messages are compressed without loss, which takes a copy on each side.
     """
 
-    def __init__(self, link: Link, first_tag: int = 0, compresses: bool = False) -> None:
+    def __init__(self, link: Link, first_tag: int = ONLY_TAG, compresses: bool = False) -> None:
         self.link, self._first_tag, self._compresses = link, first_tag, compresses
         self._posted: defaultdict[_Slot, deque[tuple[Tensor, Any]]] = defaultdict(deque)
         self._used: Counter[_Slot] = Counter()

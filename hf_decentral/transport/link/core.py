@@ -18,12 +18,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.transport.link import compression, stripes
+from hf_decentral.transport.link import compression, stripes, tags
 from hf_decentral.transport.link.staging import Stager
 from hf_decentral.utils.launched import read_launch_info
 
 MIN_STRIPE_BYTES = 1 << 13
-_UNANSWERED_TAG = 2**31 - 1
 _POLL_SECONDS = 0.1
 _MIN_CONNECT_SECONDS = 120.0  # opening many ssh forwards can take longer than a short deadline
 
@@ -150,7 +149,7 @@ class Link:
 
     def probe(self, peer: int) -> Any:
         """Raise if the connection to a peer is closed, which a partly received message would not notice."""
-        return self._get_gloo().recv([torch.zeros(1)], peer, _UNANSWERED_TAG)
+        return self._get_gloo().recv([torch.zeros(1)], peer, tags.UNANSWERED.start)
 
     def abort(self) -> list[Any]:
         """Close all connections, which fails the waits here and on the peers; return their backends.
@@ -163,7 +162,9 @@ class Link:
         for backend in backends:
             for peer in self.peers:
                 with suppress(RuntimeError):
-                    backend.recv([torch.zeros(1)], peer, _UNANSWERED_TAG).wait(timedelta(milliseconds=1))
+                    backend.recv([torch.zeros(1)], peer, tags.UNANSWERED.start).wait(
+                        timedelta(milliseconds=1)
+                    )
         return backends
 
 

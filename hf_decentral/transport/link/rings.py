@@ -14,11 +14,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hf_decentral.transport.link import tags
 from hf_decentral.transport.link.channel import Channel
 from hf_decentral.transport.link.core import Link, find_gloo_backend, needs_stripes
 
 _MIN_BYTES = 1 << 16  # less fits into the first windows of one connection
-_FIRST_TAG = 0x70000000  # far from a script's own tags
 _channels: WeakKeyDictionary[dist.ProcessGroup, Channel] = WeakKeyDictionary()
 
 
@@ -28,7 +28,7 @@ def _find_channel(group: dist.ProcessGroup | None, nbytes: int) -> Channel | Non
     if nbytes < _MIN_BYTES or not needs_stripes(group) or find_gloo_backend(group) is None:
         return None
     if group not in _channels:
-        _channels[group] = Channel(cast(Link, Link.open(group)), _FIRST_TAG)
+        _channels[group] = Channel(cast(Link, Link.open(group)), tags.RINGS.start)
     return _channels[group]
 
 
