@@ -77,6 +77,12 @@ def get_folder_name(variant: str) -> str:
     return re.sub(r"[^\w.]", "_", variant)
 
 
+def get_optimizer_family(optim: str) -> str:
+    """Return an optimizer's base name, such as ``adam`` for adam, dadamw and adamw_torch."""
+    family = optim.partition("_")[0].removesuffix("w")
+    return "adam" if family == "dadam" else family
+
+
 @dataclass(frozen=True)
 class ModelSizePreset:
     """An experiment's defaults for one model size: its recipe, the methods to compare and the worker count.
