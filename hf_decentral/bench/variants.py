@@ -22,6 +22,7 @@ from hf_decentral.codecs.gradients.formats import (
     normalize_format_name,
 )
 from hf_decentral.errors import LaunchError, SettingsError, unknown_name_error
+from hf_decentral.utils.files import advise_installing_extra
 from hf_decentral.workers.managed_ddp import manage_ddp
 
 if TYPE_CHECKING:
@@ -175,7 +176,7 @@ def _build_decent_dp(inputs: VariantBuilderInputs) -> WrappedModelAndOptimizer:
         raise LaunchError(
             "decent_dp is not installed",
             "the variants decent_dp:TOPOLOGY measure the package of the paper's authors",
-            "install it with pip install 'hf-decentral[rivals]', or leave them out; the others are measured",
+            f"{advise_installing_extra('rivals')}, or leave them out; the others are measured",
         ) from error
     logger.disable("decent_dp")
     wrapped = DecentralizedDataParallel(

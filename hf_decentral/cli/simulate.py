@@ -87,4 +87,5 @@ class SimulateCommand(SweepSettings):
             paths = plots.plot_runs(runs, self.output_dir, self.title, len(seeds))
             console.print(f"plots: {', '.join(map(str, paths))}", markup=False, soft_wrap=True)
         elif runs:  # a missing matplotlib must not fail a finished sweep
-            console.print("no plots: pip install 'hf-decentral[report]' installs matplotlib", markup=False)
+            advice = files.advise_installing_extra("report")
+            console.print(f"no plots without matplotlib: {advice}", markup=False, soft_wrap=True)

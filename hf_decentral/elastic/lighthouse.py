@@ -16,6 +16,7 @@ from importlib.util import find_spec, module_from_spec
 from typing import Any
 
 from hf_decentral.errors import LaunchError
+from hf_decentral.utils.files import advise_installing_extra
 from hf_decentral.utils.network import join_host_port, split_host_port
 
 _HEARTBEAT_SECONDS = 0.2
@@ -38,7 +39,7 @@ def require_torchft() -> Any:
             raise LaunchError(
                 f"torchft cannot be imported ({error})",
                 "fault-tolerant training needs the extra 'elastic'",
-                "install it: pip install 'hf-decentral[elastic]'",
+                advise_installing_extra("elastic"),
             ) from error
         raise LaunchError(
             f"torchft cannot be imported on {system} {machine} with Python {python[0]}.{python[1]} ({error})",

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.utils.files import advise_installing_extra
 
 __all__ = ["BleuScore", "bleu", "find_wordnet", "get_metric_script_path", "meteor"]
 
@@ -348,7 +349,7 @@ def import_optional(module: str) -> Any:
         raise SettingsError(
             f"the package {package} is not installed",
             "BLEU is computed by sacrebleu, and METEOR by nltk",
-            "pip install 'hf-decentral[metrics]'",
+            advise_installing_extra("metrics"),
         ) from error
 
 

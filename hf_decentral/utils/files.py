@@ -195,6 +195,12 @@ def get_docs_page_path(name: str) -> Path:
     return (installed if installed.is_dir() else package.parent / "docs") / name
 
 
+def advise_installing_extra(extra: str) -> str:
+    """Return how to install an optional extra, for messages. The package is not on PyPI."""
+    page = get_docs_page_path("installation.md")
+    return f"run `pip install '.[{extra}]'` in your clone of hf-decentral (without a clone, see {page})"
+
+
 def to_jsonable(value: Any) -> Any:
     """Return a copy of nested containers with NaN and infinity replaced by None, since JSON has neither."""
     if isinstance(value, Mapping):

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from hf_decentral.errors import SettingsError, not_writable_error
+from hf_decentral.utils.files import advise_installing_extra
 
 GREY = "0.8"
 """The colour of unlabelled background lines."""
@@ -47,7 +48,7 @@ def create_figure(width: float, height: float) -> Any:
         raise SettingsError(
             "matplotlib is not installed",
             "plots are drawn with it",
-            "pip install 'hf-decentral[report]', or leave the plot out",
+            f"{advise_installing_extra('report')}, or leave the plot out",
         ) from error
     return Figure(figsize=(width, height), layout="constrained")
 

@@ -60,7 +60,7 @@ def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
     assert 1.04 < ours["sent_bytes"] / result["parameter_bytes"] < 1.15
     assert ours["extra_memory_bytes"] is not None
     assert all(case["waited_seconds"] >= 0 for case in result["cases"])
-    assert "pip install 'hf-decentral[rivals]'" in result["left_out"]["decent_dp:complete"]
+    assert "pip install '.[rivals]'" in result["left_out"]["decent_dp:complete"]
     assert "left out: decent_dp:complete" in output and "one_peer_exponential" in output
     assert not [name for name in os.listdir(tmp_path) if ".part" in name]
 

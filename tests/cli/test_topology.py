@@ -158,7 +158,7 @@ def test_a_picture_without_matplotlib_names_the_extra(typed, tmp_path: Path, mon
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)  # as Python does where it is not installed
     code, _, err = typed("show", "aer", "-n", "4", "--png", str(tmp_path / "a.png"))
     assert code == 2
-    assert "hf-decentral[report]" in err
+    assert "'.[report]'" in err
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ def test_a_lighthouse_runs_without_opentelemetry():
     assert address.startswith("127.0.0.1:") and imported == "False"
 
 
-@pytest.mark.parametrize(("machine", "named"), [("x86_64", "hf-decentral[elastic]"), ("aarch64", "aarch64")])
+@pytest.mark.parametrize(("machine", "named"), [("x86_64", "'.[elastic]'"), ("aarch64", "aarch64")])
 def test_a_missing_torchft_is_explained(monkeypatch, machine, named):
     monkeypatch.delitem(sys.modules, "torchft._torchft", raising=False)
     monkeypatch.setitem(sys.modules, "torchft", None)

@@ -18,7 +18,7 @@ def explain_version(versions: Iterable[str]) -> str:
     tested = TESTED_VERSIONS[-1].rstrip(".")
     return (
         f"this run has TRL {' and '.join(sorted(set(versions)))}, and only {tested} is supported. Install "
-        f"hf-decentral[trl], or 'trl=={tested}.*', on every machine; it needs Python 3.11 or later"
+        f"'trl=={tested}.*' on every machine; it needs Python 3.11 or later"
     )
 
 
