@@ -17,13 +17,16 @@ AVOIDED = {
     r"See that": "Check",
     r"mend(s|ed)?": "fix",
     r"gives? back": "return",
+    r"Dialling": "Reconnecting",
+    r"saved after a loss|save on loss": "machine failure",
+    r"(results|files that) are not here|folders are here": "downloaded",
 }
 NOT_A_VERB = re.compile(r"(The|An?|What|Whether|Which|How|Who|Where|As|One|Every|All|True|False|Of|Also)\b")
 
 
 def test_texts_use_the_fields_terms():
     texts = [(place, n.value) for place, n in places(PATHS, ast.Constant) if " " in str(n.value)]
-    anything = re.compile(rf"(?<![\w.`])({'|'.join(AVOIDED)})\b")  # one quick search before the ten
+    anything = re.compile(rf"(?<![\w.`])({'|'.join(AVOIDED)})\b")  # one quick search before the others
     assert not [
         f"{place}: write {better!r} for {found[0]!r}"
         for place, text in texts

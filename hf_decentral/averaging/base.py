@@ -315,7 +315,8 @@ def check_optimizer_is_sgd(plan: GossipPlan) -> None:
     if plan.optimizer is not None and not isinstance(plan.optimizer, torch.optim.SGD):
         raise SettingsError(
             f"averaging={plan.averaging!r} was given with optimizer {type(plan.optimizer).__name__}",
-            "expected SGD: the method reads or changes gradients as if the step were the rate times them",
+            "expected SGD: the method reads or changes gradients as if the step were the learning rate "
+            "times them",
             "use torch.optim.SGD, or averaging 'plain' with this optimizer",
         )
 
@@ -344,7 +345,7 @@ def check_update_is_lr_times_gradient(plan: GossipPlan) -> None:
         if group["momentum"]:
             raise SettingsError(
                 f"averaging={plan.averaging!r} was given with SGD(momentum={group['momentum']:g})",
-                "expected momentum=0: the method needs steps that are the rate times the gradient",
+                "expected momentum=0: the method needs steps that are the learning rate times the gradient",
                 "set momentum=0, or use averaging 'plain'",
             )
 

@@ -58,7 +58,7 @@ def _check_d2_is_stable_on_topology(plan: GossipPlan) -> None:
             f"averaging={plan.averaging!r} was given with topology {topology.name!r}, under which it "
             f"multiplies a difference between workers by {factor:.3f} in each step",
             "expected a factor below 1: for symmetric weights, eigenvalues above -1/3",
-            f"write 'lazy({topology.name})', which keeps half of the own parameters",
+            f"write 'lazy({topology.name})', which keeps half of each worker's own parameters",
         )
 
 

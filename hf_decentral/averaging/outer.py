@@ -280,7 +280,7 @@ def _build_compressed_diloco(codec: Codec, outer_lr: float, momentum: float, fra
 def _check_outer_lr_and_momentum(outer_lr: float, momentum: float) -> None:
     check_decay_factors(momentum=momentum)
     if not outer_lr > 0:
-        raise out_of_range_error("outer rate", outer_lr, "more than 0", "0.7 is common")
+        raise out_of_range_error("outer learning rate", outer_lr, "more than 0", "0.7 is common")
 
 
 def _make_exchange_with_outer_step(outer_step: OuterStep) -> Callable[[Tensor, Round, State], Exchange]:

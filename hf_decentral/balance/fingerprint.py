@@ -65,12 +65,12 @@ def describe_differences(first: Fingerprints, other: Fingerprints, here: str, th
         (rows, checksums), (other_rows, others) = first[name], other[name]
         parts = [part for part, checksum in checksums.items() if others.get(part, checksum) != checksum]
         if rows != other_rows and None not in (rows, other_rows):
-            yield f"{name} has {other_rows} rows on {there}, but {rows} on {here}"
+            yield f"{name} has {other_rows} samples on {there}, but {rows} on {here}"
         elif parts and name == _TOKENIZER:
             yield f"{name} has another vocabulary or chat template on {there} than on {here}"
         elif parts:
-            detail = f"{rows} rows each" + f"; see {', '.join(parts[:3])}" * any(parts)
-            yield f"{name} has other rows or another order on {there} than on {here} ({detail})"
+            detail = f"{rows} samples each" + f"; see {', '.join(parts[:3])}" * any(parts)
+            yield f"{name} has other samples or another order on {there} than on {here} ({detail})"
 
 
 def compute_data_fingerprint(dataset: object) -> DataFingerprint:

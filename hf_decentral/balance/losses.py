@@ -28,7 +28,7 @@ class SplitRule(NamedTuple):
     advice: str = ""
 
 
-ROUTER_RULE = SplitRule(_WHOLE, "the router's auxiliary loss is not a sum over rows")
+ROUTER_RULE = SplitRule(_WHOLE, "the router's auxiliary loss is not a sum over samples")
 
 
 def choose_split_rule(

@@ -52,7 +52,7 @@ def iterate_sampler_batches_by_worker(loader: Any, epoch: int, gather: Gather) -
         if len(set(gather(compute_rows_checksum(first)))) == 1:
             break
     else:
-        raise CannotBalanceError("the workers' samplers draw different rows")
+        raise CannotBalanceError("the workers' samplers draw different samples")
     if shard.num_processes == 1:  # nothing is dealt or padded
         yield from ([batch] for batch in chain(first, batches))
         return
@@ -103,7 +103,7 @@ def iterate_stream_batches_by_worker(
     except OSError:
         pass  # under DDP only worker 0 needs the files; its loader reports the error if it lacks them
     if len(set(gather(compute_rows_checksum(first)))) > 1 or not first:
-        raise CannotBalanceError("the workers' streams do not begin with the same rows")
+        raise CannotBalanceError("the workers' streams do not begin with the same samples")
     for rows in chain([first], rounds):
         if len(rows) == size * workers or not loader.drop_last:
             # Accelerate's dispatcher shrinks the last micro-batches; its shards fill them.
@@ -118,8 +118,8 @@ def iterate_until_any_stream_ends(steps: Iterator[list[Rows]], gather: Gather) -
         every = gather((len(step), compute_rows_checksum(step)))
         if len(set(every)) > 1:
             warn_once(
-                "balance: the workers' streams have begun to differ, so rows may be repeated or left out. "
-                "Seed the stream alike on all workers, or give balance=equal."
+                "balance: the workers' streams have begun to differ, so samples may be repeated or left "
+                "out. Seed the stream alike on all workers, or give balance=equal."
             )
         counts = [count for count, _ in every]
         if not min(counts) or len(set(counts)) > 1:

@@ -33,7 +33,7 @@ def balance_cluster_profile(
     speeds = dict(enumerate(list_relative_worker_speeds(profile)))
     rows = count_rows_per_worker(assign_rows_to_workers(sizes, speeds, MicroBatchSplitLimits()))
     if (balanced := apply_batch_balancing(profile, list(rows.values()))) is profile:
-        notes.append(f"a global batch of {global_batch:g} has too few rows to share by speed")
+        notes.append(f"a global batch of {global_batch:g} has too few samples to share by speed")
     return balanced
 
 

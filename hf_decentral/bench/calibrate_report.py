@@ -73,7 +73,7 @@ def find_slow_hosts(link: LinkEstimate) -> dict[int, float]:
 
 def _describe_slow_hosts(link: LinkEstimate) -> str:
     shares = find_slow_hosts(link).items()
-    return "".join(f"; host {host} has {share:.0%} of the others' rate" for host, share in shares)
+    return "".join(f"; host {host} has {share:.0%} of the others' bandwidth" for host, share in shares)
 
 
 def _describe_cpu_load(load: float) -> str:
@@ -146,7 +146,7 @@ def format_calibration_rows(profile: ClusterProfile) -> Iterator[tuple[str, str,
         yield "all-reduce, relative to its formula", f"{cluster.collective:.2f} times as long", ""
         yield "slowdown by a second exchange at once", f"{cluster.contention:.2f} times as long", ""
         if cluster.alone != 1:
-            yield "one worker of a host alone", f"{cluster.alone:.2f} of the rate", ""
+            yield "one worker of a host alone", f"{cluster.alone:.2f} of the bandwidth", ""
         yield "extra step time, one copy sent", _format_ms(work.message_overhead_seconds), ""
         yield "extra step time, each of several at once", _format_ms(work.fanout_overhead_seconds), ""
         yield "extra step time, each in a collective", _format_ms(work.collective_overhead_seconds), ""

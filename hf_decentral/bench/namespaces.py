@@ -159,7 +159,7 @@ class NamespaceHosts:
             if host == 0 and not self.loss:
                 logging.getLogger(__name__).warning(
                     "This kernel has no netem, so this process delays the frames. Above a few hundred "
-                    "Mbit/s, or on busy cores, links may not reach their rate."
+                    "Mbit/s, or on busy cores, links may not reach their bandwidth."
                 )
             self._delay_lines.enter_context(emulate_link_latency(port, space, self.latency, self.loss))
             _run_command("ip", "link", "set", port, "txqueuelen", "10000")

@@ -107,7 +107,7 @@ class WorkloadSettings:
             raise SettingsError(
                 f"--latency {self.latency:g} was given without --link",
                 "only the links of hosts that are emulated here can be delayed",
-                "add a rate such as --link 1gbit, or leave --latency out",
+                "add a bandwidth such as --link 1gbit, or leave --latency out",
             )
         if self.shapes not in SHAPES:
             raise unknown_name_error("--shapes", self.shapes, SHAPES)
@@ -150,8 +150,8 @@ class WorkloadSettings:
                 raise SettingsError(
                     f"--rate-of {given!r} was given",
                     f"expected HOST=RATE with a host from 0 to {hosts - 1}, such as 2=50mbit, and a --link "
-                    "with a rate",
-                    "correct it or leave it out; all hosts then have the rate of --link",
+                    "with a bandwidth",
+                    "correct it or leave it out; all hosts then have the bandwidth of --link",
                 )
             parse_bit_rate(rate)
             rates[int(host)] = rate

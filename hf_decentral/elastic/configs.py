@@ -72,4 +72,4 @@ def hash_sampled_rows(dataset: Any) -> dict[str, str]:
         return {}
     rows = range(0, len(dataset), max(1, len(dataset) // _COMPARED_ROWS))
     tokens = dataset.with_format(None, columns=["input_ids"])[list(rows)]["input_ids"]
-    return {"the training rows or their order": f"hash {compute_json_hash(tokens)}"}
+    return {"the training samples or their order": f"hash {compute_json_hash(tokens)}"}

@@ -345,7 +345,7 @@ class HostMembership:
         if answer is None:
             self.leave_and_mark_state_outdated()
             raise LeftBehind(
-                f"the run went on without {describe_host(self.config.slot)} from step {self.status.step}",
+                f"the run continued without {describe_host(self.config.slot)} from step {self.status.step}",
                 f"a host answers within comm_timeout ({self.config.comm_timeout:g} s)",
                 "start this host again, or catch LeftBehind and call plugin.steps() again: it then rejoins",
                 (self.config.slot,),

@@ -52,8 +52,8 @@ from hf_decentral.utils.patching import temporarily_set_attributes
 _COLLECTIVES = ("wait_for_everyone", "save_state")
 _CLIPPING = ("clip_grad_norm_", "clip_grad_value_")
 _ASSUMED_MEAN = (
-    "plugin.balance() takes the loop's loss for a mean over the labels other than -100, or over the rows if "
-    "there are none. Any other loss gets a wrong gradient. Confirm with balance_loss=mean_over_labels, or "
+    "plugin.balance() takes the loop's loss for a mean over the labels other than -100, or over the samples "
+    "if there are none. Any other loss gets a wrong gradient. Confirm with balance_loss=mean_over_labels, or "
     "give count_labels= or balance_loss=other (docs/balance.md)."
 )
 

@@ -307,7 +307,7 @@ def _describe_slowest_host(summary: RunSummary, metrics: Mapping[str, float]) ->
     if metrics.get("slowest_factor", 1) < NOTICEABLE:
         return ""
     name = summary.names[int(metrics["slowest"])]
-    work = " for an equal share" if summary.follows_speeds else " for a row" * bool(summary.shares)
+    work = " for an equal share" if summary.follows_speeds else " for a sample" * bool(summary.shares)
     return f"{name} computes {metrics['slowest_factor']:.1f} times as long as the fastest{work}"
 
 
@@ -318,7 +318,7 @@ def _describe_batch_shares(summary: RunSummary) -> str:
         return ""
     text = " : ".join(f"{share:.0%}" for share in summary.shares.values())
     names = " : ".join(summary.names.get(unit, f"{summary.unit} {unit}") for unit in summary.shares)
-    return f"{text} of the {'tokens' if summary.shares_tokens else 'rows'}, for {names}"
+    return f"{text} of the {'tokens' if summary.shares_tokens else 'samples'}, for {names}"
 
 
 def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> str:
@@ -326,7 +326,7 @@ def _explain_batch_shares(summary: RunSummary, metrics: Mapping[str, float]) -> 
         return ""
     slowest = int(metrics["slowest"])
     if not summary.follows_speeds:
-        return "it has too many rows, so try balance=speed" * (summary.loads.get(slowest, 1) > 1)
+        return "it has too many samples, so try balance=speed" * (summary.loads.get(slowest, 1) > 1)
     cure = "try a smaller batch size with more gradient accumulation"
     if full := [summary.names[unit] for unit in summary.memory_full if unit != slowest]:
         return f"no memory for a second pass on {', '.join(full)}, so {cure}"

@@ -104,7 +104,7 @@ class TrainingLoopHelpersMixin:
         from hf_decentral.plugin.loop import iterate_step_batches
 
         if Membership.from_settings(self.settings).launches > 1 and not self._shard_was_called:
-            warn_once("plugin.shard(loader) was not called, so all machines may read the same rows.")
+            warn_once("plugin.shard(loader) was not called, so all machines may read the same samples.")
         steps = self.steps(total, start, same)
         return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)
 

@@ -109,7 +109,7 @@ class BalancedTrainerPatches:
                 self._check_no_callback_between_passes()
             self._check_no_weights_outside_model()
             if trainer._train_batch_size == accumulation == 1 and not rule.reason:
-                rule = SplitRule(rule.limits, "a worker has only one row in a step")
+                rule = SplitRule(rule.limits, "a worker has only one sample in a step")
             find_rule = PaddingWatch(trainer, loss).find_rule
             script = TrainingScript(
                 rule,
@@ -142,7 +142,8 @@ class BalancedTrainerPatches:
         if count := max(trainer._make_desync_detecting_gather("the next batches of the data")(count)):
             raise CannotBalanceError(
                 f"the optimizer has {count:,} parameters outside the model, which each worker trains on its "
-                "own rows, as under DDP. To average them, make them part of the model, or give " + SAME_BATCH
+                "own samples, as under DDP. To average them, make them part of the model, or give "
+                + SAME_BATCH
             )
 
     def _check_no_callback_between_passes(self) -> None:

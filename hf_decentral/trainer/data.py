@@ -48,8 +48,8 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
         workers = ", ".join(str(worker) for worker, (empty, _) in enumerate(gathered) if empty)
         who = f"workers {workers} of {len(gathered)}" if len(gathered) > 1 else "this run"
         raise DataError(
-            f"train_dataset holds no rows ({who})",
-            "at least one row for each worker",
+            f"train_dataset holds no samples ({who})",
+            "at least one sample for each worker",
             "check what was loaded, and whether a filter has dropped everything",
         )
     if len(gathered) == 1:
@@ -58,7 +58,9 @@ def check_data_and_output_dir(args: Any, data: Any, gather: Gather) -> None:
     first = args.process_index - args.local_process_index if separate else 0
     folder = gathered[first][1]
     if folder != args.output_dir:
-        logger.warning("output_dir is %r here; using %r of worker %d", args.output_dir, folder, first)
+        logger.warning(
+            "output_dir is %r on this worker; using %r of worker %d", args.output_dir, folder, first
+        )
         args.output_dir = folder
 
 
@@ -138,7 +140,7 @@ def _describe_loader_size(loader: Any) -> str:
     if not has_length(loader):
         return "batches of unknown number"
     batches = f"{len(loader)} batch{'es' * (len(loader) != 1)}"
-    rows = f" of {loader.total_dataset_length} rows" if hasattr(loader, "total_dataset_length") else ""
+    rows = f" of {loader.total_dataset_length} samples" if hasattr(loader, "total_dataset_length") else ""
     return batches + rows
 
 
@@ -200,8 +202,8 @@ class EndOfDataSynchronizer:
         if len(batches) > min(counts) and not self._warned:
             self._warned = True
             logger.warning(
-                "worker %d has no more data, which ends the epoch for all; rows of this one are left out. "
-                "Shards of equal length avoid that",
+                "worker %d has no more data, which ends the epoch for all; samples of this one are left "
+                "out. Shards of equal length avoid that",
                 counts.index(min(counts)),
             )
         self._exhausted = iterator

@@ -159,7 +159,7 @@ class ElasticTrainerPatches:
         if loader is not None:
             return loader
         logger.warning(
-            "The training loader is not one that Accelerate shards, so %s reads one in %d rows of "
+            "The training loader is not one that Accelerate shards, so %s reads one in %d samples of "
             "train_dataset, chosen before its sampler runs.",
             *(describe_host(config.slot), config.slots),
         )

@@ -68,7 +68,7 @@ class TrainerLoss:
             return "the Trainer has its own compute_loss"
         if self._trl.is_mean_over_rows is not None:
             if not self._trl.is_mean_over_rows(self._trainer):
-                return "this loss_type is not a mean over rows"
+                return "this loss_type is not a mean over samples"
             return self._explain_unknown_pairs() or LossReduction.MEAN_OVER_ROWS
         if self._trainer.label_smoother is not None:
             return "the divisor of label smoothing differs between versions of transformers"

@@ -119,7 +119,7 @@ def find_same_batch_refusal(trainer: PluginTrainer, loader: object) -> Decentral
     size = get_batch_size(loader) or trainer._train_batch_size
     if sum(count_units([size] * args.gradient_accumulation_steps, rule.limits)) > 1:
         return None
-    cause = f"that cannot be split, because {rule.reason}" if size > 1 else "of one row"
+    cause = f"that cannot be split, because {rule.reason}" if size > 1 else "of one sample"
     cure = f". To split it, {rule.advice}" if size > 1 and rule.advice else ""
     given = f"{SAME_BATCH} was given, and a step is one micro-batch {cause}{cure}"
     return make_refusal(SAME_BATCH, "a step of one indivisible micro-batch", given)
@@ -185,8 +185,8 @@ def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object]
 def warn_of_communication(reason: str) -> None:
     """Warn that the passes see the other workers, which one worker alone does not have."""
     warn_for_all_machines(
-        f"{SAME_BATCH}: {reason}. If that brings other workers' rows into the loss, it is not the loss of "
-        "one worker alone. If it needs equally many rows on all workers, give dataloader_drop_last=True."
+        f"{SAME_BATCH}: {reason}. If that brings other workers' samples into the loss, it is not the loss of "
+        "one worker alone. If it needs equally many samples on all workers, give dataloader_drop_last=True."
     )
 
 
@@ -199,6 +199,6 @@ def _warn_of_global_random_state(loader: DataLoader[object]) -> None:
     if not isinstance(rows, SeedableRandomSampler | SequentialSampler):
         cure = " use_seedable_sampler avoids that." if isinstance(rows, RandomSampler) else ""
         warn_for_all_machines(
-            f"{SAME_BATCH}: if {type(rows).__name__} shuffles with the global random state, the rows may "
+            f"{SAME_BATCH}: if {type(rows).__name__} shuffles with the global random state, the samples may "
             f"come in another order than on one worker alone.{cure}"
         )

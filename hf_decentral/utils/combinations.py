@@ -17,7 +17,8 @@ class Conflict(NamedTuple):
 
 
 ELASTIC, GOSSIP, FSDP2, NOT_STOCK = "--elastic", "gossip", "FSDP2", "gossip or compression"
-BALANCE, SAVE_ON_LOSS, SAME_BATCH, COMPRESSION = "balance", "save on loss", "--same-batch", "compression"
+BALANCE, SAME_BATCH, COMPRESSION = "balance", "--same-batch", "compression"
+SAVE_ON_LOSS = "save on failure"
 _DIVIDE = "and divide gradient_accumulation_steps or the batch size by the number of workers"
 _USE_STOCK = "leave it to Accelerate: topology='allreduce', plain averaging, no look_ahead"
 
@@ -31,7 +32,7 @@ REFUSED = {
             LaunchError,
         ),
         "streamed data": Conflict(
-            "joining machines need indexed rows", "load it without streaming", DataError
+            "joining machines need to read samples by index", "load it without streaming", DataError
         ),
         "a training loader with other data": Conflict("each machine reads its share of train_dataset"),
         "a hyperparameter search": Conflict("all machines train one model"),

@@ -30,7 +30,7 @@ def describe_loop(
     for loader in accelerator._dataloaders:
         # By size and not by number, since a machine may prepare further loaders to evaluate alone.
         with suppress(TypeError, AttributeError):  # a stream, or a batch sampler without a size
-            label = f"the batch size, over all workers, of the loader of {len(loader.dataset)} rows"
+            label = f"the batch size, over all workers, of the loader of {len(loader.dataset)} samples"
             described.setdefault(label, loader.total_batch_size)
     every = [*accelerator._optimizers, *optimizers]
     return described | describe_training(models, every, accelerator._schedulers)

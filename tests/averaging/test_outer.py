@@ -372,7 +372,7 @@ def test_slowmo_bears_a_rate_of_zero() -> None:
         ("slowmo", {"topology": "ring"}, "mean of all workers"),
         ("diloco", {"order": "awc"}, "order 'atc'"),
         ("slowmo(1)", {}, "momentum=1"),
-        ("diloco(0)", {}, "uter rate=0"),
+        ("diloco(0)", {}, "uter learning rate=0"),
         ("streaming_diloco(0)", {}, "fragments=0"),
         ("streaming_diloco(4, 0.7, 0.9, 2)", {}, "alpha=2"),
         ("push_sum", {"order": "cta"}, "order 'atc' or 'awc'"),

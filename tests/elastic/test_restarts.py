@@ -210,7 +210,7 @@ def _shuffled(rank, store, folder):
         return own.train().global_step
     store.wait(["running"])
     try:
-        with pytest.raises(MismatchError, match="differs from the run in the training rows"):
+        with pytest.raises(MismatchError, match="differs from the run in the training samples"):
             own.train()
     finally:
         store.set("refused", "")

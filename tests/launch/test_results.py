@@ -151,7 +151,9 @@ def test_a_lost_machine_is_not_called_safe(two):
     two.power_off(1)
     first.expect("was lost|does not answer")
     (two.folders[0] / ".hold1").unlink()
-    assert first.end() == 1 and "may have files that are not here: it was lost" in first.output, first.output
+    assert first.end() == 1 and "may have files that have not been downloaded: it was lost" in first.output, (
+        first.output
+    )
 
 
 READS = """

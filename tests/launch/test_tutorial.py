@@ -46,7 +46,7 @@ def test_lora_trains_through_a_cut_link_to_the_adapter_of_one_process(tmp_path):
         first.expect("'loss'", times=2)
         machines.cut(1)
         first.expect("lost machine beta")
-        first.expect("Dialling beta")
+        first.expect("Reconnecting to beta")
         machines.allow_only_ssh(1)
         first.expect("machine beta joined")
         machines.write("hurry", "")

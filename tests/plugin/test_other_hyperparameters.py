@@ -110,7 +110,11 @@ def _loops(rank):
                     own.backward(model(torch.ones(2)).sum())
                     optimizer.step()
                     own.wait_for_everyone()
-            for part in ("momentum is 0.5 on rented", "step_size is 6 on rented", "16 rows is 8 on rented"):
+            for part in (
+                "momentum is 0.5 on rented",
+                "step_size is 6 on rented",
+                "16 samples is 8 on rented",
+            ):
                 assert rank or seen.text.count(part) == 2 * differs, seen.text
                 assert rank or is_late or part in seen.text.partition(STEP)[0]
 

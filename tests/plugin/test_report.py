@@ -168,7 +168,7 @@ def test_workers_of_one_machine_are_not_compared_with_it(monkeypatch):
 
 
 def test_shares_say_whose_they_are():
-    assert "75% : 25% of the rows, for b : machine 2" in lines(1.0, None, shares={1: 0.75, 2: 0.25})
+    assert "75% : 25% of the samples, for b : machine 2" in lines(1.0, None, shares={1: 0.75, 2: 0.25})
 
 
 def test_the_bytes_of_evaluations_and_checkpoints_are_named():

@@ -186,7 +186,11 @@ def _trainers(rank, folder):
         assert not own.plugin.handler.tally.is_balanced
         if rank == 0:
             assert ("--allow-different data" in seen.text) == (not allowed)
-            for part in ("24 rows each; see ids", "'news' has 8 rows on rented, but 9 on home", "tokenizer"):
+            for part in (
+                "24 samples each; see ids",
+                "'news' has 8 samples on rented, but 9 on home",
+                "tokenizer",
+            ):
                 assert seen.text.count(part) == 2 - len(allowed), seen.text
 
 

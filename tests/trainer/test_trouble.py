@@ -93,13 +93,13 @@ def _empty(rank: int, folder: str, workers: list[int]) -> None:
 @pytest.mark.parametrize("workers", [[1], [0, 1, 2]])
 def test_an_empty_data_set_raises_on_all(tmp_path: Path, workers: list[int]) -> None:
     for outcome in outcomes(3, _empty, str(tmp_path), workers):
-        output = f"holds no rows (workers {', '.join(map(str, workers))} of 3)"
+        output = f"holds no samples (workers {', '.join(map(str, workers))} of 3)"
         assert output in outcome.error and "DataError" in outcome.error
 
 
 def test_an_empty_data_set_of_one_worker(tmp_path: Path) -> None:
     (outcome,) = outcomes(1, _empty, str(tmp_path), [0])
-    assert "DataError: train_dataset holds no rows" in outcome.error
+    assert "DataError: train_dataset holds no samples" in outcome.error
 
 
 def _alone(rank: int, folder: str, when: str) -> None:
@@ -133,8 +133,8 @@ def _predicted(rank: int, folder: str, rows: list[int]) -> int:
 
 def test_workers_that_evaluate_different_data_are_reported(tmp_path: Path) -> None:
     for outcome in outcomes(3, _predicted, str(tmp_path), [9, 9, 70], timeout=60):
-        assert "MismatchError" in outcome.error and "worker 2 has 3 batches of 70 rows" in outcome.error
-        assert "1 batch of 9 rows" in outcome.error
+        assert "MismatchError" in outcome.error and "worker 2 has 3 batches of 70 samples" in outcome.error
+        assert "1 batch of 9 samples" in outcome.error
 
 
 def _counted(rank: int, folder: str) -> list[Any]:

@@ -88,7 +88,8 @@ class RemoteLauncher:
             f"there is no folder {target.folder} on {target}"
             if status == NO_FOLDER
             else f"the launcher on {target} exited with status {status}; its message is above",
-            "expected the script and its files in the same folder as here; --ssh HOST:FOLDER names another",
+            "expected the script and its files in the same folder as on the local machine; "
+            "--ssh HOST:FOLDER names another",
             "if they are missing, --setup copies them",
         )
 
@@ -145,7 +146,7 @@ class RemoteLauncher:
         problems: set[str] = set()
         while not (self._closing.wait(pause) or session.state.stops or session.state.done):
             if not problems:
-                print_message(f"Dialling {self._name} again until it answers.")
+                print_message(f"Reconnecting to {self._name} until it answers.")
             try:
                 self._reconnect()
                 return True

@@ -84,7 +84,8 @@ class _Removal:
         if not lines:
             lines.append("nothing of --setup is left")
         if self._only_there:
-            lines.append(f"keep what is not here, or differs: {_describe_remote_files(self._only_there)}")
+            files = _describe_remote_files(self._only_there)
+            lines.append(f"keep what is missing or different locally: {files}")
         if also_here := list(set(self._others) - set(self._only_there)):
             lines.append(f"keep the results that were downloaded: {_describe_remote_files(also_here)}")
         for path, size in self._found.others.items():
@@ -101,7 +102,7 @@ class _Removal:
             line = format_fetch_command(
                 self._target, paths=_fold([str(own.path) for own in self._only_there])
             )
-            print_message(f"To fetch what is only there:\n\n    {line}\n")
+            print_message(f"To fetch what is only on the remote machine:\n\n    {line}\n")
 
 
 def _fold(names: Sequence[str]) -> list[str]:

@@ -88,7 +88,9 @@ def attach(run_id: str, stops: bool = False) -> int:
             os.kill(run.launch.process, signal.SIGTERM)
         _show_local_log(run, follows=True, offset=offset)
     elif run.launch.is_collected or not run.launch.ssh:
-        results = run.launch.doubt or "Its results are here, and `hf-decentral logs` shows its output."
+        results = run.launch.doubt or (
+            "Its results are on this machine, and `hf-decentral logs` shows its output."
+        )
         print_message(f"The run {run.id} has ended. {results}")
         remind_of_on_finish(run)
     else:

@@ -52,7 +52,7 @@ class DetachedTraining:
         if peers:
             print_message(
                 f"{first} logs in to {', '.join(map(str, peers))} by a key that is made for this run "
-                "and removed at its end. Your own key and agent stay here."
+                "and removed at its end. Your own key and agent stay on the local machine."
             )
         if self._options.dry_run:
             line = commands.format_shell_command(["hf-decentral", "launch", *self._words])

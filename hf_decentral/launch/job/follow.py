@@ -123,7 +123,7 @@ class RunFollower:
 
     def _reconnect(self, error: LaunchError) -> None:
         name = str(self._group.first)
-        print_message(f"\nThe connection to {name} was lost, which does not stop the run. Dialling again.")
+        print_message(f"\nThe connection to {name} was lost, which does not stop the run. Reconnecting.")
         deadline = time.monotonic() + self._patience
         while time.monotonic() < deadline and not isinstance(error, KeyRefusedError):
             try:

@@ -116,7 +116,7 @@ def _warn_of_unused_gpus(setup: MachineSetup) -> None:
     if not devices.find_gpus():
         print_message(
             f"Warning: this run would not use the GPU of {', '.join(map(str, having))}, since torch finds "
-            "none here. To train only there, press Ctrl-C and add --processes 0."
+            "no local GPU. To train only remotely, press Ctrl-C and add --processes 0."
         )
 
 

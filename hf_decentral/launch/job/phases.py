@@ -99,7 +99,10 @@ class Job:
             return None
         run = same[-1]
         if self._options.dry_run:
-            print_message(f"{first} has a run whose results are not here. A launch would attach to it first.")
+            print_message(
+                f"{first} has a run whose results have not been downloaded. "
+                "A launch would attach to it first."
+            )
             return None
         launch = self._describe_launch()
         folder = adopt_run(run, launch)

@@ -51,7 +51,7 @@ class MachineVerdict:
     def list_reasons(self) -> list[str]:
         """Return a message for each reason to keep the machine, with the command that removes it."""
         if self.problem:
-            cause = f"{self.target} may have files that are not here: {self.problem}."
+            cause = f"{self.target} may have files that have not been downloaded: {self.problem}."
             return [f"{cause} To fetch them:\n\n    {format_fetch_command(self.target)}\n"]
         return [*self.list_doubts(), *(self._describe(run) for run in self.runs if run.needs_machine)]
 
@@ -62,7 +62,10 @@ class MachineVerdict:
             if run.launch.doubt:
                 ids[f"{run.launch.doubt} If nothing is missing"].append(run.folder.id)
         for run in self.missing:
-            loss = f"{self.target} no longer has a run in {run.remote_folder} whose results are not all here."
+            loss = (
+                f"{self.target} no longer has a run in {run.remote_folder} whose results have not all been "
+                "downloaded."
+            )
             ids[f"{loss} If that disk is gone for good"].append(run.folder.id)
         return [f"{text}, run `hf-decentral status --forget {','.join(ids[text])}`." for text in ids]
 
@@ -147,7 +150,7 @@ def print_verdict(verdicts: Sequence[MachineVerdict]) -> None:
     if unsafe := [verdict for verdict in verdicts if not verdict.is_safe]:
         print_message(f"It is not safe yet to stop renting {_join(unsafe)}.")
     elif verdicts:
-        found = "All results in the working and output folders are here."
+        found = "All results in the working and output folders have been downloaded."
         print_message(f"{found} It is safe to stop renting {_join(verdicts)}.")
 
 

@@ -130,11 +130,11 @@ def _reconcile_found_checkpoints(plugin: DecentralizedPlugin, output: Path, resu
 def _warn_of_partial_rescue(folder: Path) -> None:
     manifest = read_manifest(folder)
     if lacking := manifest.get(LACKS):
-        warn_once(f"{folder} was saved after a loss, and lacks the script's {', '.join(lacking)}.")
+        warn_once(f"{folder} was saved after a machine failure, and lacks the script's {', '.join(lacking)}.")
     elif skipped := manifest.get(SKIPPED):
         warn_once(
-            f"{folder} was saved after a loss, without the script's {' and '.join(skipped)}. It has all "
-            "trained parameters, but no file that the script would have added."
+            f"{folder} was saved after a machine failure, without the script's {' and '.join(skipped)}. "
+            "It has all trained parameters, but no file that the script would have added."
         )
 
 

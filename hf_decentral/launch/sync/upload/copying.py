@@ -33,7 +33,7 @@ def check_copy(plan: SetupPlan, most_megabytes: float) -> None:
     if not plan.disk.is_writable:
         raise LaunchError(
             f"the folder {target.folder!r} cannot be written on {target}",
-            "by default it has the same path as here",
+            "by default it has the same path as the local folder",
             f"name another one, such as --ssh {target.host}:work",
         )
     largest = f"the largest paths are {plan.describe_largest_paths()}"

@@ -105,7 +105,8 @@ class SetupPlan:
         """Return a line for each kind of change. Of many packages, only the main ones are named."""
         lines = []
         if outdated := self.disk.outdated:
-            lines.append(f"move {format_names(outdated)} to {REPLACED}, as deleted or held back here")
+            cause = "deleted locally, or changed locally and not uploaded"
+            lines.append(f"move {format_names(outdated)} to {REPLACED} ({cause})")
         if self.files or not self.disk.has_folder:
             folded = (name if is_outside(name) else "".join(name.partition("/")[:2]) for name in self.files)
             copied = format_names(folded if len(self.files) > MOST_NAMES else self.files)
