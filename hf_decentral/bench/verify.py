@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.bench.models import WorkerContext, init_worker_context
 from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS, QUANTIZED
+from hf_decentral.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS, QUANTIZED, parse_format
 from hf_decentral.engine import decentralize, gossip
 from hf_decentral.transport.background import run_on_side_stream
 from hf_decentral.utils.log import logger
@@ -29,7 +29,7 @@ from hf_decentral.workers.managed_ddp import manage_ddp
 from hf_decentral.workers.parameters import to_local
 
 _WIDTH, _RANK, _STEPS = 256, 16, 8
-_IDLE = ADAPTER_CHOICES[-2]
+_IDLE = next(name for name in ADAPTER_CHOICES if parse_format(name).is_idle)
 _DELAY_CYCLES = 2 * 10**8  # about 0.1 s, much longer than the model's backward pass
 NO_COMPILER = "torch.compile failed, so the quantizer stays eager"
 

@@ -29,6 +29,7 @@ from hf_decentral.codecs.gradients.formats import (
     has_adapter_format,
     is_quantized,
     list_choices,
+    parse_format,
 )
 from hf_decentral.config.strategy import SyncStrategy
 from hf_decentral.errors import CheckpointError
@@ -262,10 +263,11 @@ def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State],
     plugin.handler.load_state_dict(
         [a | b for a, b in zip_longest(choices, residuals, fillvalue=dict[str, Any]())]
     )
-    if kept := ", ".join(filter(None, plugin.handler.tally.chosen_formats)):
+    if names := list(filter(None, plugin.handler.tally.chosen_formats)):
+        kept, is_dense = ", ".join(names), any(parse_format(name).is_dense for name in names)
         choice.announce(
             f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
-            + " That sends an adapter in up to 6 bits a parameter, as release 0.1 did." * (DENSE in kept)
+            + " That sends an adapter in up to 6 bits a parameter, as release 0.1 did." * is_dense
         )
 
 

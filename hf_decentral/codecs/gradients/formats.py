@@ -8,7 +8,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
@@ -131,13 +132,14 @@ FORMATS = {
     ),
 }
 _AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen
-QUANTIZED = {name: row.bits for name, row in FORMATS.items() if row.bits}
-"""The bits of each quantized format."""
+_FINEST_FIRST = sorted(FORMATS, key=lambda name: FORMATS[name].bits or math.inf, reverse=True)
+QUANTIZED = {name: bits for name in _FINEST_FIRST if (bits := FORMATS[name].bits)}
+"""The bits of each quantized format, finest first."""
 
-GRADIENT_ONLY = tuple(name for name, row in FORMATS.items() if row.gossip_fallback)
+GRADIENT_ONLY = tuple(name for name in _FINEST_FIRST if FORMATS[name].gossip_fallback)
 """The formats that gossip lacks, finest first."""
 
-*_FINER, _SMALLEST = (name for name, row in FORMATS.items() if row.adapter_bits)
+*_FINER, _SMALLEST = (name for name in _FINEST_FIRST if FORMATS[name].adapter_bits)
 ADAPTER_CHOICES = (*_FINER, _SMALLEST + IDLE, _SMALLEST)
 """The further formats among which ``auto`` chooses for an adapter, the most exact first."""
 ADAPTER_GAIN = 0.1
@@ -155,38 +157,65 @@ _MEASURED_STEPS = 60  # the length of the runs behind those ratios
 _DELAY = 0.5  # steps that a run loses to its last residual; runs of 10 steps lost about 0.3
 
 
-def _split_name(averaging: str) -> tuple[str, str, str]:
-    """Return a name's family, call and suffix: ``subbit``, ``subbit(2)`` and ``-dense``."""
-    call = averaging.removesuffix(IDLE if averaging.endswith(IDLE) else DENSE)
-    family = averaging if ";" in averaging else call.partition("(")[0].strip()
-    return family, call, averaging.removeprefix(call)
+@dataclass(frozen=True)
+class FormatSpec:
+    """The parts of a format's name, such as ``subbit(2)-dense``.
+
+    Attributes:
+        family: the name without arguments and suffix, such as ``subbit``.
+        call: the name without its suffix, such as ``subbit(2)``.
+        is_dense: whether it ends in :data:`DENSE`.
+        is_idle: whether it ends in :data:`IDLE`.
+    """
+
+    family: str
+    call: str
+    is_dense: bool = False
+    is_idle: bool = False
+
+    @property
+    def suffix(self) -> str:
+        """What follows the call in the name; it may be empty."""
+        if self.is_idle:
+            return IDLE
+        return DENSE if self.is_dense else ""
+
+    @property
+    def row(self) -> GradientFormat:
+        """The family's properties; those of ``plain`` if it is no gradient format."""
+        return _AUTO_ROW if self.family == AUTO_FORMAT else FORMATS.get(self.family, FORMATS[PLAIN])
+
+
+@lru_cache
+def parse_format(averaging: str) -> FormatSpec:
+    """Return the parts of a name. It refuses none, since gossip's methods are looked up here too."""
+    is_dense, is_idle = averaging.endswith(DENSE), averaging.endswith(IDLE)
+    call = averaging.removesuffix(IDLE if is_idle else DENSE)
+    has_rules = ";" in averaging  # for some parameters, which only gossip has
+    family = averaging if has_rules else call.partition("(")[0].strip()
+    return FormatSpec(family, call, is_dense, is_idle)
 
 
 def strip_arguments(averaging: str) -> str:
     """Return the name of a format or method without the arguments in parentheses."""
-    return _split_name(averaging)[0]
+    return parse_format(averaging).family
 
 
 def is_quantized(averaging: str | None) -> bool:
     """Return whether ``averaging`` names a quantized gradient format, or begins in one, as ``auto`` does."""
-    return averaging is not None and _get_row(averaging).bits is not None
+    return averaging is not None and parse_format(averaging).row.bits is not None
 
 
 def is_gradient_only(averaging: str) -> bool:
     """Return whether ``averaging`` names a gradient format that gossip lacks."""
-    return _get_row(averaging).gossip_fallback is not None
+    return parse_format(averaging).row.gossip_fallback is not None
 
 
 def is_gradient_format(averaging: str) -> bool:
     """Return whether All-Reduce has this format. Gossip's ``int4(0.5)`` is none."""
-    _, call, suffix = _split_name(averaging)
-    known = ADAPTER_CHOICES if suffix else (*FORMATS, AUTO_FORMAT)
-    return call in known or bool(_get_row(averaging).arguments)
-
-
-def _get_row(averaging: str) -> GradientFormat:
-    name = strip_arguments(averaging)
-    return _AUTO_ROW if name == AUTO_FORMAT else FORMATS.get(name, FORMATS[PLAIN])
+    spec = parse_format(averaging)
+    known = ADAPTER_CHOICES if spec.suffix else (*FORMATS, AUTO_FORMAT)
+    return spec.call in known or bool(spec.row.arguments)
 
 
 def list_choices(averaging: str) -> tuple[str, ...]:
@@ -198,7 +227,7 @@ def list_choices(averaging: str) -> tuple[str, ...]:
 
 def get_slack(averaging: str) -> float:
     """Return the share by which a more exact choice may lengthen a step."""
-    return _get_row(averaging).slack
+    return parse_format(averaging).row.slack
 
 
 def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
@@ -217,12 +246,12 @@ def get_step_ratio(
         steps: the length of an adapter's run, or 0 if it is unknown.
         is_measured: whether the ratios were measured for its kind of adapter.
     """
-    row = _get_row(averaging)
+    row = parse_format(averaging).row
     if not uses_adapter_format(averaging, rank):
         return row.step_ratio
     bits_a_step = row.adapter_bits * count_messages(averaging)
     column = bits_a_step * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
-    ratio = next(ratio for bits, ratio in _ADAPTER_STEP_RATIOS.items() if column >= bits)
+    ratio = _ADAPTER_STEP_RATIOS[max(bits for bits in _ADAPTER_STEP_RATIOS if bits <= column)]
     needed = ratio.steps
     if 0 < steps < _MEASURED_STEPS:
         needed += _DELAY * (1 / steps - 1 / _MEASURED_STEPS)
@@ -233,13 +262,13 @@ def get_step_ratio(
 
 def has_adapter_format(averaging: str) -> bool:
     """Return whether a format sends an adapter's matrices in a way of their own."""
-    _, _, suffix = _split_name(averaging)
-    return bool(_get_row(averaging).adapter_bits) and suffix != DENSE
+    spec = parse_format(averaging)
+    return bool(spec.row.adapter_bits) and not spec.is_dense
 
 
 def count_messages(averaging: str) -> int:
     """Return how often a step sends an adapter's matrices in a format."""
-    return 2 if _split_name(averaging)[2] == IDLE else 1
+    return 2 if parse_format(averaging).is_idle else 1
 
 
 def uses_adapter_format(averaging: str, rank: int) -> bool:
@@ -268,13 +297,14 @@ def choose_for_adapter(
 
 def get_caution(averaging: str) -> str:
     """Return the warning with which a run in this format starts, or an empty string."""
-    return _get_row(averaging).caution
+    return parse_format(averaging).row.caution
 
 
 def _parse_arguments(averaging: str) -> tuple[int, ...]:
-    (name, call, _), names = _split_name(averaging), _get_row(averaging).arguments
+    spec = parse_format(averaging)
+    name, names = spec.family, spec.row.arguments
     with suppress(ValueError, TypeError):
-        given = parse_call_expression(call).arguments or ()
+        given = parse_call_expression(spec.call).arguments or ()
         if len(given) <= len(names) and all(type(number) is int and number > 0 for number in given):
             return given
     expected = f"{name} or {name}({', '.join(names)}) with whole numbers, 1 or more" if names else name
@@ -283,15 +313,16 @@ def _parse_arguments(averaging: str) -> tuple[int, ...]:
 
 def normalize_format_name(averaging: str) -> str:
     """Return a format in its canonical spelling; raise a :class:`SettingsError` for bad arguments."""
-    (family, _, suffix), arguments = _split_name(averaging), ", ".join(map(str, _parse_arguments(averaging)))
-    return family + (arguments and f"({arguments})") + suffix
+    spec = parse_format(averaging)
+    arguments = ", ".join(map(str, _parse_arguments(averaging)))
+    return spec.family + (arguments and f"({arguments})") + spec.suffix
 
 
 def build_format(averaging: str) -> TileFormat:
     """Return the quantized format of this name; raise a :class:`SettingsError` if there is none."""
     if not isinstance(averaging, str) or not is_quantized(averaging):
         raise unknown_name_error("averaging for All-Reduce", averaging, QUANTIZED)
-    row = _get_row(averaging)
+    row = parse_format(averaging).row
     built = import_object(row.home)(*_parse_arguments(averaging))
     if has_adapter_format(averaging):
         built = replace(built, adapter=import_object(_ADAPTER_HOME)(row.adapter_bits))
@@ -315,7 +346,7 @@ def count_hops_between_hosts(hosts: int) -> int:
 
 def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> float:
     """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
-    return _get_row(averaging).look_ahead if explicit_value is None else explicit_value
+    return parse_format(averaging).row.look_ahead if explicit_value is None else explicit_value
 
 
 def check_all_reduce_averaging(averaging: str) -> None:
@@ -345,4 +376,4 @@ def get_gossip_compatible_averaging(averaging: str) -> str:
     """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
     its fallback if only All-Reduce supports it (``int4`` for ``int1``).
     """
-    return _get_row(averaging).gossip_fallback or averaging
+    return parse_format(averaging).row.gossip_fallback or averaging
