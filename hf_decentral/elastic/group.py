@@ -30,7 +30,7 @@ from hf_decentral.transport.exchange import Waits
 from hf_decentral.transport.link import stripes
 from hf_decentral.transport.link.channel import Channel, Messages
 from hf_decentral.transport.link.chunks import CHUNK_BYTES, split_into_views
-from hf_decentral.transport.link.core import Link
+from hf_decentral.transport.link.core import Handle, Link
 from hf_decentral.transport.link.tags import get_first_channel_tag
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.utils.launched import read_launch_info
@@ -224,7 +224,7 @@ class HostGroup:
 
     def post_sends_and_receives(
         self, tag: MessageTag, inbox: Messages = (), outbox: Messages = (), recurs: bool = False
-    ) -> list[Any]:
+    ) -> list[Handle]:
         """Start receives and sends of contiguous CPU tensors, and return their handles.
 
         Args:
@@ -234,7 +234,7 @@ class HostGroup:
         with _translate_gloo_errors():
             return [self._channels[tag].start(inbox, outbox, recurs)]
 
-    def wait_for_works(self, works: list[Any], timeout: float | None = None) -> None:
+    def wait_for_works(self, works: list[Handle], timeout: float | None = None) -> None:
         """Block until the given sends and receives have completed; raise GroupBrokenError if one fails or
         times out.
         """

@@ -12,18 +12,17 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import Work
 
 from hf_decentral.transport.link import tags
 from hf_decentral.transport.link.channel import Channel, hide_from_profiler
-from hf_decentral.transport.link.core import Link
+from hf_decentral.transport.link.core import Handle, Link
 from hf_decentral.transport.lost import is_connection_error
 
 _HEADER = struct.Struct("<16sqq")  # the kind of call, its size, and the bytes that follow
 _DECLINED = -1
 _BYTES_TO_ALL = 1 << 17  # up to which latency matters more than a copy for each rank
 _MAX_UNREAD = 256
-_Receives = dict[int, tuple[Tensor, Work]]
+_Receives = dict[int, tuple[Tensor, Handle]]
 
 
 class FrameExchange:
@@ -38,7 +37,7 @@ class FrameExchange:
         self.rank, self.ranks = gloo.rank(), gloo.size()
         self.max_bytes, self._is_closed = _BYTES_TO_ALL // self.ranks, False
         # Kept after closing too: a message for a freed buffer would block its connection.
-        self._unread: deque[tuple[bytes, _Receives, list[Work]]] = deque()
+        self._unread: deque[tuple[bytes, _Receives, list[Handle]]] = deque()
 
     def exchange(self, kind: str, size: int, payloads: Sequence[bytes] | None) -> list[bytes] | None:
         """Send each rank its payload and return theirs, or None if any declined or gave another ``size``.

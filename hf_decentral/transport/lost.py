@@ -21,6 +21,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 
 from hf_decentral.errors import PeerLost, shorten_duplicate_error
+from hf_decentral.transport.link.errors import LINK_FAILED, LinkError
 
 NOTE_SECONDS = 0.5  # a worker posts its note once it has waited so long, and renews it as often
 _PATIENCE_SECONDS = 6 * NOTE_SECONDS  # twice what a worker that begins to wait needs to post and renew it
@@ -33,7 +34,8 @@ _CONNECTION_ERROR = re.compile(
     r"gloo[/\\](?:transport|common|rendezvous)|gloo \w+ failed"
     r"|nccl (?:(?:last )?error|communicator|operation timed)"
     r"|operation timed out!|connection (?:closed|reset) by peer|timeout caused pair closure"
-    r"|timed out waiting \d+ms|socket (?:unexpectedly )?closed|pair is not connected",
+    r"|timed out waiting \d+ms|socket (?:unexpectedly )?closed|pair is not connected"
+    f"|{LINK_FAILED}",
     re.I,
 )
 # From torch 2.15 on, NCCL's errors have a description in place of their name.
@@ -49,8 +51,8 @@ def is_connection_error(error: Exception) -> bool:
     text = str(error)
     if _LOCAL_ERROR.search(text):
         return False
-    # Subclasses are ours or torch.compile's, whose messages quote any code.
-    return isinstance(error, dist.DistError) or (
+    # Other subclasses are ours or torch.compile's, whose messages quote any code.
+    return isinstance(error, dist.DistError | LinkError) or (
         type(error) is RuntimeError and bool(_CONNECTION_ERROR.search(text))
     )
 

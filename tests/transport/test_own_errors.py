@@ -1,11 +1,16 @@
 """Only a failed connection is reported as a lost worker."""
 
+from datetime import timedelta
+
 import pytest
 import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import PeerLost
 from hf_decentral.transport import ProcessTransport
+from hf_decentral.transport.link.core import Link
+from hf_decentral.transport.link.errors import LinkError
+from hf_decentral.transport.link.staging import HostBuffers, StagedWork
 from hf_decentral.transport.lost import is_connection_error
 from tests.processes import run
 
@@ -51,3 +56,25 @@ def make_nccl_error(text):
 )
 def test_which_errors_are_those_of_a_connection(error, expected):
     assert is_connection_error(error) == expected
+
+
+def test_a_staged_wait_that_times_out_is_a_connection_error():
+    with pytest.raises(LinkError, match="timed out") as raised:
+        StagedWork(HostBuffers([torch.zeros(1)])).wait(timedelta(milliseconds=1))
+    assert isinstance(raised.value, RuntimeError) and is_connection_error(raised.value)
+
+
+def test_the_use_of_a_closed_link_is_a_connection_error_also_through_a_future():
+    options = dist.ProcessGroupGloo._Options()
+    options._devices = [dist.ProcessGroupGloo.create_device("127.0.0.1")]
+    link = Link(dist.ProcessGroupGloo(dist.HashStore(), 0, 1, options), timedelta(seconds=60))
+    link.abort()
+    with pytest.raises(LinkError, match="closed") as direct:
+        link.send(torch.zeros(1), 0, 0)
+    assert is_connection_error(direct.value)
+
+    work = StagedWork(buffers := HostBuffers([torch.zeros(1)]))
+    work.complete(buffers, lambda: link.send(torch.zeros(1), 0, 0))
+    with pytest.raises(RuntimeError, match="closed") as quoted:
+        work.get_future().wait()  # as DDP waits
+    assert is_connection_error(quoted.value)

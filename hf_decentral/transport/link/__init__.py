@@ -5,4 +5,5 @@ chunks.py    state of any size through small buffers
 channel.py   Channel: the messages of one kind in order, with receives posted early
 core.py      Link: sends and receives by peer and tag; stripes, compresses, stages and aborts them
 tags.py      the tags of each kind of message
+errors.py    LinkError: a timeout, or the use of a closed link
 """

@@ -12,13 +12,12 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch._C._autograd import _enable_record_function
 
-from hf_decentral.transport.link.core import Link, Transfer
+from hf_decentral.transport.link.core import Handle, Link, Transfer
 from hf_decentral.transport.link.staging import Stager
 from hf_decentral.transport.link.tags import CHANNEL_TAGS, ONLY_TAG
 from hf_decentral.transport.lost import is_connection_error
@@ -40,7 +39,7 @@ class Channel:
 
     def __init__(self, link: Link, first_tag: int = ONLY_TAG, compresses: bool = False) -> None:
         self.link, self._first_tag, self._compresses = link, first_tag, compresses
-        self._posted: defaultdict[_Slot, deque[tuple[Tensor, Any]]] = defaultdict(deque)
+        self._posted: defaultdict[_Slot, deque[tuple[Tensor, Handle]]] = defaultdict(deque)
         self._used: Counter[_Slot] = Counter()
         self._stager = Stager()  # its own, so that no result waits behind another channel's
         self.sent_bytes = 0
@@ -61,7 +60,7 @@ class Channel:
 
         return Transfer([*(work for _, _, work in incoming), *outgoing], copy_early_messages)
 
-    def start_all_to_all(self, output: Tensor, input: Tensor, recurs: bool = False) -> Any:
+    def start_all_to_all(self, output: Tensor, input: Tensor, recurs: bool = False) -> Handle:
         """Start sending part ``k`` of ``input`` to rank ``k``, and receiving its part of ``output``."""
         if not input.is_cuda:
             return self._start_parts(output, input, recurs)
@@ -78,12 +77,12 @@ class Channel:
         received[link.rank].copy_(sent[link.rank])
         return self.start([(k, received[k]) for k in link.peers], [(k, sent[k]) for k in link.peers], recurs)
 
-    def send(self, peer: int, tensor: Tensor, capacity: int | None = None) -> Any:
+    def send(self, peer: int, tensor: Tensor, capacity: int | None = None) -> Handle:
         """Start to send a tensor. Unless striped, it may be shorter than the receiver's ``capacity``."""
         self.sent_bytes += tensor.nbytes
         return self.link.send(tensor, peer, self._get_tag(capacity or tensor.nbytes), self._compresses)
 
-    def receive(self, peer: int, target: Tensor, recurs: bool = False) -> tuple[Tensor, Any]:
+    def receive(self, peer: int, target: Tensor, recurs: bool = False) -> tuple[Tensor, Handle]:
         """Return the buffer and the handle of the next message: an early receive's, or else ``target``."""
         slot = peer, target.nbytes
         if recurs:  # before sending: a notice that reaches a rank after its exit resets the connection

@@ -12,13 +12,14 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.transport.link import compression, stripes, tags
+from hf_decentral.transport.link.errors import LinkError
 from hf_decentral.transport.link.staging import Stager
 from hf_decentral.utils.launched import read_launch_info
 
@@ -27,10 +28,17 @@ _POLL_SECONDS = 0.1
 _MIN_CONNECT_SECONDS = 120.0  # opening many ssh forwards can take longer than a short deadline
 
 
+class Handle(Protocol):
+    """A send or receive in flight: gloo's own handle, a staged one, or a :class:`Transfer`."""
+
+    def wait(self, timeout: timedelta = ..., /) -> object:
+        """Block until it is complete, and raise a RuntimeError if it fails. Call it only once."""
+
+
 class Transfer(NamedTuple):
     """Sends and receives in flight. A received tensor is complete only after :meth:`wait`, called once."""
 
-    works: Sequence[Any]
+    works: Sequence[Handle]
     finish: Callable[[], None] = lambda: None
     timeout: timedelta | None = None
 
@@ -88,7 +96,7 @@ class Link:
         striping = stripes.start_connecting(group, gloo) if needs_stripes(group) else None
         return cls(gloo, gloo.options._timeout, striping, near)
 
-    def send(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Any:
+    def send(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Handle:
         """Start to send a tensor, which must not change until the returned handle's ``wait`` returns.
 
         Args:
@@ -99,22 +107,22 @@ class Link:
                 lambda own, _: self.send(own[0], peer, tag, compresses).wait, [tensor], [], False
             )
         if not (backends := self._choose_stripes(tensor.nbytes, peer, tag, compresses)):
-            return self._get_gloo().send([tensor], peer, tag)
+            return cast(Handle, self._get_gloo().send([tensor], peer, tag))
         split = compression.compress_into_parts if compresses else torch.tensor_split
         parts = split(_view_as_bytes(tensor), len(backends))
         works = [gloo.send([part], peer, tag) for gloo, part in zip(backends, parts, strict=True)]
         return Transfer(works, timeout=self.timeout)
 
-    def receive(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Any:
-        """Start to receive into a tensor, and return a handle with a method ``wait``."""
+    def receive(self, tensor: Tensor, peer: int, tag: int, compresses: bool = False) -> Handle:
+        """Start to receive into a tensor, which is complete once the returned handle's ``wait`` returns."""
         if tensor.is_cuda:
             return self._stager.submit(
                 lambda _, own: self.receive(own[0], peer, tag, compresses).wait, [], [tensor], False
             )
         if not (backends := self._choose_stripes(tensor.nbytes, peer, tag, compresses)):
-            return self._get_gloo().recv([tensor], peer, tag)
+            return cast(Handle, self._get_gloo().recv([tensor], peer, tag))
 
-        def post(parts: Iterable[Tensor]) -> list[Any]:
+        def post(parts: Iterable[Tensor]) -> list[Handle]:
             return [gloo.recv([part], peer, tag) for gloo, part in zip(backends, parts, strict=True)]
 
         message = _view_as_bytes(tensor)
@@ -139,17 +147,17 @@ class Link:
         while not (striping.done() or wait([striping], _POLL_SECONDS).done):
             self._get_gloo()
             if time.monotonic() > deadline:
-                raise RuntimeError("Operation timed out!")  # torch's words
+                raise LinkError("opening its connections timed out")
         return striping.result()
 
     def _get_gloo(self) -> Any:
         if (gloo := self._gloo) is None:
-            raise RuntimeError("The pair is not connected")  # gloo's words
+            raise LinkError("it was closed")
         return gloo
 
-    def probe(self, peer: int) -> Any:
+    def probe(self, peer: int) -> Handle:
         """Raise if the connection to a peer is closed, which a partly received message would not notice."""
-        return self._get_gloo().recv([torch.zeros(1)], peer, tags.UNANSWERED.start)
+        return cast(Handle, self._get_gloo().recv([torch.zeros(1)], peer, tags.UNANSWERED.start))
 
     def abort(self) -> list[Any]:
         """Close all connections, which fails the waits here and on the peers; return their backends.

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import Work
 
 from hf_decentral.transport.background import BackgroundThread, get_copy_stream
+from hf_decentral.transport.link.errors import LinkError
 from hf_decentral.utils.log import warn_once
 
 Start = Callable[[list[Tensor], list[Tensor]], Callable[[], object]]
@@ -105,7 +106,7 @@ class StagedWork(Work):
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Wait for the results. Without a timeout, or with zero, the group's applies."""
         if not wait([self._done], timeout.total_seconds() if timeout else None).done:
-            raise RuntimeError("Operation timed out!")  # torch's words
+            raise LinkError("the wait for a transfer timed out")
         self._done.result()
         return True
 
