@@ -6,19 +6,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from hf_decentral.errors import DecentralizedError
-from hf_decentral.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment
+from hf_decentral.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment, is_flag_on
 from hf_decentral.text import corpus, hub, pairs
 from hf_decentral.utils.log import format_with_unit
 
 Values = Mapping[str, object]
 _MANY_EPOCHS = 10
 _MOST_BYTES = 20_000_000  # to read, so that a dry run stays quick
-_OFF = ("false", "no", "0", "none")
 
 
 def list_data_notes(experiment: Experiment) -> list[str]:
     """Return a sentence for each problem of the data: missing, unreadable, too small, or not validated."""
-    values = {**experiment.recipe_values, **experiment.list_jobs()[0].flags}
+    values = experiment.merge_with_recipe(experiment.list_jobs()[0].flags)
     flag = next((name for name in DATA_FLAGS if values.get(name)), None)
     if flag is None or (name := str(values[flag])) == "tiny":
         return []
@@ -42,8 +41,8 @@ def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iter
         step_tokens = _get_count(values, "global_batch_size", contexts) * _get_count(values, "block_size")
     else:
         splits = _open_pairs(values)
-        holds_out = str(values.get("paper_protocol")).lower() not in _OFF
-        if splits and "validation" not in splits and not holds_out:
+        needs_validation = not (is_flag_on(values, "paper_protocol") or is_flag_on(values, "time_only"))
+        if splits and "validation" not in splits and needs_validation:
             yield (
                 f"{name!r} has no validation pairs, so the runs get no validation loss to compare. "
                 "Add a file with `valid` in its name."

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from hf_decentral.experiments import catalog, paper
-from hf_decentral.experiments.experiment import Experiment, TrainingJob
+from hf_decentral.experiments.experiment import Experiment, TrainingJob, uses_accumadam
 from hf_decentral.experiments.results import read_last_metrics
 from hf_decentral.experiments.resume import RunFolderState
 from hf_decentral.experiments.run_folder import KEPT_CHECKPOINTS
@@ -29,13 +29,17 @@ _WMT14_PAIRS = {"de-en": 4.5e6, "fr-en": 40.8e6}
 _GPT2_VOCABULARY = 50_257
 # Bytes for each parameter in a checkpoint.
 _WEIGHTS, _ADAM, _ACCUM_ADAM = 4, 8, 12
+_TIMING_ON_CPUS = (
+    "unknown, because these runs train on CPUs, which are far slower than the paper's GPUs. For a quick "
+    "trial, add: --steps 18 -- --size tiny --vocabulary_size 4000 --max_tokens 500"
+)
 
 
 class _RunFlags:
     """A run's flags over its recipe."""
 
     def __init__(self, experiment: Experiment, job: TrainingJob) -> None:
-        self.values = {**experiment.recipe_values, **job.flags}
+        self.values = experiment.merge_with_recipe(job.flags)
 
     def get_number(self, name: str, default: float = 0) -> float:
         """Return a flag's positive number. The script refuses any other value, with its own message."""
@@ -46,14 +50,17 @@ class _RunFlags:
         return number if 0 < number < 1e18 else default
 
 
-def list_estimates(experiment: Experiment, pending_runs: Sequence[RunFolderState]) -> list[str]:
+def list_estimates(
+    experiment: Experiment, pending_runs: Sequence[RunFolderState], on_cpus: bool
+) -> list[str]:
     """Return a line with the time and disk space of each run, their sums, and how they are derived."""
     runs = [state for state in pending_runs if catalog.get_variant(state.job.variant).requires_training]
     if not runs:
         return []
-    if experiment.recipe_values.get("time_only"):
+    if all(experiment.is_only_timed(state.job) for state in runs):
         steps = sum(_count_steps(_RunFlags(experiment, state.job)) for state in runs)
-        return [f"All runs: {steps:,.0f} steps, each below half a second in the paper, and no checkpoints."]
+        source = _TIMING_ON_CPUS if on_cpus else "a step took less than half a second on the paper's GPUs"
+        return [f"All runs: {steps:,.0f} steps, and no checkpoints.", f"Time: {source}."]
     times, sources = zip(*(_estimate_seconds(experiment, state) for state in runs), strict=True)
     disks = [_estimate_bytes(experiment, state.job) for state in runs]
     rows = [*zip((state.job.folder.name for state in runs), times, disks, strict=True)]
@@ -131,12 +138,11 @@ def _count_parameters(task: str, flags: _RunFlags) -> float:
 def _estimate_bytes(experiment: Experiment, job: TrainingJob) -> float:
     """Return the most disk space that a run's checkpoints and model take, or 0 if that is unknown."""
     flags = _RunFlags(experiment, job)
-    workers = 1 if job.variant == catalog.ALONE else experiment.workers
     if job.flags["topology"] == "allreduce":
         checkpoint = _WEIGHTS + _ADAM
     else:
-        accumulates = "accum" in str(job.flags.get("optim", "accumadam"))
-        checkpoint = _WEIGHTS + workers * (_WEIGHTS + (_ACCUM_ADAM if accumulates else _ADAM))
+        optimizer = _ACCUM_ADAM if uses_accumadam(job.flags) else _ADAM
+        checkpoint = _WEIGHTS + experiment.count_workers(job) * (_WEIGHTS + optimizer)
     if experiment.task == "gpt2":
         count = KEPT_CHECKPOINTS + 1 if flags.get_number("save_every") else 0
     elif limit := flags.get_number("save_total_limit"):

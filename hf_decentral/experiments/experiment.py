@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -14,12 +13,13 @@ from hf_decentral.errors import DataError, SettingsError, out_of_range_error, un
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.catalog import Flags
 from hf_decentral.experiments.former_defaults import choose_size_preset
+from hf_decentral.experiments.records import choose_run_folder
 from hf_decentral.timing.units import parse_bit_rate
 
-RECORD = "job.json"  # in a run's folder: its settings
 EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
+_OFF = ("false", "f", "no", "n", "0", "none")
 # Flags of the scripts that the experiment sets, and what to use instead.
 _RESERVED = {
     "topology": "--variants",
@@ -53,11 +53,12 @@ class Experiment:
     Attributes:
         workers: the number of workers over all hosts. On a single host each worker is treated as a host of
             its own.
-        link: the rate of each worker's emulated link, or ``"none"``.
+        link: the bandwidth of each worker's emulated link, or ``"none"``.
         recipe: a hyperparameter file to use instead of the model size's default one.
         flags: script flags for all runs.
         variant_flags: script flags for the runs of one variant, by its name.
         seconds: the training time of every run; None gives all the same steps instead.
+        file_hashes: the hashes of input files that have been computed so far, since all runs share them.
     """
 
     task: str
@@ -72,6 +73,9 @@ class Experiment:
     flags: Flags = field(default_factory=dict)
     variant_flags: Mapping[str, Flags] = field(default_factory=dict)
     seconds: float | None = None
+    file_hashes: dict[tuple[Path, bool], str] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         self._check_time_limit()
@@ -102,7 +106,7 @@ class Experiment:
             raise out_of_range_error(
                 "--variants", ",".join(self.variants), expected, "move it or leave it out"
             )
-        self._check_data_flags({**self.recipe_values, **self.flags})
+        self._check_data_flags(self.merge_with_recipe(self.flags))
 
     def _check_time_limit(self) -> None:
         if self.seconds is None:
@@ -140,6 +144,11 @@ class Experiment:
         return choose_size_preset(self.task, self.size, self.output_dir, self.recipe)
 
     @property
+    def script_file(self) -> Path:
+        """The task's training script."""
+        return catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script)
+
+    @property
     def recipe_file(self) -> Path:
         """The recipe file that all runs use."""
         keeps_former = self.size_preset.recipe != catalog.TASKS[self.task].sizes[self.size].recipe
@@ -153,6 +162,18 @@ class Experiment:
         from hf_decentral.config.launch_file import read_launch_file  # imports torch
 
         return read_launch_file(self.recipe_file, "--recipe")
+
+    def merge_with_recipe(self, flags: Flags) -> dict[str, Any]:
+        """Return the recipe's settings, overridden by the script's ``flags``."""
+        return {**self.recipe_values, **flags}
+
+    def is_only_timed(self, job: TrainingJob) -> bool:
+        """Return whether a run only times its steps, and so neither scores nor saves a model."""
+        return is_flag_on(self.merge_with_recipe(job.flags), "time_only")
+
+    def count_workers(self, job: TrainingJob) -> int:
+        """Return the number of workers that train a run."""
+        return 1 if job.variant == catalog.ALONE else self.workers
 
     def list_jobs(self, estimated_times: bool = False, by_seed: bool = True) -> list[TrainingJob]:
         """Return the experiment's training runs in order: all methods with the first seed, then with the
@@ -170,7 +191,7 @@ class Experiment:
         for number, seed in enumerate(self.seeds):
             for name in self.variants:
                 plain = self.output_dir / catalog.get_folder_name(name)
-                folder = _choose_run_folder(plain, seed) if by_seed or number else plain
+                folder = choose_run_folder(plain, seed) if by_seed or number else plain
                 if number == 0 or catalog.get_variant(name).requires_training:
                     flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
                     jobs.append(TrainingJob(name, folder, flags))
@@ -183,7 +204,7 @@ class Experiment:
         variant = catalog.get_variant(name)
         flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
         if self.recipe is None:
-            accumulates = variant.topology != "allreduce" and "accum" in flags.get("optim", "accumadam")
+            accumulates = variant.topology != "allreduce" and uses_accumadam(flags)
             flags = {
                 **self.size_preset.flags,
                 **(self.size_preset.gossip_flags if accumulates else {}),
@@ -205,28 +226,20 @@ class Experiment:
 
     def build_script_command(self, job: TrainingJob) -> list[str]:
         """Return the script and its arguments, to be appended to a launcher's command."""
-        command = [str(catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script))]
+        command = [str(self.script_file)]
         for name, value in {"recipe": self.recipe_file, **job.flags, "output_dir": job.folder}.items():
             command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]
         return command
 
 
-def read_record(folder: Path) -> dict[str, Any] | None:
-    """Return the settings that a run's folder has recorded, or None if it has no readable ones."""
-    try:
-        return dict(json.loads((folder / RECORD).read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
-        return None
+def is_flag_on(values: Flags, name: str) -> bool:
+    """Return whether a boolean flag of the script is true, as it is when given without a value."""
+    return str(values.get(name)).lower() not in _OFF
 
 
-def _choose_run_folder(plain: Path, seed: int) -> Path:
-    """Return ``plain`` for seed 0, and ``plain-seedN`` for others.
-
-    Earlier releases gave the plain name to an experiment's first seed, whichever it was. That run keeps it.
-    """
-    named = plain.with_name(f"{plain.name}-seed{seed}")
-    owner = (read_record(plain) or {}).get("seed", "0")
-    return plain if owner == str(seed) and read_record(named) is None else named
+def uses_accumadam(flags: Flags) -> bool:
+    """Return whether a gossip run with these flags trains with AccumAdam, which is its default."""
+    return catalog.get_optimizer_family(str(flags.get("optim", "accumadam"))) == "accumadam"
 
 
 def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:

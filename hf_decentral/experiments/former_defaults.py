@@ -6,17 +6,14 @@ holds the recipe's settings, lacks that name if the run is older.
 
 from __future__ import annotations
 
-import json
-import re
 from dataclasses import replace
 from pathlib import Path
 
 from hf_decentral.checkpoint.directory import CheckpointDir
 from hf_decentral.experiments import catalog
+from hf_decentral.experiments.records import FORMER_RECIPE, RECORD, read_record, strip_seed
 from hf_decentral.utils.files import read_config_dict
 from hf_decentral.utils.log import warn_once
-
-_KEY = "former_recipe"
 
 
 def choose_size_preset(
@@ -35,16 +32,17 @@ def choose_size_preset(
     if not runs:
         return preset
     try:
-        former = read_config_dict(recipe or _locate_recipe(preset.recipe), lambda _: None).get(_KEY)
+        settings = read_config_dict(recipe or _locate_recipe(preset.recipe), lambda _: None)
     except ValueError:
         return preset  # the experiment reports an unusable recipe
-    if former and any(_is_of_former_recipe(run, former) for run in runs):
+    former = settings.get(FORMER_RECIPE)
+    if former and _has_run_of_former_recipe(runs, former):
         warn_once(
             f"{str(output_dir)!r} holds runs that began with an earlier recipe, so all its runs keep the "
             f"settings of recipes/{former}. For the paper's settings, give another --output-dir."
         )
         return replace(preset, recipe=former, variants=preset.former_variants or preset.variants)
-    begun = {re.sub(r"-seed\d+$", "", run.name) for run in runs}
+    begun = {strip_seed(run.name) for run in runs}
     kept = [name for name in preset.former_variants if catalog.get_folder_name(name) in begun]
     return replace(preset, variants=tuple(dict.fromkeys((*preset.variants, *kept))))
 
@@ -53,7 +51,7 @@ def _list_begun_runs(output_dir: Path, checkpoint_prefix: str) -> list[Path]:
     """Return the run folders that have results or a checkpoint."""
     return [
         folder
-        for folder in (record.parent for record in output_dir.glob("*/job.json"))
+        for folder in (record.parent for record in output_dir.glob(f"*/{RECORD}"))
         if (folder / "summary.json").exists()
         or CheckpointDir(folder, checkpoint_prefix).list_all_checkpoints()
     ]
@@ -63,11 +61,8 @@ def _locate_recipe(name: str) -> Path:
     return catalog.find_bundled_file("scripts", f"recipes/{name}")
 
 
-def _is_of_former_recipe(folder: Path, former: str) -> bool:
+def _has_run_of_former_recipe(folders: list[Path], former: str) -> bool:
     """Return whether a run has the former recipe's settings, rather than the present or another recipe's."""
-    try:
-        record = set(json.loads((folder / "job.json").read_text(encoding="utf-8")))
-    except (OSError, ValueError, TypeError):
-        return False  # checking the run's settings reports a damaged record
+    records = filter(None, map(read_record, folders))  # checking a run's settings reports a damaged record
     expected = set(read_config_dict(_locate_recipe(former))) - {"paper_protocol"}  # older runs lack that one
-    return _KEY not in record and expected <= record
+    return any(FORMER_RECIPE not in record and expected <= record.keys() for record in records)

@@ -12,13 +12,13 @@ import torch.distributed as dist
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
 from hf_decentral.experiments.catalog import find_bundled_file
+from hf_decentral.experiments.records import FORMER_RECIPE
 from hf_decentral.transport import messages
 
 logger = logging.getLogger(__name__)
 
 # A checkpoint restores an optimizer's `fused`, but not how a gradient scaler must call that optimizer.
 _NAMES = ("paper_protocol", "mixed_lengths", "fused")
-_FORMER_RECIPE = "former_recipe"
 _STATE_KEY = "KeptFlags"
 
 
@@ -31,7 +31,7 @@ class KeptFlags(TrainerCallback, ExportableState):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Add the flags to the Trainer's state."""
-        vars(self).update(_get_flags(args), former_recipe=getattr(args, _FORMER_RECIPE, None))
+        vars(self).update(_get_flags(args), former_recipe=getattr(args, FORMER_RECIPE, None))
         state.stateful_callbacks[_STATE_KEY] = self.state()  # an older checkpoint's state has no such entry
 
     def state(self) -> dict[str, Any]:
@@ -66,7 +66,7 @@ def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
         record: as for :func:`restore_kept_flags`.
     """
     saved = _gather_saved_flags(record)
-    if saved is None or saved.get(_FORMER_RECIPE) or not settings.former_recipe:
+    if saved is None or saved.get(FORMER_RECIPE) or not settings.former_recipe:
         return None
     recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
     _warn(f"The run began before {settings.recipe} changed, and resumes with the settings of {recipe}.")

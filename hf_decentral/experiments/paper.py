@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from hf_decentral.experiments.catalog import get_optimizer_family
 from hf_decentral.experiments.results import FinishedRun, MethodRuns
 
 SOURCE = "From Promise to Practice, arXiv 2410.11998"
@@ -149,7 +150,7 @@ def match_published_results(methods: Sequence[MethodRuns]) -> list[tuple[MethodR
         and _find_published_experiment(run) is published
         and (workers == 1 or run.get("workers") != 1)  # one machine is not the paper's All-Reduce
         and run.topology_and_averaging == figure.topology
-        and _get_optimizer_family(str(run.get("optim"))) == _get_optimizer_family(figure.optim)
+        and get_optimizer_family(str(run.get("optim"))) == get_optimizer_family(figure.optim)
         and (figure.metric != "seconds" or _has_published_size(run, published))
     ]
 
@@ -181,14 +182,9 @@ def _get_epochs(run: FinishedRun) -> float | None:
     return None if (run.get("max_steps") or 0) > 0 else run.get("num_train_epochs")
 
 
-def _get_optimizer_family(optim: str) -> str:
-    """Return an optimizer's base name, such as ``adam`` for adam, adamw and adamw_torch."""
-    return optim.partition("_")[0].removesuffix("w")
-
-
 def _get_method_kind(run: FinishedRun) -> str:
     """Return ``allreduce``, or under gossip the optimizer's base name."""
-    return "allreduce" if run.get("topology") == "allreduce" else _get_optimizer_family(str(run.get("optim")))
+    return "allreduce" if run.get("topology") == "allreduce" else get_optimizer_family(str(run.get("optim")))
 
 
 def _list_changed_settings(run: FinishedRun, settings: dict[str, Any]) -> list[str]:

@@ -25,6 +25,7 @@ from hf_decentral.config.settings import get_settings_from_flags
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.config.strategy import ALLREDUCE
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.experiments.catalog import get_optimizer_family
 from hf_decentral.utils.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
 
 __all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
@@ -36,6 +37,17 @@ _TAG = "tag:yaml.org,2002:"
 _DADAM = "dadam"
 _SECTIONS = (ALLREDUCE, _DADAM)
 _COMMA_SEPARATED = ("hosts", "report_to")
+# The Trainer's name and pretrain_gpt2.py's for one setting. Their spellings are too far apart to be guessed.
+_SYNONYMS = (
+    ("learning_rate", "lr"),
+    ("max_grad_norm", "clip"),
+    ("per_device_train_batch_size", "batch_size"),
+    ("adam_beta1", "beta1"),
+    ("adam_beta2", "beta2"),
+    ("eval_steps", "eval_every"),
+    ("save_steps", "save_every"),
+    ("logging_steps", "log_every"),
+)
 
 
 class _FlagDefinition(NamedTuple):
@@ -56,6 +68,11 @@ def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description:
     Raises:
         SettingsError: an unknown flag, an unreadable recipe, or a recipe value that its flag would refuse.
     """
+    return kind(**vars(parse_flag_values(kind, arguments, description)))
+
+
+def parse_flag_values(kind: type, arguments: Sequence[str], description: str = "") -> Namespace:
+    """Return the values from which :func:`parse_flags_and_recipe` builds the dataclass."""
     from transformers import HfArgumentParser  # heavy
 
     parser: Any = HfArgumentParser(
@@ -67,21 +84,35 @@ def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description:
     if unknown:
         flag = next((word for word in unknown if word.startswith("-")), unknown[0])
         flags = [name for name in parser._option_string_actions if name.startswith("--")]
-        raise unknown_name_error("flag", flag.split("=")[0], flags)
+        raise _make_unknown_name_error("flag", flag.split("=")[0], flags)
     if given.recipe is not None:
         types = get_type_hints(kind)
         known = {
             field.name: _FlagDefinition(
                 parser._option_string_actions[f"--{field.name}"], str(types[field.name]).lower()
             )
-            for field in fields(kind)  # type: ignore[arg-type]
+            for field in fields(kind)
             if field.init
         }
         common, sections = _read_recipe(Path(given.recipe).expanduser(), known)
         given = parser.parse_args(arguments, Namespace(**common))
         if sections and (overrides := sections.get(_choose_section(kind, given))):
             given = parser.parse_args(arguments, Namespace(**common | overrides))
-    return kind(**vars(given))
+    return Namespace(**vars(given))
+
+
+def _make_unknown_name_error(kind: str, given: str, known: Sequence[str]) -> SettingsError:
+    """Return the error for an unknown flag or recipe entry; suggest this script's name for the setting."""
+    dashes = "--" if given.startswith("--") else ""
+    name = given.removeprefix(dashes).replace("-", "_")
+    for synonym in (dashes + other for names in _SYNONYMS if name in names for other in names):
+        if synonym in known:
+            return SettingsError(
+                f"unknown {kind} {given!r}",
+                "this script has another name for it",
+                f"did you mean {synonym!r}?",
+            )
+    return unknown_name_error(kind, given, known)
 
 
 def check_minimums(settings: object, smallest: int, names: Sequence[str]) -> None:
@@ -111,7 +142,7 @@ def _choose_section(settings_class: type, parsed_flags: Any) -> str:
     if _uses_allreduce(settings_class, parsed_flags):
         return ALLREDUCE
     optim = getattr(parsed_flags, "optim", None)
-    return _DADAM if re.fullmatch(r"d?adamw?(_.*)?", str(getattr(optim, "value", optim)).lower()) else ""
+    return _DADAM if get_optimizer_family(str(getattr(optim, "value", optim)).lower()) == "adam" else ""
 
 
 def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
@@ -166,7 +197,7 @@ def _convert_recipe_values(
     values = {}
     for name, node in nodes.items():
         if name not in flags:
-            raise unknown_name_error(f"setting in {path}:", name, [*flags, *_SECTIONS])
+            raise _make_unknown_name_error(f"setting in {path}:", name, [*flags, *_SECTIONS])
         if node.tag == f"{_TAG}null" and not node.value:
             logger.warning("%s gives no value for %s; the default is used", path, name)
         try:

@@ -17,7 +17,7 @@ from hf_decentral.config.flag_values import (
     parse_name_list,
 )
 from hf_decentral.config.options import option
-from hf_decentral.errors import out_of_range_error
+from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.experiments import catalog
 from hf_decentral.experiments.experiment import Experiment, build_data_flags, build_steps_flags, parse_flags
 from hf_decentral.experiments.former_defaults import choose_size_preset
@@ -61,13 +61,13 @@ class ReproduceSettings:
     json: Path | None = option("Where to write the JSON; default: report.json in the output folder.")
     overwrite: bool = option("Replace runs that were made with other settings, and their checkpoints.", False)
     dry_run: bool = option(
-        "Print the commands, hours, disk space and problems of the data; run nothing.", False
+        "Print the commands, hours, disk space, and problems of the data and flags; run nothing.", False
     )
 
     def build_experiment(self) -> Experiment:
         """Check the flags and return the experiment, with the size's defaults for flags not given."""
         check_known_name("task", self.task, catalog.TASKS)
-        check_known_name("size", self.size, catalog.TASKS[self.task].sizes)
+        self._check_size()
         check_flag_minimums(self, steps=1, workers=1, hosts=1, seeds=1, seed=0)
         output_dir = self.output_dir or Path("runs", f"{self.task}-{self.size}")
         size = choose_size_preset(self.task, self.size, output_dir, self.recipe)
@@ -105,6 +105,17 @@ class ReproduceSettings:
             elif value is not None and not field.metadata.get("positional"):
                 words += [f"{flag}={item}" for item in (value if isinstance(value, list) else [value])]
         return [*words, "--", *self.script_flags] if self.script_flags else words
+
+    def _check_size(self) -> None:
+        sizes = catalog.TASKS[self.task].sizes
+        tasks = [name for name, task in catalog.TASKS.items() if self.size in task.sizes]
+        if tasks and self.size not in sizes:
+            raise SettingsError(
+                f"--size {self.size} exists only for {' and '.join(tasks)}",
+                f"the sizes of {self.task} are {', '.join(sizes)}",
+                f"choose one of them, or run `hf-decentral reproduce {tasks[0]} --size {self.size}`",
+            )
+        check_known_name("size", self.size, sizes)
 
     def _collect_shared_flags(self) -> dict[str, Any]:
         flags = build_steps_flags(self.task, self.steps) | build_data_flags(self.task, self.data)

@@ -14,7 +14,8 @@ from hf_decentral.checkpoint.directory import (
 )
 from hf_decentral.errors import CheckpointError, DataError, not_writable_error
 from hf_decentral.experiments.catalog import TASKS
-from hf_decentral.experiments.experiment import DATA_FLAGS, RECORD, Experiment, TrainingJob, read_record
+from hf_decentral.experiments.experiment import DATA_FLAGS, Experiment, TrainingJob
+from hf_decentral.experiments.records import RECORD, read_record
 from hf_decentral.experiments.results import read_run
 from hf_decentral.utils.files import write_json
 from hf_decentral.utils.log import warn_once
@@ -40,12 +41,12 @@ class RunFolderState:
         self._checkpoints = CheckpointDir(job.folder, TASKS[experiment.task].checkpoint_prefix)
         # The bundled recipes gained this flag; the scripts resume an older run without it.
         self._added_flags = {"paper_protocol"} - set(job.flags) if experiment.recipe is None else set()
-        values = {**experiment.recipe_values, **job.flags}
+        values = experiment.merge_with_recipe(job.flags)
         self.settings = {name: str(value) for name, value in values.items()}
         record = read_record(job.folder) or {}
         for name in _INPUT_FLAGS:
             if values.get(name) and os.path.exists(path := os.path.expanduser(self.settings[name])):
-                self.settings[name] = _describe_files(Path(path), experiment.output_dir, record.get(name))
+                self.settings[name] = _describe_files(Path(path), experiment, record.get(name))
         self.settings.update(
             task=experiment.task,
             workers=f"{experiment.workers} on {experiment.hosts} host(s)",
@@ -129,12 +130,18 @@ class RunFolderState:
             write_json(folder / RECORD, self.settings)
 
 
-def _describe_files(path: Path, output_dir: Path, recorded: str | None) -> str:
+def _describe_files(path: Path, experiment: Experiment, recorded: str | None) -> str:
     """Return the text that identifies input files; ``recorded`` if that is an earlier release's for them."""
-    text = f"files with hash {_hash_files(path, output_dir)}"
+
+    def describe(with_caches: bool) -> str:
+        if (path, with_caches) not in experiment.file_hashes:
+            experiment.file_hashes[path, with_caches] = _hash_files(path, experiment.output_dir, with_caches)
+        return f"files with hash {experiment.file_hashes[path, with_caches]}"
+
+    text = describe(with_caches=False)
     if recorded in (None, text):
         return text
-    former = f"files with hash {_hash_files(path, output_dir, with_caches=True)}"
+    former = describe(with_caches=True)
     return former if former == recorded else text
 
 

@@ -17,7 +17,7 @@ from hf_decentral.experiments import catalog, launchers, report
 from hf_decentral.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.locks import lock_folder
-from hf_decentral.experiments.preflight import RunCheck
+from hf_decentral.experiments.preflight import RunCheck, find_flag_problem
 from hf_decentral.experiments.progress import show_progress
 from hf_decentral.experiments.results import read_run
 from hf_decentral.experiments.resume import LOG, RunFolderState
@@ -103,6 +103,7 @@ class ExperimentRunner:
         self._print_notes(pending)
         if dry_run:
             self._print("\n".join(map(shlex.join, submission.list_commands(names))))
+            self._print_flag_problem(pending)
             return
         for state in pending:
             with lock_folder(state.job.folder):  # refuses a run that is training
@@ -114,28 +115,39 @@ class ExperimentRunner:
         self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
 
     def dry_run(self) -> None:
-        """Print the unfinished runs' commands, their cost and the problems of their data; write nothing."""
+        """Print the unfinished runs' commands, cost, and problems of data and flags; write nothing."""
         self._warn_about_edited_scripts()
         with ExitStack() as stack:
             launcher = self._create_launcher(stack)
             platform = self._describe_platform(launcher)
             self._print(f"# {self._describe_setup(platform)}")
             pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
-            self._print_notes(pending)
             if self.experiment.hosts > 1:
+                self._print_notes(pending)
                 self._print(self._build_cluster_script(pending))
-                return
-            if launcher.emulated is not None:
-                self._print("# Each command is started once per emulated host, with torchrun's variables.")
-            for state in pending:
-                adapted = launcher.adapt_to_variant(state.job.variant)
-                self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
+            else:
+                self._print_notes(pending, on_cpus=not launcher.gpus)
+                self._print_local_commands(pending, launcher)
+        self._print_flag_problem(pending)
 
-    def _print_notes(self, pending_runs: Sequence[RunFolderState]) -> None:
+    def _print_local_commands(self, pending_runs: Sequence[RunFolderState], launcher: LocalLauncher) -> None:
+        if launcher.emulated is not None:
+            self._print("# Each command is started once per emulated host, with torchrun's variables.")
+        for state in pending_runs:
+            adapted = launcher.adapt_to_variant(state.job.variant)
+            self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
+
+    def _print_flag_problem(self, pending_runs: Sequence[RunFolderState]) -> None:
+        checks = [self._build_run_check(state) for state in pending_runs]
+        if checks and (problem := find_flag_problem(self.experiment.script_file, checks)):
+            self._print(f"# {problem}")
+
+    def _print_notes(self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False) -> None:
         from hf_decentral.experiments.data_notes import list_data_notes  # these would slow --help
         from hf_decentral.experiments.estimates import list_estimates
 
-        for note in (*list_data_notes(self.experiment), *list_estimates(self.experiment, pending_runs)):
+        estimates = list_estimates(self.experiment, pending_runs, on_cpus)
+        for note in (*list_data_notes(self.experiment), *estimates):
             self._print(f"# {note}")
 
     def _print(self, text: str) -> None:
@@ -166,7 +178,7 @@ class ExperimentRunner:
     @property
     def _is_only_timed(self) -> bool:
         """Whether the runs neither score nor save a model."""
-        return bool(self.experiment.recipe_values.get("time_only"))
+        return all(map(self.experiment.is_only_timed, self._list_jobs()))
 
     def _must_estimate_transfer_times(self, launcher: LocalLauncher) -> bool:
         """Return whether transfer times must be estimated from the bytes sent, because the requested slow
@@ -269,17 +281,19 @@ class ExperimentRunner:
         """Have the training script check the flags of ``runs``, and prepare the data of ``prepared_runs``."""
         if not runs:
             return
-        experiment, checks = self.experiment, []
+        experiment = self.experiment
         # Only a variant's --set can give it other data.
         distinct = {str(experiment.variant_flags.get(state.job.variant)): state for state in prepared_runs}
-        for state in runs:
-            script, *arguments = experiment.build_script_command(state.job)
-            workers = 1 if state.job.variant == catalog.ALONE else experiment.workers
-            checks.append(RunCheck(state.job.folder.name, arguments, workers, state in distinct.values()))
+        checks = [self._build_run_check(state, prepares=state in distinct.values()) for state in runs]
         log = runs[0].job.folder / PREPARATION_LOG
         files.check_writable(log)
         self._print(f"# Checking flags{' and preparing data' * bool(distinct)}; see {log}")
-        launchers.run_preflight(script, checks, log)
+        launchers.run_preflight(str(experiment.script_file), checks, log)
+
+    def _build_run_check(self, run_state: RunFolderState, prepares: bool = False) -> RunCheck:
+        job = run_state.job
+        _, *arguments = self.experiment.build_script_command(job)
+        return RunCheck(job.folder.name, arguments, self.experiment.count_workers(job), prepares)
 
     def _launch_training_run(self, run_state: RunFolderState, launcher: LocalLauncher) -> None:
         self._prepare_run_folder(run_state)

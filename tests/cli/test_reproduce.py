@@ -81,6 +81,42 @@ def test_a_dry_run_notes_problems_of_the_data_and_still_prints_its_commands(flag
 def test_documented_commands_are_accepted():
     examples = re.findall(r"^hf-decentral reproduce (.*)", PAGE.read_text().replace("\\\n", ""), flags=re.M)
     assert examples and all(map(commands, examples))
+    assert not [example for example in examples if "# The run '" in reproduce(f"--dry-run {example}")]
+
+
+@pytest.mark.parametrize(
+    ("flags", "run", "problem"),
+    [
+        ("gpt2 -- --learning_rate 1e-3", "allreduce", "mean '--lr'?"),
+        ("gpt2 --set aer:lr=fast", "aer", "invalid float value: 'fast'"),
+        ("gpt2 --hosts 2 -- --dropout 2", "allreduce", "--dropout=2.0"),
+        ("translation --size paper --submit -- --lr 1", "allreduce", "mean '--learning_rate'?"),
+        ("translation -- --max_tokens 0", "allreduce", "--max_tokens=0"),
+    ],
+)
+def test_a_dry_run_ends_with_a_flag_that_the_script_refuses(flags, run, problem):
+    last = reproduce(f"--dry-run {flags}").splitlines()[-1]
+    assert last.startswith(f"# The run '{run}' would fail") and problem in last
+    assert not os.listdir()
+
+
+@pytest.mark.parametrize("flags", ["gpt2 -- --baseline runs/gpt2-tiny/allreduce", "translation --size paper"])
+def test_a_dry_run_accepts_a_baseline_that_has_yet_to_train_and_flags_for_gpus(monkeypatch, flags):
+    monkeypatch.setenv("DECENTRAL_ORDER", "unknown")  # the runs do not get it
+    variables = dict(os.environ)
+    assert "would fail" not in reproduce(f"--dry-run {flags}")
+    assert os.environ == variables
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_timed"),
+    [("--size times", True), ("--steps 12 -- --time_only", True), ("--size times -- --time_only no", False)],
+)
+def test_a_dry_run_knows_which_runs_are_only_timed(monkeypatch, flags, is_timed):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
+    output = reproduce(f"translation --dry-run {flags}")
+    assert ("no checkpoints" in output) == ("unknown, because these runs train on CPUs" in output) == is_timed
+    assert "half a second" not in output
 
 
 def test_flags_reach_their_runs_unchanged():
@@ -101,6 +137,7 @@ def test_flags_reach_their_runs_unchanged():
     [
         ("gpt3", "mean 'gpt2'"),
         ("gpt2 --size smal", "mean 'small'"),
+        ("gpt2 --size times", "--size times exists only for translation"),
         ("gpt2 small", "belongs to no flag"),
         ("gpt2 --size small", "without data"),
         ("gpt2 --variants alreduce", "mean 'allreduce'"),
