@@ -14,6 +14,7 @@ from rich.table import Table
 from hf_decentral.experiments import paper_steps
 from hf_decentral.experiments.paper_steps import FIGURE_6, METHODS, PublishedStepTimes
 from hf_decentral.experiments.results import FinishedRun, MethodRuns
+from hf_decentral.experiments.tables import build_table
 from hf_decentral.utils import pictures
 
 # The figure does not name its model; the base model is assumed.
@@ -103,19 +104,18 @@ class StepTimes:
     def _build_result_table(self) -> Table:
         row = self.find_published_row()
         title = f"{'Computed' if self.computed_link else 'Measured'}: {_describe_hardware(self._baseline)}"
-        table = Table("method", title=title, header_style="bold")
-        for heading in ("ms a step", "range", "speed-up", *(["published ms"] if row else [])):
-            table.add_column(heading, justify="right")
+        headings = ["method", "ms a step", "range", "speed-up", *(["published ms"] if row else [])]
+        cells = []
         for result in self.list_results():
             intervals, published = result["interval_milliseconds"], result["published_milliseconds"]
-            table.add_row(
+            cells.append([
                 result["label"],
                 f"{result['milliseconds']:,.1f}",
                 f"{min(intervals):,.1f} to {max(intervals):,.1f}" if intervals else "",
                 f"{result['speedup']:.2f}" if result["speedup"] else "",
                 *([f"{published:.1f}" if published else ""] if row else []),
-            )
-        return table
+            ])  # fmt: skip
+        return build_table(headings, cells, title)
 
     def plot(self, path: Path) -> None:
         """Draw a bar for each method, with a mark at the published time if the paper used such GPUs."""
@@ -162,12 +162,11 @@ class StepTimes:
 
 def _build_published_table(match: PublishedStepTimes | None) -> Table:
     title = f"Published: ms a step of {paper_steps.STEP_TOKENS:,} tokens"
-    table = Table("a node", title=title, caption=paper_steps.SOURCE, header_style="bold")
-    for heading in ("GPUs", *METHODS.values()):
-        table.add_column(heading, justify="right")
-    for row in FIGURE_6.values():
-        times = (f"{milliseconds:.1f}" for milliseconds in row.milliseconds)
-        table.add_row(str(row.node), str(row.workers), *times, style="bold" if row == match else None)
+    rows = list(FIGURE_6.values())
+    cells = [[str(row.node), str(row.workers), *(f"{time:.1f}" for time in row.milliseconds)] for row in rows]
+    table = build_table(["a node", "GPUs", *METHODS.values()], cells, title, paper_steps.SOURCE)
+    if match is not None:
+        table.rows[rows.index(match)].style = "bold"
     return table
 
 

@@ -98,9 +98,13 @@ def _format_heading(key: str, estimated_times: bool) -> str:
     return ROWS[key].heading + (" (computed)" if estimated_times and key in _TIMES else "")
 
 
-def build_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> Table:
+def build_table(
+    headings: Sequence[str], rows: Sequence[Sequence[str]], title: str = "", caption: str = ""
+) -> Table:
     """Return a table whose first column names the rows."""
-    result = Table(header_style="bold")
+    result = Table(
+        header_style="bold", title=Text(title, "table.title"), caption=Text(caption, "table.caption")
+    )
     for number, heading in enumerate(headings):
         result.add_column(Text(heading), justify="right" if number else "left", overflow="fold")
     for row in rows:

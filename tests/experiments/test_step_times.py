@@ -79,6 +79,12 @@ def test_other_hardware_or_work_gets_no_published_time_beside_it(tmp_path, other
     assert all(f"{time:.1f}" in text for row in paper_steps.FIGURE_6.values() for time in row.milliseconds)
 
 
+def test_names_in_brackets_are_not_read_as_markup(tmp_path):
+    folder, text = write_run(tmp_path / "[mine]", 0.1, topology="ring", devices=["[red]"]), io.StringIO()
+    load_comparison([folder]).print_tables(Console(file=text, width=100))
+    assert "[mine]" in text.getvalue() and "([red])" in text.getvalue()
+
+
 def test_gpus_are_found_by_the_names_that_cuda_gives_them():
     assert paper_steps.find_row(["Tesla T4"], 64, 8).milliseconds == (167.3, 235.5, 123.1, 122.2)
     assert paper_steps.find_row(["NVIDIA A100-SXM4-40GB"], 8, 2).milliseconds == (73.0, 69.4, 63.4, 61.7)
