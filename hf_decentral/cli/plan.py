@@ -112,7 +112,7 @@ class PlanCommand(PlanSettings):
             plot_scaling(measured, points, self.png)
         if self.write is not None and launch is not None:
             files.write_text(self.write, launch)
-            show(format_launch_command(measured, self.write))
+            show(format_launch_command(measured, self.write, planned.recommendation.optim))
 
     def _balance(self, given: ClusterProfile, notes: list[str]) -> ClusterProfile:
         from hf_decentral.balance.planning import balance_by_tokens, balance_cluster_profile

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import inf
@@ -22,10 +22,13 @@ from hf_decentral.codecs.gradients.formats import (
     PLAIN,
     QUANTIZED,
     SAME_BYTES,
+    choose_for_adapter,
+    choose_most_exact,
     count_messages,
     get_gossip_compatible_averaging,
     is_gradient_format,
     is_gradient_only,
+    is_quantized,
     strip_arguments,
     uses_adapter_format,
 )
@@ -277,6 +280,23 @@ def _list_default_averagings(profile: ClusterProfile) -> list[str]:
 def list_auto_formats(profile: ClusterProfile) -> tuple[str, ...]:
     """Return the formats among which ``auto`` chooses for this model."""
     return (*AUTO_CHOICES, *ADAPTER_CHOICES) if find_rank(profile) else AUTO_CHOICES
+
+
+def predict_auto_choice(profile: ClusterProfile, step_seconds: Mapping[str, float]) -> tuple[str, str] | None:
+    """Return the format that ``--averaging auto`` would choose under Adam, and that under other optimizers.
+
+    Args:
+        step_seconds: All-Reduce's step time by format. If it lacks one of ``auto``'s, the result is None.
+    """
+    names = list_auto_formats(profile)
+    quantized = filter(is_quantized, names)
+    if any(find_most_exact_equivalent(profile, name) not in step_seconds for name in quantized):
+        return None
+    chosen = usual = choose_most_exact(AUTO_FORMAT, step_seconds)
+    if rank := find_rank(profile):
+        compared = {name: step_seconds[name] for name in names if name in step_seconds}
+        chosen = choose_for_adapter(compared, usual, rank, len(set(profile.hosts)))
+    return chosen, usual
 
 
 def merge_equivalent_formats(

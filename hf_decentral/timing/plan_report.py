@@ -7,12 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from hf_decentral.codecs.gradients.formats import (
-    AUTO_FORMAT,
-    choose_for_adapter,
-    choose_most_exact,
     get_caution,
     is_gradient_only,
-    is_quantized,
     uses_adapter_format,
 )
 from hf_decentral.timing import units
@@ -61,14 +57,14 @@ def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[
     return [
         f"{len(speeds)} machines reach the same loss {alone / row.loss_adjusted_step_seconds:.2f} times as "
         f"fast as {machine} alone, which takes {format_milliseconds(alone)} ms for their global batch",
-        *(_warn_if_default_is_slower(plan, profile, alone) if row.loss_adjusted_step_seconds < alone else []),
+        *(_warn_if_default_is_slower(plan, alone) if row.loss_adjusted_step_seconds < alone else []),
         "",
     ]
 
 
-def _warn_if_default_is_slower(plan: PlanResult, profile: ClusterProfile, alone: float) -> list[str]:
+def _warn_if_default_is_slower(plan: PlanResult, alone: float) -> list[str]:
     """Return a warning if the format that ``launch`` would take loses to one machine's ``alone`` seconds."""
-    chosen, _ = _predict_auto_choice(plan, profile) or (None, None)
+    chosen, _ = plan.auto_choice or (None, None)
     return [
         f"that needs the recommended flags: launch's default, {chosen}, would be only "
         f"{alone / row.loss_adjusted_step_seconds:.2f} times as fast as one machine"
@@ -107,14 +103,14 @@ def list_table_footnotes(
     cautions = [] if is_measured else [*_suggest_int4_all_reduce(plan), get_caution(codec)]
     return [
         *filter(None, cautions),
-        *(_describe_auto_choice(plan, profile) if profile else []),
+        *_describe_auto_choice(plan),
         *_describe_gossip_break_even(plan),
         *(_describe_adapter_gossip(plan, profile) if profile else []),
         *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
         *(f"note: {note}" for note in notes),
         *(
-            [f"note: the file of --json has all {len(plan.rows)} configurations"]
+            [f"note: {len(rows)} of {len(plan.rows)} configurations are shown; --json FILE saves all"]
             if len(rows) < len(plan.rows)
             else []
         ),
@@ -155,31 +151,11 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
     ]
 
 
-def _predict_auto_choice(plan: PlanResult, profile: ClusterProfile) -> tuple[str, str] | None:
-    """Return the format that ``--averaging auto`` would choose under Adam, and that under other optimizers.
-
-    None if its quantized formats were not compared.
-    """
-    from hf_decentral.timing.adapters import find_rank
-    from hf_decentral.timing.candidates import find_most_exact_equivalent, list_auto_formats
-
-    seconds = {row.codec: row.step_seconds for row in plan.rows if row.topology == "allreduce"}
-    quantized = (name for name in list_auto_formats(profile) if is_quantized(name))
-    if any(find_most_exact_equivalent(profile, name) not in seconds for name in quantized):
-        return None
-    chosen = usual = choose_most_exact(AUTO_FORMAT, seconds)
-    if rank := find_rank(profile):
-        own = {name: seconds[name] for name in list_auto_formats(profile) if name in seconds}
-        chosen = choose_for_adapter(own, usual, rank, len(set(profile.hosts)))
-    return chosen, usual
-
-
-def _describe_auto_choice(plan: PlanResult, profile: ClusterProfile) -> list[str]:
+def _describe_auto_choice(plan: PlanResult) -> list[str]:
     """Return what ``--averaging auto`` would choose, if that is known."""
-    choice = _predict_auto_choice(plan, profile)
-    if choice is None:
+    if plan.auto_choice is None:
         return []
-    chosen, usual = choice
+    chosen, usual = plan.auto_choice
     condition = "" if chosen == usual else f" under Adam or AdamW, and otherwise {usual}"
     return [f"--averaging auto, the default of launch, would take {chosen}{condition}"]
 
@@ -205,12 +181,16 @@ def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
 def _describe_adapter_gossip(plan: PlanResult, profile: ClusterProfile) -> list[str]:
     """Return a note on the step ratio that was measured for gossip with an adapter, if a row has it."""
     from hf_decentral.timing.adapters import find_rank
-    from hf_decentral.timing.prices import ADAPTER_GOSSIP, is_adapter_gossip_measured
+    from hf_decentral.timing.prices import (
+        ADAPTER_GOSSIP,
+        ADAPTER_GOSSIP_OPTIMIZER,
+        is_adapter_gossip_measured,
+    )
 
     job = find_rank(profile), len(set(profile.hosts)), profile.workers
     return [
         f"for this adapter, uncompressed {row.topology} defaults to x {ADAPTER_GOSSIP.steps:g} steps, from "
-        f"{ADAPTER_GOSSIP.source}; that needs --optim accumadam"
+        f"{ADAPTER_GOSSIP.source}; that needs --optim {ADAPTER_GOSSIP_OPTIMIZER}"
         for row in plan.rows
         if is_adapter_gossip_measured(row.topology, row.codec, *job)
     ]

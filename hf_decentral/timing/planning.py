@@ -32,7 +32,12 @@ from hf_decentral.timing.assumed import (
     count_workers_per_host,
     resize_cluster,
 )
-from hf_decentral.timing.candidates import CandidateStrategy, list_candidates, merge_equivalent_formats
+from hf_decentral.timing.candidates import (
+    CandidateStrategy,
+    list_candidates,
+    merge_equivalent_formats,
+    predict_auto_choice,
+)
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.predict import (
     Prediction,
@@ -42,7 +47,6 @@ from hf_decentral.timing.predict import (
 )
 from hf_decentral.timing.prices import (
     GOSSIP,
-    STEP_RATIOS,
     get_steps_to_loss_ratio,
     validate_steps_to_loss_ratios,
 )
@@ -62,12 +66,14 @@ class Recommendation:
         codec: the averaging method, as the plugin reads it; ``"plain"``: none.
         why: an explanation with the predicted times.
         speedup_over_allreduce: the speedup over plain All-Reduce, in time to the same loss.
+        optim: the optimizer that this speedup assumes; None if it needs no particular one.
     """
 
     topology: str
     codec: str
     why: str
     speedup_over_allreduce: float
+    optim: str | None = None
 
 
 def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
@@ -109,6 +115,8 @@ def format_launch_flags(prediction: Prediction) -> str:
         words += ["--ddp_bucket_cap_mb", str(prediction.ddp_bucket_mb)]
     if prediction.balance != EQUAL:
         words += ["--balance", prediction.balance]
+    if prediction.optim is not None:
+        words += ["--optim", prediction.optim]
     return shlex.join(words)
 
 
@@ -122,12 +130,15 @@ class PlannerResult:
         left_out: the reason for each requested configuration that cannot run.
         gossip_break_even: the highest step ratio of gossip at which it would be recommended; None if no
             ratio of 1 or more changes the advice.
+        auto_choice: the format that ``--averaging auto`` would choose under Adam, and that under other
+            optimizers; None if its formats were not compared.
     """
 
     rows: list[Prediction]
     recommendation: Recommendation
     left_out: Mapping[str, str] = field(default_factory=dict)
     gossip_break_even: float | None = None
+    auto_choice: tuple[str, str] | None = None
 
 
 def plan(
@@ -173,6 +184,9 @@ def plan(
         _make_recommendation(measured, rows, bounds),
         left_out | repeated,
         _find_gossip_break_even(measured, rows, bounds, own),
+        predict_auto_choice(
+            measured, {row.codec: row.step_seconds for row in rows if row.topology == ALLREDUCE}
+        ),
     )
 
 
@@ -204,9 +218,8 @@ def recommend_strategy(
     compared, _ = list_candidates(measured, topologies, averagings, order, delay)
     if averagings is None:
         compared, _ = merge_equivalent_formats(measured, compared, ())
-    # An adapter's lower step ratio holds only with AccumAdam, and the run's optimizer is not known here.
-    prices = {"aer": STEP_RATIOS[GOSSIP].steps}
-    rows = predict_candidate_performance(measured, compared, interval=False, prices=prices)
+    # The run already has its optimizer, which is not known here.
+    rows = predict_candidate_performance(measured, compared, interval=False, can_choose_optimizer=False)
     reduced = [row for row in rows if row.topology == ALLREDUCE and row.codec in (averagings or (row.codec,))]
     among = [row for row in rows if row.topology != ALLREDUCE] + (reduced if allreduce else [])
     if not among:
@@ -231,7 +244,11 @@ def recommend_strategy(
 
 def _build_recommendation_from_prediction(prediction: Prediction, explanation: str) -> Recommendation:
     return Recommendation(
-        prediction.topology, prediction.codec, explanation, prediction.speedup_over_allreduce
+        prediction.topology,
+        prediction.codec,
+        explanation,
+        prediction.speedup_over_allreduce,
+        prediction.optim,
     )
 
 
@@ -386,11 +403,11 @@ def predict_scaling(
         max_hosts: the maximum number of workers.
 
     Raises:
-        SettingsError: a name that does not exist, or an unknown rate between hosts.
+        SettingsError: a name that does not exist, or an unknown bandwidth between hosts.
     """
     sizes = count_workers_per_host(profile)
     if len(sizes) == 1 and parse_bit_rate(profile.cluster.link) is None:
-        raise missing_flag_error("--link with a rate", "for step times on more than one host")
+        raise missing_flag_error("--link with a bandwidth", "for step times on more than one host")
     alone = profile.cluster.distribution.mean + profile.work.local_seconds
     points, hosts = [], 1
     while hosts * sizes[0] <= max_hosts:
@@ -436,19 +453,20 @@ main_process_port: 0          # any free port"""
 _DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
 
 
-def format_launch_command(profile: ClusterProfile, file: Path) -> str:
+def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None = None) -> str:
     """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
-    in it.
+    in it. ``optim`` becomes a flag of the script, since the file cannot choose an optimizer.
     """
     command, hosts = (
         f"accelerate launch --config_file {shlex.quote(str(file))}",
         len(count_workers_per_host(profile)),
     )
+    script = "train.py" if optim is None else f"train.py --optim {optim}"
     if hosts == 1:
-        return f"{command} train.py  # your script"
+        return f"{command} {script}  # your script"
     return (
         f"Run on each machine, with its RANK (0 to {hosts - 1}) and the ADDRESS of machine 0:\n"
-        f"{command} --machine_rank RANK --main_process_ip ADDRESS train.py  # your script"
+        f"{command} --machine_rank RANK --main_process_ip ADDRESS {script}  # your script"
     )
 
 

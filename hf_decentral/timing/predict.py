@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from statistics import fmean
 from typing import NamedTuple
 
@@ -40,7 +40,7 @@ from hf_decentral.timing.iteration import (
     simulate_step_time,
 )
 from hf_decentral.timing.measured import ClusterProfile, CompressionCost
-from hf_decentral.timing.prices import get_steps_to_loss_ratio
+from hf_decentral.timing.prices import ADAPTER_GOSSIP_OPTIMIZER, get_steps_to_loss_ratio
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing_speed, spectral_radius
@@ -81,6 +81,7 @@ class Prediction(StepTimeBreakdown):
         hours_to_same_loss: the time to the loss that All-Reduce has at the end of the run.
         ddp_bucket_mb: the best ``bucket_cap_mb`` for plain All-Reduce; None: DDP's default.
         balance: the setting ``balance`` that the times assume.
+        optim: the optimizer that ``steps_to_same_loss`` assumes; None if it needs no particular one.
     """
 
     topology: str
@@ -98,6 +99,7 @@ class Prediction(StepTimeBreakdown):
     hours_to_same_loss: float | None = None
     ddp_bucket_mb: int | None = None
     balance: str = EQUAL
+    optim: str | None = None
 
     @property
     def loss_adjusted_step_seconds(self) -> float:
@@ -114,6 +116,7 @@ def predict_candidate_performance(
     global_batch: float | None = None,
     price: float | None = None,
     prices: Mapping[str, float] | None = None,
+    can_choose_optimizer: bool = True,
 ) -> list[Prediction]:
     """Predict each configuration's step time on the cluster, simulating all with the same compute times.
 
@@ -123,6 +126,7 @@ def predict_candidate_performance(
         steps: the length of the run.
         global_batch, price: the samples of a step over all workers; money per worker and hour.
         prices: the user's ratios of each configuration's steps to All-Reduce's, for equal loss.
+        can_choose_optimizer: whether a step ratio may assume a particular optimizer.
     """
     rows: list[Prediction] = []
     bounds = [shift_profile_by_uncertainty(profile, sign, sign) for sign in (-1, 1) if interval]
@@ -133,7 +137,7 @@ def predict_candidate_performance(
         tuned = candidate.rounds is None and method.coding is None and method.bucket_bytes != DDP_BUCKET
         step, ends = times.step_seconds, [predict_step_time(bound, candidate) for bound in bounds]
         hours = None if steps is None else steps * step / 3600
-        ratio = _find_step_ratio(profile, candidate, prices)
+        ratio, optim = _find_step_ratio(profile, candidate, prices, can_choose_optimizer)
         mixes, problem = _assess_mixing_rate(profile, candidate)
         row = Prediction(
             **vars(times),
@@ -152,19 +156,23 @@ def predict_candidate_performance(
             hours_to_same_loss=None if hours is None else ratio * hours,
             ddp_bucket_mb=round(method.bucket_bytes / MIB) if tuned else None,
             balance=profile.about.get("balance", EQUAL),
+            optim=optim,
         )
         rows.append(row)
     return rows
 
 
 def _find_step_ratio(
-    profile: ClusterProfile, candidate: CandidateStrategy, prices: Mapping[str, float] | None
-) -> float:
-    """Return the steps that a configuration needs for All-Reduce's loss with this model and these hosts."""
-    rank, hosts = find_rank(profile), len(set(profile.hosts))
-    return get_steps_to_loss_ratio(
-        candidate.topology, candidate.averaging, prices, rank, hosts, profile.workers
-    )
+    profile: ClusterProfile,
+    candidate: CandidateStrategy,
+    prices: Mapping[str, float] | None,
+    can_choose_optimizer: bool,
+) -> tuple[float, str | None]:
+    """Return a configuration's step ratio for this model and these hosts, and the optimizer that it needs."""
+    job = find_rank(profile), len(set(profile.hosts)), profile.workers
+    get_ratio = partial(get_steps_to_loss_ratio, candidate.topology, candidate.averaging, prices, *job)
+    ratio = get_ratio(with_accumadam=can_choose_optimizer)
+    return ratio, None if ratio == get_ratio(with_accumadam=False) else ADAPTER_GOSSIP_OPTIMIZER
 
 
 def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -> tuple[MixingRate, str]:

@@ -50,6 +50,9 @@ Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts a
 ADAPTER_GOSSIP = RelativeStepsToConverge(1.02, "0.98 to 1.06", "100 steps of LoRA with AccumAdam, 3 seeds")
 """Gossip's ratio where :func:`is_adapter_gossip_measured`; from scripts/maintenance/gossip_loss.py."""
 
+ADAPTER_GOSSIP_OPTIMIZER = "accumadam"
+"""The optimizer without which :data:`ADAPTER_GOSSIP` does not hold."""
+
 
 def is_adapter_gossip_measured(topology: str, averaging: str, rank: int, hosts: int, workers: int) -> bool:
     """Return whether a job matches the runs behind :data:`ADAPTER_GOSSIP`.
@@ -66,6 +69,7 @@ def get_steps_to_loss_ratio(
     rank: int = 0,
     hosts: int = 2,
     workers: int | None = None,
+    with_accumadam: bool = True,
 ) -> float:
     """Return the steps that a configuration needs to reach All-Reduce's loss, relative to All-Reduce.
 
@@ -77,6 +81,7 @@ def get_steps_to_loss_ratio(
         rank: that of the adapter, if nothing else is trained; otherwise 0.
         hosts: the number of hosts.
         workers: the number of workers on all hosts; None: one on each.
+        with_accumadam: whether gossip trains with AccumAdam, which lowers an adapter's ratio.
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
@@ -86,7 +91,7 @@ def get_steps_to_loss_ratio(
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
     if topology == ALLREDUCE and uses_adapter_format(averaging, rank):
         defaults[f"{ALLREDUCE}+{family}"] = get_step_ratio(averaging, rank, hosts).steps
-    if is_adapter_gossip_measured(topology, averaging, rank, hosts, workers or hosts):
+    if with_accumadam and is_adapter_gossip_measured(topology, averaging, rank, hosts, workers or hosts):
         defaults[topology] = ADAPTER_GOSSIP.steps
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
 

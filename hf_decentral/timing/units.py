@@ -54,7 +54,7 @@ def parse_bit_rate(rate: str) -> float | None:
     match = _RATE.fullmatch(rate)
     bits = float(match[1]) * _SCALES[match[2]] if match else 0.0
     if bits <= 0:
-        raise _make_invalid_rate_error(f"{rate!r} was given as the rate of a link")
+        raise _make_invalid_rate_error(f"{rate!r} was given as the bandwidth of a link")
     return bits
 
 

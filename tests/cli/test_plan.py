@@ -81,7 +81,7 @@ def test_from_plain_figures(typed, tmp_path: Path):
     assert code == 0
     content = json.loads(path.read_text())
     assert content.keys() == {"rows", "recommendation", "gossip_break_even"}
-    assert content["recommendation"].keys() == {"topology", "codec", "why", "speedup_over_allreduce"}
+    assert content["recommendation"].keys() == {"topology", "codec", "why", "speedup_over_allreduce", "optim"}
     assert all(row.keys() >= KEYS for row in content["rows"])
     steps = [row["step_seconds"] * row["steps_to_same_loss"] for row in content["rows"]]
     assert steps == sorted(steps)

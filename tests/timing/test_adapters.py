@@ -19,7 +19,7 @@ from hf_decentral.timing.adapters import declare_adapter, find_rank, guess_adapt
 from hf_decentral.timing.measured import write_cluster_file
 from hf_decentral.timing.plan_report import list_table_footnotes
 from hf_decentral.timing.plan_settings import PlanSettings
-from hf_decentral.timing.planning import plan
+from hf_decentral.timing.planning import plan, recommend_strategy
 from hf_decentral.transport.collectives import WorkerPosition
 from tests.timing.clusters import cluster
 
@@ -131,6 +131,25 @@ def test_gossip_gets_the_adapters_step_ratio_with_one_worker_on_each_host(each, 
     assert [row.steps_to_same_loss for row in planned.rows if row.topology == "aer"] == [ratio]
     notes = " ".join(list_table_footnotes(planned, [], profile=profile))
     assert ("aer defaults to x 1.02 steps" in notes) == (each == 1)
+
+
+def test_auto_keeps_gossips_step_ratio_since_it_cannot_choose_the_optimizer():
+    profile, among = make_adapter(16), {"topologies": ["aer"], "averagings": ["plain"]}
+    (row,) = (row for row in plan(profile, **among).rows if row.topology == "aer")
+    chosen = recommend_strategy(profile, **among)
+    assert (chosen.topology, chosen.optim, row.optim) == ("aer", None, "accumadam")
+    assert chosen.speedup_over_allreduce == pytest.approx(row.speedup_over_allreduce * 1.02 / 1.3)
+
+
+@pytest.mark.parametrize(("ratios", "count"), [("{}", 2), ('{"gossip": 1.0}', 0)])
+def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ratios, count):
+    (tmp_path / "ratios.json").write_text(ratios)
+    flags = f"{JOB} {SHARED} {CABLE} --topology aer --averaging plain"
+    files = ["--prices", str(tmp_path / "ratios.json"), "--write", str(tmp_path / "launch.yaml")]
+    result = CliRunner().invoke(build_app("plan"), ["plan", *flags.split(), *files])
+    out = " ".join(result.output.split())
+    assert "recommended: aer" in out
+    assert out.count("(--topology aer --optim accumadam)") + out.count("train.py --optim accumadam") == count
 
 
 def test_a_format_with_the_same_bytes_gives_way_to_the_more_exact_one(predict):
