@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from hf_decentral.config import settings
 from hf_decentral.config.sources import check_setting_values, read_raw_settings_with_sources
+from hf_decentral.config.variables import get_setting_variable
 from hf_decentral.errors import DecentralizedError, unknown_name_error
 from hf_decentral.utils.log import warn_for_all_machines
 
@@ -86,7 +87,7 @@ class DecentralFlagExtractor:
 
     def _export_to_environment(self) -> None:
         for name in self.applied.keys() & settings.NAMES:
-            os.environ[f"DECENTRAL_{name.upper()}"] = self.applied[name]
+            os.environ[get_setting_variable(name)] = self.applied[name]
 
 
 def read_launch_settings(options: Mapping[str, str]) -> dict[str, object]:
