@@ -132,7 +132,7 @@ class Settings(DecentralizedSeq2SeqTrainingArguments):
     cache_dir: str | None = option("Where vocabularies are kept; default: in the Hugging Face cache.")
     learning_rate: float = mode_option("learning_rate", "Highest learning rate.")
     lr_scheduler_type: str = mode_option("lr_scheduler_type", "Schedule of the learning rate.")
-    warmup_steps: float = mode_option("warmup_steps", "Steps (below 1: share of the run) of rising rate.")
+    warmup_steps: float = mode_option("warmup_steps", "Steps of warm-up; below 1, a share of the run.")
     label_smoothing_factor: float = mode_option(
         "label_smoothing_factor", "Label smoothing, in validation too with --paper_protocol."
     )

@@ -76,7 +76,7 @@ class Settings(SettingFlags):  # type: ignore[misc]
     dropout: float = option("Dropout probability of all layers.", 0.0)
     max_steps: int = option("Optimizer steps.", 200)
     max_seconds: float | None = option("Train this long: --max_steps and --eval_every are scaled to fit.")
-    assumed_link: str = option("Count the sent bytes at this rate, as 50mbit, towards --max_seconds.", "none")
+    assumed_link: str = option("Bandwidth, as 50mbit, at which sent bytes use up --max_seconds.", "none")
     batch_size: int = option("Contexts in a micro-batch of one worker.", 8)
     gradient_accumulation_steps: int = option(
         "Micro-batches in a step; default: 1, or as the global batch needs."
@@ -84,8 +84,8 @@ class Settings(SettingFlags):  # type: ignore[misc]
     global_batch_size: int | None = option("Contexts in a step of all workers; makes --batch_size a maximum.")
     lr: float = option("Highest learning rate.", 1e-3)
     min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
-    warmup_steps: int = option("Steps in which the rate rises to --lr.", 20)
-    embedding_scale: float | None = option("Embeddings' rate as a multiple of --lr; try the worker count.")
+    warmup_steps: int = option("Steps in which the learning rate rises to --lr.", 20)
+    embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
     weight_decay: float = option("Decay of matrices only; an L2 penalty under adam and accumadam.", 0.1)
     beta1: float = option("First beta of Adam.", 0.9)
     beta2: float = option("Second beta of Adam.", 0.98)

@@ -24,6 +24,7 @@ from hf_decentral.experiments.resume import LOG, RunFolderState
 from hf_decentral.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission
 from hf_decentral.text.metrics import get_meteor_unavailable_warning
 from hf_decentral.utils import files
+from hf_decentral.utils.files import advise_installing_extra
 
 COMMANDS = "commands.sh"
 PREPARATION_LOG = "preparation.txt"
@@ -367,7 +368,7 @@ class ExperimentRunner:
             comparison.plot(self.png, self.brief)
             self._print(f"plot: {self.png}")
         else:
-            self._print("no plot: pip install 'hf-decentral[report]' installs matplotlib")
+            self._print(f"no plot, since matplotlib is missing: {advise_installing_extra('report')}")
         if self.json is not None:
             self._print(f"JSON: {self.json}")
         self._print(f"logs{'' if self._is_only_timed else ' and models'}: {output}")

@@ -214,7 +214,7 @@ TABLE = NameRegistry(
             delay="period",
         ),
         "od_sgd": Algorithm(
-            "the mean of all arrives one step late (reduced: one rate, no warm-up)",
+            "the mean of all arrives one step late (reduced: one learning rate, no warm-up)",
             "arXiv 2005.06728",
             order="awc",
             topology="complete",
@@ -285,7 +285,8 @@ TABLE = NameRegistry(
             alone=_ASYNCHRONOUS,
         ),
         "large_delay_sgd": Algorithm(
-            "an asynchronous server with rates for large delays (reduced: no projection, delays do not grow)",
+            "an asynchronous server with learning rates for large delays "
+            "(reduced: no projection, delays do not grow)",
             "Zhou et al. 2021, arXiv 2107.02919",
             averaging="decaying_server",
             topology="complete",

@@ -153,7 +153,9 @@ def _resolve_embedding_lr_scale(scale: float | None, optimizer: str, pregrouped:
     if scale is None or scale == 1:
         return 1.0
     if not scale > 0:
-        raise out_of_range_error("embedding_scale", scale, "a number above 0", "1 is the rate of the rest")
+        raise out_of_range_error(
+            "embedding_scale", scale, "a number above 0", "1 gives the embeddings the model's learning rate"
+        )
     if pregrouped:
         raise SettingsError(
             f"embedding_scale was given for {optimizer!r}",

@@ -174,7 +174,8 @@ def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
     else:
         return []
     return [
-        f"{flip}. The default, x {STEP_RATIOS[GOSSIP].steps:g}, is from {MEASURED_ON}; --prices sets your own"
+        f"{flip}. The default, x {STEP_RATIOS[GOSSIP].steps:g}, is from {MEASURED_ON}; "
+        "--prices sets custom step ratios"
     ]
 
 
