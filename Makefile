@@ -17,13 +17,16 @@ BASIC  := $(VENV)/basic
 READY  := $(VENV)/ready
 # Tests side by side, more than there are cores: many of them wait for workers.
 LANES  ?= 5
+# A test's own timeout is an exception, which a deadlock in C or a waiting `finally` outlasts. This later one
+# prints every thread's stack and ends the lane, so that the test fails by name instead of stalling the run.
+PYTEST := $(BIN)/python -m pytest -o faulthandler_timeout=1000 -o faulthandler_exit_on_timeout=true
 # One thread each: several workers share the cores of one machine.
 export OMP_NUM_THREADS ?= 1
 export TOKENIZERS_PARALLELISM ?= false
 # Hundreds of processes import the package: the first one compiles it for all.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo docs test test-all types pytest versions oldest newest clients soak slurm install clean
+.PHONY: demo docs test test-all lint types pytest versions oldest newest clients soak slurm install clean
 
 demo: $(BASIC)
 	$(BIN)/hf-decentral demo --output_dir runs/demo --json runs/demo/demo.json $(ARGS)
@@ -34,19 +37,23 @@ docs: install
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --conf-dir docsite --doctree-dir build/doctrees . build/site
 	@echo "Open build/site/index.html"
 
-test: TIER = -m "not slow"
-test-all: docs
-test test-all: install
+test: lint
+	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='-m "not slow"'
+
+test-all: docs lint
+	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='-m "not alone"'
+	$(PYTEST) -m alone $(shell grep -rl --include='test_*.py' pytest.mark.alone tests)
+
+lint: install
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(MAKE) --no-print-directory --jobs 2 types pytest TIER='$(TIER)'
 
 # Side by side, since mypy alone would leave a core idle.
 types: install
 	$(BIN)/mypy
 
 pytest: install
-	$(BIN)/python -m pytest -n $(LANES) --dist worksteal --durations 30 $(TIER) $(ARGS)
+	$(PYTEST) -n $(LANES) --dist worksteal --durations 30 $(TIER) $(ARGS)
 
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)

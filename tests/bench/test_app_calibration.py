@@ -45,6 +45,7 @@ def calibrated(launcher: list[str], file: Path, *words: str) -> tuple[ClusterPro
 
 
 @shaped
+@pytest.mark.alone
 def test_shaped_hosts_and_a_slow_worker(tmp_path: Path):
     words = ["--hosts", "2", "--workers-per-host", "1", "--link", "200mbit", "--seconds", "8"]
     # A long step, since a busy machine prolongs each of its 32 sleeps.

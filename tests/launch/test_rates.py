@@ -67,6 +67,7 @@ def test_a_low_rate_is_believed_only_if_it_has_filled_a_queue(rate, round_trip, 
 @needs_namespaces
 @needs_sshd
 @pytest.mark.processes
+@pytest.mark.alone
 def test_a_full_uplink_does_not_lower_the_measured_rate_back(tmp_path):
     machines = Machines(tmp_path, 2)
     network = machines.network  # with its queues outside the senders, as a modem's
@@ -74,17 +75,16 @@ def test_a_full_uplink_does_not_lower_the_measured_rate_back(tmp_path):
     with machines:
         machines.rent()
         machines.write("records.py", RECORDS)
-        for _ in range(3):  # the emulated link misses its rate while other tests fill the cores
-            first = machines.launch_by_ssh("--connections 1 records.py")
-            assert first.end() == 0, first.output
-            if (home := json.loads((machines.folders[0] / "seen.json").read_text()))["download"] > 24e6:
-                break
+        first = machines.launch_by_ssh("--connections 1 records.py")
+        assert first.end() == 0, first.output
+    home = json.loads((machines.folders[0] / "seen.json").read_text())
     assert 0 < home["link"] == home["upload"] < 24e6 < home["download"]
 
 
 @needs_namespaces
 @needs_sshd
 @pytest.mark.processes
+@pytest.mark.alone
 def test_workers_learn_each_direction_and_ddp_gets_no_further_login(tmp_path):
     machines = Machines(tmp_path, 2, "40mbit")
     machines.network.latency, machines.network.uploads = 0.05, ("10mbit", "40mbit")  # worth 4 connections

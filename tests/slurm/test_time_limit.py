@@ -13,7 +13,7 @@ SAVING = "SIGTERM: saving after this step"
 
 
 @needs_slurm
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(900)
 def test_a_script_saves_is_requeued_and_ends_as_an_unbroken_run(tmp_path):
     with Cluster(tmp_path) as cluster:
         job = cluster.submit("train.sbatch", LOOP, "stopped", "gate")
