@@ -24,11 +24,12 @@ _STOCK_LAUNCHER = ("accelerate.commands.launch",)
 _FIRST_PORT = 29500
 _LOG_LINES = 12
 # A shell runs no trap while a command is in the foreground, and `wait` returns at a trapped signal.
+# A signal is pending if it arrives after the launcher's start, but before the shell has noted its process id.
 _PASS_ON_SIGNALS = """
-launcher= stopped=
+launcher= stopped= pending=
 stop() {
   stopped=$2
-  [ -z "$launcher" ] || kill -s "$1" "$launcher" 2>/dev/null || :
+  if [ -n "$launcher" ]; then kill -s "$1" "$launcher" 2>/dev/null || :; else pending=$1; fi
 }
 trap 'stop TERM 143' TERM HUP USR1
 trap 'stop INT 130' INT
@@ -36,6 +37,7 @@ run() {
   [ -z "$stopped" ] || exit "$stopped"
   "$@" &
   launcher=$! status=0
+  [ -z "$pending" ] || kill -s "$pending" "$launcher" 2>/dev/null || :
   wait "$launcher" || status=$?
   while [ -n "$stopped" ] && kill -0 "$launcher" 2>/dev/null; do wait "$launcher" || :; done
   launcher=

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -29,11 +30,17 @@ def launcher(tmp_path, monkeypatch):
     return path
 
 
+@contextmanager
 def start(*command, **variables):
     environment = os.environ | {"MACHINE_RANK": "0", "MASTER_ADDR": "127.0.0.1"} | variables
-    return subprocess.Popen(
+    with subprocess.Popen(
         command, env=environment, stdout=subprocess.PIPE, text=True, start_new_session=True
-    )
+    ) as shell:
+        try:
+            yield shell
+        finally:
+            if shell.poll() is None:  # after a failed assertion, the launcher would wait for ever
+                os.killpg(shell.pid, signal.SIGKILL)
 
 
 def check_it_waits(shell, status=143):
@@ -50,6 +57,20 @@ def test_commands_pass_a_signal_on_and_wait(launcher, monkeypatch, number):
     with start("sh", "commands.sh") as shell:
         assert shell.stdout.readline() == "started\n"
         shell.send_signal(number)
+        check_it_waits(shell)
+
+
+@pytest.mark.timeout(60)
+def test_a_signal_that_arrives_as_the_launcher_starts_is_passed_on(launcher, monkeypatch):
+    monkeypatch.setattr(launchers, "_build_accelerate_command", lambda *_: [str(launcher)])
+    script = launchers.build_cluster_script([["first"]], 2, 2)
+    # Holds the shell right after its fork, as busy cores may.
+    held = script.replace("  launcher=$!", '  until [ -n "$stopped" ]; do sleep 0.05; done\n  launcher=$!')
+    assert held != script
+    Path("commands.sh").write_text(held)
+    with start("sh", "commands.sh") as shell:
+        assert shell.stdout.readline() == "started\n"
+        shell.terminate()
         check_it_waits(shell)
 
 

@@ -60,7 +60,10 @@ class Cluster:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._process.communicate()
+        try:
+            self._process.communicate(timeout=60)
+        finally:
+            self._process.kill()  # --kill-child ends the daemons
 
     def read_logs(self) -> str:
         paths = sorted(path for pattern in ("*.log", "**/slurm-*.out") for path in self.folder.glob(pattern))
