@@ -114,7 +114,7 @@ def test_far_files_come_home_and_the_last_line_says_whether_all_have(two, tmp_pa
 
     (far / "edited.py").write_text("only there")
     assert "--setup has another" in run(two, f"--yes --ssh {two.address(1)}:{far}.typo", "clean", status=2)
-    assert re.search(r"or differs: 1 file .* edited.py\n", run(two, "--yes", "clean"))
+    assert re.search(r"or different locally: 1 file .* edited.py\n", run(two, "--yes", "clean"))
     assert sorted(path.name for path in far.iterdir()) == [
         ".hf-decentral",  # from which a later set-up learns that a copy was edited
         ".hf-decentral-replaced",

@@ -211,7 +211,5 @@ def test_tokenizers_that_are_not_here(tmp_path, monkeypatch):
 
 def test_without_sacrebleu(monkeypatch):
     monkeypatch.setitem(sys.modules, "sacrebleu.metrics.bleu", None)
-    with pytest.raises(
-        SettingsError, match=r"package sacrebleu is not installed(.|\n)*hf-decentral\[metrics\]"
-    ):
+    with pytest.raises(SettingsError, match=r"package sacrebleu is not installed(.|\n)*'\.\[metrics\]'"):
         bleu(["a"], ["a"])

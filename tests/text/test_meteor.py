@@ -178,9 +178,7 @@ def test_what_nltk_cannot_or_will_not_read_is_said(tmp_path):
 def test_without_nltk(monkeypatch):
     monkeypatch.setitem(sys.modules, "nltk", None)
     for call in (lambda: meteor(["a"], ["a"]), find_wordnet):
-        with pytest.raises(
-            SettingsError, match=r"package nltk is not installed(.|\n)*hf-decentral\[metrics\]"
-        ):
+        with pytest.raises(SettingsError, match=r"package nltk is not installed(.|\n)*'\.\[metrics\]'"):
             call()
 
 
