@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hf_decentral.bench.cores import list_cores
@@ -16,6 +16,8 @@ DEFAULT_SECONDS = 30
 _VARIANTS = (*TASKS["gpt2"].sizes["tiny"].variants, ALONE)
 _GLOBAL_BATCH = 32  # contexts; with more than four workers, eight for each
 _LR = 1.5e-3  # tuned for this model and batch in gpt2_medium.yaml
+# Between two workers, every second round of aer is idle. An exchange may use that step too.
+_GOSSIP, _DELAY_OF_TWO_WORKERS = "aer", 2
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,9 @@ class DemoCommand:
         experiment = ReproduceSettings("gpt2", flags, **vars(self) | default).build_experiment()
         console = make_console()
         console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
+        if self.workers == 2 and _GOSSIP in experiment.variants:
+            experiment = replace(experiment, variant_flags={_GOSSIP: {"delay": _DELAY_OF_TWO_WORKERS}})
+            console.out("# A gossip exchange may take two steps; in the paper it takes one.", highlight=False)
         png, json = self.output_dir / "demo.png", self.json or self.output_dir / "demo.json"
         ExperimentRunner(experiment, console, png, json, reuse=False, with_paper=False, brief=True).run()
 

@@ -102,7 +102,8 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
         assert run["steps"] == 3
         assert run["val_loss"] > 0
         assert run["tokens"] == 3 * 32 * 64
-    own = {"topology", "averaging", "optim", "horizon", "output_dir"}
+    assert [run["settings"]["delay"] for run in runs] == [None, None, None, 2, None]
+    own = {"topology", "averaging", "optim", "horizon", "delay", "output_dir"}
     settings = [{k: v for k, v in run["settings"].items() if k not in own} for run in runs]
     assert settings[0] == settings[1] == settings[2] == settings[3]
     assert 0 < runs[0]["seconds_to_baseline_loss"] <= runs[0]["seconds"]
@@ -256,6 +257,22 @@ def test_all_runs_have_one_global_batch_and_shared_cores_are_named(workers, batc
     demo.DemoCommand(workers=workers).run()
     assert [int(job.flags["global_batch_size"]) for job in jobs] == [batch] * 5
     assert note in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("given", "delays"),
+    [
+        ({"variants": "alone,aer"}, [None, 2]),
+        ({"variants": "alone,aer", "workers": 4}, [None, None]),
+        ({"variants": "alone,complete"}, [None, None]),
+    ],
+)
+def test_only_an_idle_round_prolongs_an_exchange_and_the_demo_says_so(given, delays, monkeypatch, capsys):
+    jobs = []
+    monkeypatch.setattr(demo.ExperimentRunner, "run", lambda self: jobs.extend(self.experiment.list_jobs()))
+    demo.DemoCommand(**given).run()
+    assert [job.flags.get("delay") for job in jobs] == delays
+    assert ("may take two steps" in capsys.readouterr().out) == any(delays)
 
 
 def test_files_are_found_in_a_clone_and_their_lack_is_reported():
