@@ -20,7 +20,6 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-import yaml
 from torch import Tensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
@@ -30,8 +29,9 @@ from hf_decentral.bench.launch import exit_on_signals, run_workers
 from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.codecs.gradients.tiles import compute_bits_per_element
 from hf_decentral.experiments.launchers import emulate_hosts
+from hf_decentral.utils.files import read_config_dict
 
-RECIPE = yaml.safe_load((Path(__file__).parents[1] / "recipes" / "gpt2_tiny.yaml").read_text())
+RECIPE = read_config_dict(Path(__file__).parents[1] / "recipes" / "gpt2_tiny.yaml")
 GLOBAL_BATCH = 32
 STEPS = 10  # of one control, before the next takes its turn
 
