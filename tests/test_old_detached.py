@@ -1,6 +1,7 @@
 """The same command returns to a detached run that a release began; see fixtures/write_detached.py."""
 
 import json
+import os
 import shutil
 import time
 from pathlib import Path
@@ -12,14 +13,22 @@ from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from tests.fixtures.write_detached import CACHE, CHECKSUM, LINE, ROOT, replace_in_files
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
-ARCHIVE = Path(__file__).parent / "fixtures/released_7e5d9ba/detached.zip"
+ARCHIVES = sorted(Path(__file__).parent.glob("fixtures/released_*/detached.zip"))
 
 
-@pytest.fixture
-def stored(tmp_path):
-    shutil.unpack_archive(ARCHIVE, tmp_path / "stored")
+@pytest.fixture(params=ARCHIVES, ids=lambda path: path.parent.name)
+def stored(request, tmp_path):
+    shutil.unpack_archive(request.param, tmp_path / "stored")
     replace_in_files(tmp_path / "stored", ROOT, str(tmp_path))
     return tmp_path / "stored"
+
+
+def move_start_before_results(stored):
+    """Date the run a minute back, since its results have the time at which they were unpacked."""
+    (record,), began = stored.rglob("run.json"), time.time() - 60
+    replace_in_files(stored, repr(json.loads(record.read_text())["started"]), repr(began))
+    for mark in stored.rglob("started"):
+        os.utime(mark, (began, began))
 
 
 def test_the_local_record_opens(stored, monkeypatch):
@@ -37,8 +46,7 @@ def test_a_remote_record_keeps_its_released_name():
 @needs_sshd
 @pytest.mark.processes
 def test_the_same_command_fetches_the_results_and_starts_no_other_run(stored, tmp_path):
-    started = json.loads((stored / "records/runs" / CHECKSUM / "run.json").read_text())["started"]
-    replace_in_files(stored / "records", repr(started), repr(time.time() - 60))
+    move_start_before_results(stored)
     with Machines(tmp_path, 2, "50mbit") as two:
         (local, remote), _ = two.folders, two.rent_with_own_homes()
         shutil.copytree(stored / "local", local, dirs_exist_ok=True)
