@@ -14,10 +14,14 @@ from rich.table import Table
 from hf_decentral.timing.plan_report import (
     compare_with_one_machine,
     describe_batch_balancing_gain,
+    describe_recommendation,
     format_cluster_summary,
     format_milliseconds,
+    is_one_machine_faster,
     list_table_footnotes,
     plot_scaling,
+    predict_one_machine_seconds,
+    predict_speedup_over_one_machine,
     select_rows_to_print,
 )
 from hf_decentral.timing.plan_settings import PlanSettings
@@ -50,7 +54,8 @@ class PlanCommand(PlanSettings):
     hf-decentral plan --params 42M --rank 16 --step-seconds 9 --accumulation 4 --same-batch --hosts 2
     --link 200mbit --uplink 20mbit --round-trip 0.05
 
-    The output begins with the gain over one machine, and with what to launch.
+    The output begins with the gain over one machine, and with what to launch. If several machines are
+    slower, it recommends one machine.
 
     Decentralized configurations need more steps for All-Reduce's loss;
     --prices replaces the measured step ratios with custom ones. The most specific name wins: aer+int4, aer,
@@ -61,7 +66,8 @@ class PlanCommand(PlanSettings):
     mixing. It passes over a row that, within the uncertainty, could be slower than a safer All-Reduce. If
     --balance speed saves 3 % or more, all rows assume it.
 
-    The rows of --json are described by help(hf_decentral.timing.Prediction).
+    The rows of --json are described by help(hf_decentral.timing.Prediction). Its recommendation is the best
+    method on all machines; one machine is faster if speedup_over_one_machine is below 1.
     """
 
     def run(self) -> None:
@@ -96,16 +102,20 @@ class PlanCommand(PlanSettings):
         points = [] if self.png is None else predict_scaling(measured, topologies, averagings)
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
-        head = [*compare_with_one_machine(given, planned), f"recommended: {planned.recommendation.why}"]
+        head = [*compare_with_one_machine(given, planned), *describe_recommendation(given, planned)]
         show(_wrap_lines([*head, "", format_cluster_summary(measured if self.lengths else given), ""]))
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
-        console.print(_build_table(planned, all_formats, self.global_batch is not None), width=WIDTH)
-        show(_wrap_lines(["", *gain, *list_table_footnotes(planned, notes, all_formats, measured)]))
+        one_wins = is_one_machine_faster(given, planned)
+        alone = predict_one_machine_seconds(given) if one_wins else None
+        console.print(_build_table(planned, all_formats, self.global_batch is not None, alone), width=WIDTH)
+        footnotes = list_table_footnotes(planned, notes, all_formats, measured, one_machine_wins=one_wins)
+        show(_wrap_lines(["", *gain, *footnotes]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
             "recommendation": asdict(planned.recommendation),
             "gossip_break_even": planned.gossip_break_even,
+            "speedup_over_one_machine": predict_speedup_over_one_machine(given, planned),
         }
         files.write_json(self.json, result)
         if self.png is not None:
@@ -127,8 +137,11 @@ def _wrap_lines(lines: Sequence[str]) -> str:
     return "\n".join(fill(line, WIDTH, break_long_words=False, break_on_hyphens=False) for line in lines)
 
 
-def _build_table(plan: PlanResult, all_formats: bool, samples: bool) -> Table:
-    """Return a row for each selected configuration, fastest first; omit columns without values."""
+def _build_table(plan: PlanResult, all_formats: bool, samples: bool, alone: float | None) -> Table:
+    """Return a row for each selected configuration, fastest first; omit columns without values.
+
+    Given the seconds of one machine ``alone``, the last column compares with that instead of All-Reduce.
+    """
     columns: dict[str, Callable[[Prediction], str | None]] = {
         "topology+averaging": lambda row: row.topology + (f"+{row.codec}" if row.codec != "plain" else ""),
         "ms a\nstep": lambda row: format_milliseconds(row.step_seconds),
@@ -138,7 +151,10 @@ def _build_table(plan: PlanResult, all_formats: bool, samples: bool) -> Table:
             None if row.hours_to_same_loss is None else format_number(row.hours_to_same_loss)
         ),
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
-        "faster than\nAll-Reduce": lambda row: f"x {row.speedup_over_allreduce:.2f}",
+        "faster than\nAll-Reduce": lambda row: None if alone else f"x {row.speedup_over_allreduce:.2f}",
+        "time against\none machine": lambda row: (
+            f"x {row.loss_adjusted_step_seconds / alone:.2f}" if alone else None
+        ),
     }
     rows, advice = select_rows_to_print(plan, all_formats), plan.recommendation
     table = Table(box=box.SIMPLE, padding=(0, 1, 0, 0), show_edge=False)

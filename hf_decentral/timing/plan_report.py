@@ -43,22 +43,73 @@ def format_cluster_summary(profile: ClusterProfile) -> str:
     return (f"{profile.model}: " if profile.model else "") + ", ".join(parts)
 
 
-def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[str]:
-    """Return a paragraph on what the recommendation gains over the fastest of several hosts alone."""
+def _sum_host_speeds(profile: ClusterProfile) -> list[float]:
+    """Return the speed of each host, in workers that are not slowed."""
     speeds = dict.fromkeys(profile.hosts, 0.0)
     for worker, host in enumerate(profile.hosts):
         speeds[host] += 1 / profile.cluster.slow.get(worker, 1.0)
-    if len(speeds) == 1:
+    return list(speeds.values())
+
+
+def predict_one_machine_seconds(profile: ClusterProfile) -> float:
+    """Return the time that the fastest host alone takes for the global batch."""
+    passes = profile.cluster.distribution.mean * profile.workers / max(_sum_host_speeds(profile))
+    return passes + profile.work.local_seconds
+
+
+def _get_recommended_row(plan: PlanResult) -> Prediction:
+    advice = plan.recommendation
+    return next(row for row in plan.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
+
+
+def predict_speedup_over_one_machine(profile: ClusterProfile, plan: PlanResult) -> float | None:
+    """Return the recommendation's speedup over the fastest host alone; None if there is only one host."""
+    if len(set(profile.hosts)) == 1:
+        return None
+    return predict_one_machine_seconds(profile) / _get_recommended_row(plan).loss_adjusted_step_seconds
+
+
+def is_one_machine_faster(profile: ClusterProfile, plan: PlanResult) -> bool:
+    """Return whether the fastest host alone beats the method that is recommended for all hosts."""
+    speedup = predict_speedup_over_one_machine(profile, plan)
+    return speedup is not None and speedup < 1
+
+
+def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[str]:
+    """Return a paragraph on what the recommendation gains over the fastest of several hosts alone."""
+    speedup = predict_speedup_over_one_machine(profile, plan)
+    if speedup is None:
         return []
-    passes = profile.cluster.distribution.mean * profile.workers / max(speeds.values())
-    alone, advice = passes + profile.work.local_seconds, plan.recommendation
-    row = next(row for row in plan.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
-    machine = "one machine" if len(set(speeds.values())) == 1 else "the fastest machine"
+    alone = predict_one_machine_seconds(profile)
     return [
-        f"{len(speeds)} machines reach the same loss {alone / row.loss_adjusted_step_seconds:.2f} times as "
-        f"fast as {machine} alone, which takes {format_milliseconds(alone)} ms for their global batch",
-        *(_warn_if_default_is_slower(plan, alone) if row.loss_adjusted_step_seconds < alone else []),
+        f"{len(set(profile.hosts))} machines reach the same loss {speedup:.2f} times as fast as "
+        f"{_name_one_machine(profile)} alone, which takes {format_milliseconds(alone)} ms "
+        "for their global batch",
+        *([] if is_one_machine_faster(profile, plan) else _warn_if_default_is_slower(plan, alone)),
         "",
+    ]
+
+
+def _name_one_machine(profile: ClusterProfile) -> str:
+    return "one machine" if len(set(_sum_host_speeds(profile))) == 1 else "the fastest machine"
+
+
+def describe_recommendation(profile: ClusterProfile, plan: PlanResult) -> list[str]:
+    """Return the lines that recommend a method, or one machine if that is faster."""
+    from hf_decentral.timing.planning import format_launch_flags, format_method_name
+
+    if not is_one_machine_faster(profile, plan):
+        return [f"recommended: {plan.recommendation.why}"]
+    row, hosts = _get_recommended_row(plan), len(set(profile.hosts))
+    alone = predict_one_machine_seconds(profile)
+    # A faster row may have been passed over as a near tie, as uncertain, or for its warning.
+    best = "best" if plan.rows[0].loss_adjusted_step_seconds >= alone else "best dependable"
+    return [
+        f"recommended: stay on {_name_one_machine(profile)}. Even with the {best} method, {hosts} machines "
+        f"take {row.loss_adjusted_step_seconds / alone:.2f} times as long.",
+        "",
+        f"The rest applies only if you must use {hosts} machines. That method is "
+        f"{format_method_name(row)} ({format_launch_flags(row)}).",
     ]
 
 
@@ -92,19 +143,28 @@ def select_rows_to_print(plan: PlanResult, all_formats: bool = False) -> list[Pr
 
 
 def list_table_footnotes(
-    plan: PlanResult, notes: Sequence[str], all_formats: bool = False, profile: ClusterProfile | None = None
+    plan: PlanResult,
+    notes: Sequence[str],
+    all_formats: bool = False,
+    profile: ClusterProfile | None = None,
+    *,
+    one_machine_wins: bool = False,
 ) -> list[str]:
-    """Return the lines printed below the plan's table: warnings, omitted configurations and notes."""
+    """Return the lines printed below the plan's table: warnings, omitted configurations and notes.
+
+    With ``one_machine_wins``, the lines that suggest other methods are left out.
+    """
     from hf_decentral.timing.adapters import find_rank
     from hf_decentral.timing.planning import format_method_name
 
     rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
     is_measured = profile and uses_adapter_format(codec, find_rank(profile))  # so auto may take it too
-    cautions = [] if is_measured else [*_suggest_int4_all_reduce(plan), get_caution(codec)]
+    safer = [] if one_machine_wins else _suggest_int4_all_reduce(plan)
+    cautions = [] if is_measured else [*safer, get_caution(codec)]
     return [
         *filter(None, cautions),
         *_describe_auto_choice(plan),
-        *_describe_gossip_break_even(plan),
+        *([] if one_machine_wins else _describe_gossip_break_even(plan)),
         *(_describe_adapter_gossip(plan, profile) if profile else []),
         *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
         *(f"left out: {name}: {reason}" for name, reason in plan.left_out.items()),
@@ -121,14 +181,11 @@ def describe_batch_balancing_gain(balanced: PlanResult, equal: PlanResult) -> st
     """Say what the recommendation with balancing gains over the one with equal shares."""
     from hf_decentral.timing.planning import format_launch_flags
 
-    after, before = (
-        next(row for row in plan.rows if (row.topology, row.codec) == (advice.topology, advice.codec))
-        for plan, advice in ((balanced, balanced.recommendation), (equal, equal.recommendation))
-    )
+    after, before = _get_recommended_row(balanced), _get_recommended_row(equal)
     gain = before.loss_adjusted_step_seconds / after.loss_adjusted_step_seconds
     return (
-        f"all rows assume --balance {after.balance}, which makes the advice {gain:.2f} times as fast as that "
-        f"for equal shares ({format_launch_flags(before)}: "
+        f"all rows assume --balance {after.balance}, which is {gain:.2f} times as fast as the best method "
+        f"with equal shares ({format_launch_flags(before)}: "
         f"{format_milliseconds(before.step_seconds)} ms a step)"
     )
 
@@ -146,9 +203,18 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
     if safe is None or (ratio <= safe.steps_to_same_loss and not is_gradient_only(advice.codec)):
         return []
     return [
-        f"start with {format_launch_flags(safe)} (x {safe.speedup_over_allreduce:.2f}), which "
-        f"keeps All-Reduce's loss, and compare: the advice assumes x {ratio:.3g} steps for your model"
+        f"start with {format_launch_flags(safe)}, which keeps All-Reduce's loss and is "
+        f"{safe.speedup_over_allreduce:.2f} times as fast. Then check that the recommended method reaches "
+        f"that loss {_format_extra_steps(ratio)}, as this plan assumes"
     ]
+
+
+def _format_extra_steps(ratio: float) -> str:
+    """Put a step ratio into words, such as ``"with 30 % more steps"``."""
+    percent = round(100 * (ratio - 1))
+    if percent == 0:
+        return "with no extra steps"
+    return f"with {abs(percent)} % {'more' if percent > 0 else 'fewer'} steps"
 
 
 def _describe_auto_choice(plan: PlanResult) -> list[str]:
@@ -168,14 +234,17 @@ def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
     from hf_decentral.timing.prices import GOSSIP, MEASURED_ON, STEP_RATIOS
 
     if plan.gossip_break_even is not None:
-        flip = f"gossip is the advice if it needs at most x {plan.gossip_break_even:.2f} steps"
+        flip = (
+            f"gossip is the better choice if it needs at most {plan.gossip_break_even:.2f} times "
+            "as many steps as All-Reduce"
+        )
     elif plan.recommendation.topology == "allreduce" and any(r.topology != "allreduce" for r in plan.rows):
-        flip = "gossip is not the advice even at x 1 steps"
+        flip = "gossip would not be the better choice even if it needed no extra steps"
     else:
         return []
     return [
-        f"{flip}. The default, x {STEP_RATIOS[GOSSIP].steps:g}, is from {MEASURED_ON}; "
-        "--prices sets custom step ratios"
+        f"{flip}. Unless --prices gives another figure, the planner assumes that gossip needs "
+        f"{STEP_RATIOS[GOSSIP].steps:g} times as many steps, as measured in {MEASURED_ON}"
     ]
 
 
@@ -190,8 +259,9 @@ def _describe_adapter_gossip(plan: PlanResult, profile: ClusterProfile) -> list[
 
     job = find_rank(profile), len(set(profile.hosts)), profile.workers
     return [
-        f"for this adapter, uncompressed {row.topology} defaults to x {ADAPTER_GOSSIP.steps:g} steps, from "
-        f"{ADAPTER_GOSSIP.source}; that needs --optim {ADAPTER_GOSSIP_OPTIMIZER}"
+        f"for this adapter, the default assumption is that uncompressed {row.topology} with --optim "
+        f"{ADAPTER_GOSSIP_OPTIMIZER} needs {ADAPTER_GOSSIP.steps:g} times as many steps, as measured in "
+        f"{ADAPTER_GOSSIP.source}"
         for row in plan.rows
         if is_adapter_gossip_measured(row.topology, row.codec, *job)
     ]

@@ -80,7 +80,7 @@ def test_from_plain_figures(typed, tmp_path: Path):
     code, out, _ = typed(*ASSUMED, *output, "--json", str(path), "--write", str(launch))
     assert code == 0
     content = json.loads(path.read_text())
-    assert content.keys() == {"rows", "recommendation", "gossip_break_even"}
+    assert content.keys() == {"rows", "recommendation", "gossip_break_even", "speedup_over_one_machine"}
     assert content["recommendation"].keys() == {"topology", "codec", "why", "speedup_over_allreduce", "optim"}
     assert all(row.keys() >= KEYS for row in content["rows"])
     steps = [row["step_seconds"] * row["steps_to_same_loss"] for row in content["rows"]]
@@ -179,9 +179,42 @@ def test_a_faster_row_that_is_passed_over_is_explained(typed, tmp_path: Path):
 def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
     path = tmp_path / "plan.json"
     _, out, _ = typed(*SLOW, "--hosts", "2", "--link", "100mbit", "--steps", "600000", "--json", str(path))
-    assert "e+0" not in out and "start with --topology allreduce --averaging int4" in out
+    assert "e+0" not in out and "recommended: stay on one machine" in out
     names = {row["topology"] for row in json.loads(path.read_text())["rows"]}
     assert "every(4, complete)" in names and "every(4, aer)" not in names  # that is every eighth step
+
+
+@pytest.mark.parametrize(
+    ("flags", "machine"),
+    [
+        ("--same-batch", "one machine"),
+        ("", "one machine"),
+        ("--same-batch --averaging auto,subbit", "one machine"),
+        ("--speeds 3,1", "the fastest machine"),
+    ],
+)
+def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, flags, machine):
+    job = f"--params 350M --step-seconds 0.6 --hosts 2 --link 50mbit --round-trip 0.03 {flags}"
+    _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
+    speedup = json.loads((tmp_path / "plan.json").read_text())["speedup_over_one_machine"]
+    assert speedup < 1 and f"recommended: stay on {machine}." in out
+    assert f"2 machines take {1 / speedup:.2f} times as long" in out and f"x {1 / speedup:.2f}" in out
+    assert "only if you must use 2 machines" in out.partition("--topology")[0]
+    for competing in ("start with", "as fast as All-Reduce", "faster than", "better choice"):
+        assert competing not in out
+
+
+def test_a_faster_row_with_a_warning_does_not_overrule_one_machine(typed):
+    job = "--params 124M --step-seconds 1 --hosts 4 --link 200mbit --averaging plain"
+    _, out, _ = typed(*job.split(), "--topology", "every(64, ring)")
+    assert "stay on one machine. Even with the best dependable method" in out and "mixes slowly" in out
+
+
+def test_it_says_plainly_that_gossip_cannot_win(typed):
+    job = "--params 42M --rank 16 --step-seconds 2.5 --same-batch --hosts 2 --link 50mbit"
+    _, out, _ = typed(*job.split())
+    assert "gossip would not be the better choice even if it needed no extra steps" in out
+    assert "stay on" not in out
 
 
 @pytest.mark.parametrize(("link", "warns"), [("500mbit", True), ("1gbit", False)])

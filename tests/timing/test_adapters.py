@@ -130,7 +130,7 @@ def test_gossip_gets_the_adapters_step_ratio_with_one_worker_on_each_host(each, 
     planned = plan(profile, topologies=["aer"], averagings=["plain"])
     assert [row.steps_to_same_loss for row in planned.rows if row.topology == "aer"] == [ratio]
     notes = " ".join(list_table_footnotes(planned, [], profile=profile))
-    assert ("aer defaults to x 1.02 steps" in notes) == (each == 1)
+    assert ("aer with --optim accumadam needs 1.02 times as many steps" in notes) == (each == 1)
 
 
 def test_auto_keeps_gossips_step_ratio_since_it_cannot_choose_the_optimizer():
@@ -148,7 +148,7 @@ def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ra
     files = ["--prices", str(tmp_path / "ratios.json"), "--write", str(tmp_path / "launch.yaml")]
     result = CliRunner().invoke(build_app("plan"), ["plan", *flags.split(), *files])
     out = " ".join(result.output.split())
-    assert "recommended: aer" in out
+    assert "That method is aer" in out  # without compression, one machine is faster
     assert out.count("(--topology aer --optim accumadam)") + out.count("train.py --optim accumadam") == count
 
 
