@@ -141,6 +141,8 @@ def test_an_sshd_that_does_not_fit_and_a_taken_port_are_named(tmp_path):
             machines.rent(option)
             first = machines.launch_by_ssh("--tunnel records.py")
             assert first.end() == 2 and cure in first.output, first.output
+            # Only a refused remote forward may also mean that the port is in use.
+            assert ("--no-tunnel" in first.output) == (option == "AllowTcpForwarding local"), first.output
             machines.kill(1)
         machines.rent("ListenAddress 127.0.0.1:29400")
         first = machines.launch_by_ssh("--tunnel --port 29400 records.py")

@@ -249,6 +249,12 @@ def _check_sshd(connection: MasterConnection) -> None:
     """Raise a LaunchError unless sshd forwards in both directions, and only on loopback."""
     target = connection.target
     reload = "in its /etc/ssh/sshd_config, and reload sshd (`service ssh reload`)"
+    problem = f"the sshd of {target} forbids port forwarding"
+    advice = (
+        f"set `AllowTcpForwarding yes` and remove DisableForwarding, PermitOpen and PermitListen {reload}; "
+        "remove `restrict` and `no-port-forwarding` from your key there; if this is a provider's ssh proxy, "
+        "use the machine's own ssh port"
+    )
     for _ in range(FORWARD_ATTEMPTS):  # ssh gives the same answer for a port that is taken
         with open_listener(LOOPBACK, 0) as listener:
             port = listener.getsockname()[1]
@@ -264,10 +270,10 @@ def _check_sshd(connection: MasterConnection) -> None:
             if connection.may_connect(listener) and connection.request("cancel", "-R", port):
                 return
             break
+    else:
+        # The listener above holds each port, so an sshd that shares this network finds all of them taken.
+        problem += ", or found every port in use, as it does if it runs on this machine"
+        advice = f"if {target} is this machine, use `--no-tunnel --address {LOOPBACK}`; otherwise {advice}"
     raise LaunchError(
-        f"the sshd of {target} forbids port forwarding",
-        "training through ssh needs forwards in both directions, at any port of 127.0.0.1",
-        f"set `AllowTcpForwarding yes` and remove DisableForwarding, PermitOpen and PermitListen {reload}; "
-        "remove `restrict` and `no-port-forwarding` from your key there; if this is a provider's ssh proxy, "
-        "use the machine's own ssh port",
+        problem, "training through ssh needs forwards in both directions, at any port of 127.0.0.1", advice
     )
