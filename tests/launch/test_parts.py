@@ -260,6 +260,13 @@ def test_the_cause_is_preferred_to_its_consequences():
     assert "memory" in ProcessExitInfo("worker 0", -9, "").describe()
 
 
+def test_a_killed_workers_output_is_not_presented_as_the_cause():
+    killed = ProcessExitInfo("worker 0", -9, "a warning\n")
+    assert killed.describe().endswith("memory ran out. Its last output, which may be unrelated")
+    assert ProcessExitInfo("worker 0", -9, "\n").describe().endswith("memory ran out")
+    assert ProcessExitInfo("worker 0", 1, "KeyError: 1\n").describe().endswith("status 1")
+
+
 FAILING = """
 import os, sys
 from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, find_checkpoint_overwrite_error

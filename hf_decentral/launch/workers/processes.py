@@ -50,11 +50,12 @@ class ProcessExitInfo:
     is_permanent: bool = False
 
     def describe(self) -> str:
-        """Return a sentence that says how the process ended."""
+        """Return a sentence that says how the process ended, for its output excerpt to follow."""
         if self.status >= 0:
             return f"{self.process} exited with status {self.status}"
         hint = ", which often means that memory ran out" if self.status == -signal.SIGKILL else ""
-        return f"{self.process} was killed by signal {-self.status} ({signal.strsignal(-self.status)}){hint}"
+        text = f"{self.process} was killed by signal {-self.status} ({signal.strsignal(-self.status)}){hint}"
+        return f"{text}. Its last output, which may be unrelated" if self.get_output_excerpt() else text
 
     def get_output_excerpt(self) -> str:
         """Return the end of the process's output for an error report: its last traceback, or else its last
