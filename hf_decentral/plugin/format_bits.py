@@ -50,4 +50,4 @@ class FormatBits:
             return (
                 f"This adapter takes {bits} in {_FIRST}, and {self.count_bits(_SMALLEST):.2f} in {_SMALLEST}."
             )
-        return f"A new run starts in {_FIRST}, which takes {bits}."
+        return f"Unless it resumes, the run starts in {_FIRST}, which takes {bits}."

@@ -60,7 +60,8 @@ def describe_global_batch(settings: Settings, batch: BatchFactors, workers: int,
         return text
     kept = batch.samples // min(batch.readers, workers)
     return (
-        f"{text}. Unless the script divides its batch by WORLD_SIZE, {SAME_BATCH} keeps one worker's {kept:,}"
+        f"{text}. Add {SAME_BATCH} to keep the global batch at {kept:,}, "
+        "unless the script divides its batch by WORLD_SIZE"
     )
 
 

@@ -21,7 +21,7 @@ FULL = FormatBits({"a": (1024, 4096), "b": (4096, 1024)}, 2)
         (adapter(16), "int4", "this model takes 5.01 bits a parameter."),
         (adapter(16), "subbit", "this model takes 0.65 bits a parameter."),
         (adapter(16), "auto", "This adapter takes 5.01 bits a parameter in int4, and 0.65 in subbit."),
-        (FULL, "auto", "A new run starts in int4, which takes 4.13 bits a parameter."),
+        (FULL, "auto", "Unless it resumes, the run starts in int4, which takes 4.13 bits a parameter."),
         (FULL, "subbit", "bits a parameter until it has chosen."),
     ],
 )

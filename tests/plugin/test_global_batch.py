@@ -14,7 +14,7 @@ from tests.balance.fallbacks import record_fallback_warnings
 from tests.elastic import hosts
 from tests.trainer import runs
 
-ADVICE = "Unless the script divides its batch by WORLD_SIZE, --same-batch keeps one worker's"
+ADVICE = "Add --same-batch to keep the global batch at {}, unless the script divides its batch by WORLD_SIZE."
 SHARED = "shared by 2 workers. If the script divides its batch by WORLD_SIZE, leave out --same-batch."
 
 
@@ -40,7 +40,7 @@ def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
     ((grown,), (kept,), (changed,)), others = processes.run(2, start_trainers, str(tmp_path))
     assert grown.startswith("hf-decentral: 2 workers on 1 machine") and not any(others)
     assert grown.endswith(
-        f". Global batch: 16 samples (batch size 2 x accumulation 4 x 2 workers). {ADVICE} 8."
+        f". Global batch: 16 samples (batch size 2 x accumulation 4 x 2 workers). {ADVICE.format(8)}"
     )
     assert kept.endswith(
         f"Settings: same_batch=True. Global batch: 8 samples (batch size 2 x accumulation 4), {SHARED}"
@@ -79,7 +79,7 @@ def test_an_elastic_run_counts_all_machines(tmp_path):
     loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]
     assert loop.endswith("first loader: 12 samples (batch size 4 x accumulation 1 x 3 workers).")
     assert trainer.endswith(
-        f"Global batch: 6 samples (batch size 2 x accumulation 1 x 3 workers). {ADVICE} 2."
+        f"Global batch: 6 samples (batch size 2 x accumulation 1 x 3 workers). {ADVICE.format(2)}"
     )
 
 

@@ -326,7 +326,7 @@ def start_with_trl(rank, folder):
     take_lines = record_fallback_warnings("Global batch")
     for name in ("DPO", "GRPO"):
         test_trl.make_trainer(folder, name, "equal", max_steps=1, hosts="1,1").train()
-    return ["--same-batch keeps" in line for line in take_lines()]
+    return ["Add --same-batch" in line for line in take_lines()]
 
 
 def test_the_flag_is_suggested_for_dpo_and_not_for_grpo(tmp_path):
@@ -379,7 +379,7 @@ def check_suggestions(rank, folder):
     for case in accepted + refused:
         model, data, script, ours = case
         make_trainer(folder, model, data, script | {"max_steps": 1}, ours | {"same_batch": False}).train()
-        assert ["--same-batch keeps" in line for line in take_lines()] == [case in accepted] * (not rank), (
+        assert ["Add --same-batch" in line for line in take_lines()] == [case in accepted] * (not rank), (
             case
         )
         with nullcontext() if case in accepted else pytest.raises(SettingsError):
