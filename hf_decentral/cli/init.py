@@ -35,9 +35,16 @@ class InitCommand:
     def run(self) -> None:
         """Copy the bundled scripts, recipes and launch files, and print what was done."""
         result = copy_bundled_files(self.folder, self.all, self.force)
-        lines = [f"{self.folder}: " + ", ".join(f"{len(names)} {kind}" for kind, names in result.items())]
+        lines = [_describe_copies(self.folder, len(result["copied"]), len(result["unchanged"]))]
         lines += [f"Kept your version of {name} (--force overwrites it)." for name in result["kept"]]
         lines += ["Try:", f"  cd {shlex.quote(str(self.folder.absolute()))}", f"  {_ONE_MACHINE}"]
         lines += ["Or, with a second machine that ssh reaches:", f"  {_TWO_MACHINES}"]
         console.out("\n".join(lines), highlight=False)
         write_json(self.json, result)
+
+
+def _describe_copies(folder: Path, copied: int, unchanged: int) -> str:
+    text = f"Copied {copied} file{'s' * (copied != 1)} into {folder.absolute()}"
+    if unchanged:
+        text += f"; {unchanged} {'was' if unchanged == 1 else 'were'} up to date already"
+    return f"{text}."

@@ -51,6 +51,15 @@ def test_research_scripts_are_copied_on_request(tmp_path):
     assert (tmp_path / "scripts/fault_drill.py").read_text() != "old"
 
 
+def test_the_first_line_counts_the_files(tmp_path, capsys):
+    init.InitCommand(tmp_path).run()
+    count = sum(path.is_file() for path in tmp_path.rglob("*"))
+    assert capsys.readouterr().out.startswith(f"Copied {count} files into {tmp_path}.\n")
+    (tmp_path / CONFIG).unlink()
+    init.InitCommand(tmp_path).run()
+    assert f"Copied 1 file into {tmp_path}; {count - 1} were up to date already." in capsys.readouterr().out
+
+
 def test_edits_survive_unless_forced(tmp_path, capsys):
     init.InitCommand(tmp_path).run()
     (tmp_path / CONFIG).write_text("mine")
