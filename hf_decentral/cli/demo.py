@@ -51,6 +51,8 @@ class DemoCommand:
         if self.workers == 2 and _GOSSIP in experiment.variants:
             experiment = replace(experiment, variant_flags={_GOSSIP: {"delay": _DELAY_OF_TWO_WORKERS}})
             console.out("# A gossip exchange may take two steps; in the paper it takes one.", highlight=False)
+        if (runs := len(experiment.variants)) > 1:
+            console.out(f"# {runs} runs follow, one for each method, and then a table.", highlight=False)
         png, json = self.output_dir / "demo.png", self.json or self.output_dir / "demo.json"
         ExperimentRunner(experiment, console, png, json, reuse=False, with_paper=False, brief=True).run()
 

@@ -45,7 +45,7 @@ class BriefComparison:
             ]
             for method in self.methods
         ]
-        return build_table(["", time, "speed-up", "final loss", "MB sent"], rows)
+        return build_table(["", time, "speedup", "final loss", "MB sent"], rows)
 
     def describe_result(self) -> str:
         """Return one sentence on the method that reached the reference's final loss first."""
@@ -58,7 +58,7 @@ class BriefComparison:
         if seconds is None or speedup is None or round(speedup, 2) <= 1:
             return f"No method reached {reference.label}'s final loss sooner than {reference.label} did"
         return (
-            f"With {best.label}, {best.runs[0].get('workers')} machines reached {reference.label}'s final "
+            f"On {best.runs[0].get('workers')} machines, {best.label} reached {reference.label}'s final "
             f"loss in {format_duration(seconds)} instead of {format_duration(target)}, {speedup:.2f} times "
             "as fast"
         )
@@ -68,8 +68,13 @@ class BriefComparison:
         return target / seconds if target and seconds else None
 
 
+def get_plain_name(label: str) -> str:
+    """Return the demo's name for the method that other reports call ``label``."""
+    return _PLAIN_NAMES.get(label, label)
+
+
 def _rename(method: MethodRuns) -> MethodRuns:
-    name = _PLAIN_NAMES.get(method.label, method.label)
+    name = get_plain_name(method.label)
     return MethodRuns([run._replace(label=name) for run in method.runs])
 
 

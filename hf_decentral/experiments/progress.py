@@ -19,7 +19,7 @@ POLL_SECONDS = 0.5
 
 
 @contextmanager
-def show_progress(console: Console, run_state: RunFolderState) -> Iterator[None]:
+def show_progress(console: Console, run_state: RunFolderState, title: str) -> Iterator[None]:
     """Show a progress bar that follows the run's metrics.jsonl."""
     folder, steps = run_state.job.folder, run_state.settings.get("max_steps", "")
     name = TextColumn("{task.description:<22}", markup=False)
@@ -29,7 +29,7 @@ def show_progress(console: Console, run_state: RunFolderState) -> Iterator[None]
         else TextColumn("evaluating")
     )
     with Progress(name, BarColumn(), count, TimeElapsedColumn(), console=console) as progress:
-        task = progress.add_task(folder.name, total=int(steps) if steps.isdigit() else None)
+        task = progress.add_task(title, total=int(steps) if steps.isdigit() else None)
         with poll_training_progress(folder, partial(progress.update, task)):
             yield
 

@@ -14,6 +14,7 @@ from rich.console import Console
 from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.errors import LaunchError, unknown_name_error
 from hf_decentral.experiments import catalog, launchers, report
+from hf_decentral.experiments.brief import get_plain_name
 from hf_decentral.experiments.experiment import Experiment, TrainingJob
 from hf_decentral.experiments.launchers import LocalLauncher
 from hf_decentral.experiments.locks import lock_folder
@@ -307,8 +308,14 @@ class ExperimentRunner:
             self.slurm.train(run_state, script, launcher)
             return
         launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
-        with show_progress(self.console, run_state):
+        with show_progress(self.console, run_state, self._get_progress_title(run_state.job)):
             launcher.run(script, run_state.job.folder / LOG)
+
+    def _get_progress_title(self, job: TrainingJob) -> str:
+        """Return the run's name in the brief table, or else its folder's name."""
+        if not self.brief:
+            return job.folder.name
+        return get_plain_name(_get_label(job.variant, str(job.flags.get("optim", "accumadamw"))))
 
     @property
     def _cluster_description(self) -> str:
@@ -354,10 +361,7 @@ class ExperimentRunner:
         groups = []
         for name in self.experiment.variants:
             folders = [job.folder for job in jobs if job.variant == name]
-            optim = read_run(folders[0]).get("optim")
-            groups.append(
-                (catalog.get_variant(name).label.replace("{optim}", _OPTIMIZERS.get(optim, optim)), folders)
-            )
+            groups.append((_get_label(name, read_run(folders[0]).get("optim")), folders))
         report.write_experiment_index(
             output, groups, about=setup_text, link=link, computed=estimated_times, with_paper=self.with_paper
         )
@@ -372,6 +376,10 @@ class ExperimentRunner:
         if self.json is not None:
             self._print(f"JSON: {self.json}")
         self._print(f"logs{'' if self._is_only_timed else ' and models'}: {output}")
+
+
+def _get_label(variant: str, optim: str) -> str:
+    return catalog.get_variant(variant).label.replace("{optim}", _OPTIMIZERS.get(optim, optim))
 
 
 def _may_download_from_hub(run_state: RunFolderState) -> bool:

@@ -34,6 +34,7 @@ from hf_decentral.utils import pictures
 from tests.warm import PYTHON
 
 FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer", "alone")
+NAMES = ("one machine", "DDP", "DDP with the bf16 hook", "4-bit compression", "gossip with AccumAdam")
 KEYS = {
     "topology",
     "optim",
@@ -77,9 +78,8 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert text.returncode == 0, text.stdout + text.stderr
     shaped = os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
     assert "network of 100mbit" in text.stdout or (not shaped and "Times are computed" in text.stdout)
-    names = ("one machine", "DDP", "DDP with the bf16 hook", "4-bit compression", "gossip with AccumAdam")
     table = [line.split("│") for line in text.stdout.splitlines() if line.startswith("│")]
-    assert tuple(cells[1].strip() for cells in table) == names
+    assert tuple(cells[1].strip() for cells in table) == NAMES
     assert table[0][3].strip() == "1.00"
     return output
 
@@ -273,6 +273,16 @@ def test_only_an_idle_round_prolongs_an_exchange_and_the_demo_says_so(given, del
     demo.DemoCommand(**given).run()
     assert [job.flags.get("delay") for job in jobs] == delays
     assert ("may take two steps" in capsys.readouterr().out) == any(delays)
+
+
+def test_the_runs_are_announced_and_their_bars_are_named_as_in_the_table(monkeypatch, capsys):
+    runners = []
+    monkeypatch.setattr(demo.ExperimentRunner, "run", lambda self: runners.append(self))
+    demo.DemoCommand().run()
+    (runner,) = runners
+    titles = [runner._get_progress_title(job) for job in runner.experiment.list_jobs()]
+    assert sorted(titles) == sorted(NAMES)
+    assert "5 runs follow" in capsys.readouterr().out
 
 
 def test_files_are_found_in_a_clone_and_their_lack_is_reported():

@@ -34,7 +34,7 @@ def test_methods_are_compared_with_one_machine():
         ("4-bit compression", "15.0", "2.00", "5.000", "4"),
     ]
     assert brief.describe_result() == (
-        "With 4-bit compression, 2 machines reached one machine's final loss in 15 s instead of 30 s, "
+        "On 2 machines, 4-bit compression reached one machine's final loss in 15 s instead of 30 s, "
         "2.00 times as fast"
     )
 
