@@ -102,9 +102,9 @@ class DetachedTraining:
                 "start that container with its GPUs, or put CUDA_VISIBLE_DEVICES= before the command",
             )
         if not having:
-            print_message(
-                f"`nvidia-smi` finds no GPU on {self._group.first}, so torch is installed for CPUs."
-            )
+            installs_torch = any(plan.installs_torch for plan in setup.wait_for_plans())
+            result = "torch is installed for CPUs" if installs_torch else "the run trains on CPUs"
+            print_message(f"`nvidia-smi` finds no GPU on {self._group.first}, so {result}.")
         return bool(having)
 
     def _describe_launcher(self, key: RunKey) -> DetachedLauncher:

@@ -79,6 +79,11 @@ class SetupPlan:
         """Whether an environment that exists would be changed."""
         return bool(self.survey.chosen) and self._packages_differ
 
+    @property
+    def installs_torch(self) -> bool:
+        """Whether no Python there has this machine's torch."""
+        return any(own.name == "torch" for own in self.missing)
+
     def needs_environment(self, uses_gpus: bool) -> bool:
         """Return whether an environment must be built, completed, or checked on these GPUs."""
         is_unchecked = uses_gpus and self.survey.checked_gpus != self.survey.gpus
@@ -100,6 +105,12 @@ class SetupPlan:
         return ", ".join(
             f"{format_names([name])} ({format_with_unit(n, 'B')})" for name, n in sizes.most_common(5)
         )
+
+    def describe_reused_python(self) -> list[str]:
+        """Return a line that names the machine's Python if it has all packages already."""
+        if not self.base or self.missing:
+            return []
+        return [escape_control_characters(f"reuse {self.base['path']}, which has all your packages")]
 
     def describe(self, main_packages: Collection[str]) -> list[str]:
         """Return a line for each kind of change. Of many packages, only the main ones are named."""

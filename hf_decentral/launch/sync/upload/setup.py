@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import shlex
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -11,12 +12,13 @@ from contextlib import ExitStack, closing
 from importlib import metadata
 from pathlib import Path
 
+from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import DecentralizedError, LaunchError
 from hf_decentral.launch.messages import ScriptDescription
 from hf_decentral.launch.options import LaunchOptions, split_command
 from hf_decentral.launch.output import escape_control_characters, format_names, print_message, print_progress
 from hf_decentral.launch.remote.agent.environment import Order, list_missing_build_tools, prepare_environment
-from hf_decentral.launch.remote.agent.files import read_stamp
+from hf_decentral.launch.remote.agent.files import make_relative, read_stamp
 from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME
 from hf_decentral.launch.remote.machine import RemoteMachine
 from hf_decentral.launch.ssh.target import SshTarget
@@ -62,13 +64,17 @@ class MachineSetup:
     def _make_offers(self, count: int) -> list[Offer]:
         folder = self._folder
         checkpoints: dict[str, list[int]] = {}
+        self._reasons: dict[str, str] = {}  # why output of earlier runs is uploaded, by path
         if self._options.is_detached:  # no worker here could send these to the others
             runs = [Path(path).absolute() for path in folder.left_out.get(EARLIER_RUNS, ())]
             for path in self._named:
                 if any(map(Path(path).absolute().is_relative_to, runs)):
                     folder.stamps |= folder.add(path)
+                    self._reasons[make_relative(os.curdir, path)] = "the command names it"
+            reason = inputs.explain_checkpoints_to_resume(self._options)
             for path in inputs.list_checkpoints_to_resume(self._options):
                 checkpoints |= folder.add(path)
+                self._reasons.setdefault(path, f"the script may resume from it: {reason}")
                 if path in folder.left_out.get(EARLIER_RUNS, ()):
                     folder.left_out[EARLIER_RUNS].remove(path)
         held_back = {name: read_stamp(name) for name in folder.left_out.get(CREDENTIALS, ())}
@@ -81,7 +87,12 @@ class MachineSetup:
 
     def describe(self, plan: SetupPlan) -> list[str]:
         """Return the lines of a plan."""
-        return plan.describe(self._home.main)
+        lines = plan.describe(self._home.main)
+        for path, reason in self._reasons.items():
+            if any(Path(name).is_relative_to(path) for name in plan.files):
+                line = f"send {path} ({reason}); --exclude {shlex.quote(path)} leaves it out"
+                lines.append(escape_control_characters(line))
+        return lines
 
     def print_plans(self) -> None:
         """Say what each machine gets, and what stays here.
@@ -98,9 +109,8 @@ class MachineSetup:
         plans = self.wait_for_plans()
         for plan in plans:
             target, lines = plan.machine.target, self.describe(plan)
-            print_message(
-                "\n  ".join([f"Setting up {target}:", *lines]) if lines else f"{target} is up to date."
-            )
+            heading = f"Setting up {target}:" if lines else f"{target} is up to date."
+            print_message("\n  ".join([heading, *lines, *plan.describe_reused_python()]))
             kept = (name for name in plan.disk.stale if name not in plan.disk.outdated)
             if stale := [name for name in kept if not CHECKPOINT_NAME.search(name)]:
                 print_message(
@@ -108,11 +118,23 @@ class MachineSetup:
                 )
         self._print_left_out(self._options.dry_run or any(plan.disk.is_first_copy for plan in plans))
         absent = [name for plan in plans for name in plan.disk.absent]
-        if uncopied := [*filter(self._folder.leaves_out, self._named), *absent]:
+        if uncopied := [*self._list_uncopied_inputs(), *absent]:
             print_message(
                 f"The command names {format_names(uncopied)}, which is not copied. If the script reads it, "
                 + ("move it into the working folder." if absent else "give --include PATH.")
             )
+
+    def _list_uncopied_inputs(self) -> list[str]:
+        """Return the paths in the command of which nothing is sent, by the set-up or by the workers."""
+        if self._options.is_detached:
+            sent = list(self.offered_stamps)
+        else:
+            sent = inputs.list_checkpoints_to_resume(self._options) if os.environ.get(RESUME_VARIABLE) else []
+        return [
+            path
+            for path in filter(self._folder.leaves_out, self._named)
+            if not any(Path(name).is_relative_to(make_relative(os.curdir, path)) for name in sent)
+        ]
 
     def _print_left_out(self, is_first_time: bool) -> None:
         left_out = dict(self._folder.left_out)

@@ -1,0 +1,60 @@
+"""What the plan of a set-up says about checkpoints and Pythons, and which checkpoint it uploads."""
+
+import json
+
+import pytest
+
+from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.launch.remote.agent.environment import Package
+from tests.launch.lifecycle.rig import MARKS, make_empty_environment
+
+pytestmark = MARKS
+
+
+def train(project, output, *arguments):
+    """Complete a run that saves a checkpoint in ``output``."""
+
+    def save(run):
+        run.declare(output)
+        run.write(f"{output}/checkpoint-2/model.safetensors", output)
+        run.write(f"{output}/checkpoint-2/trainer_state.json", json.dumps({"global_step": 2}))
+
+    assert project.launch(*arguments, script=save).status == 0
+
+
+@pytest.mark.parametrize(("output", "sent"), [("runs/new", []), ("runs/a", ["a"])])
+def test_an_argument_that_the_output_has_followed_decides_the_upload(project, machine, output, sent):
+    for earlier in ("runs/a", "runs/b"):
+        train(project, earlier, earlier)
+    outcome = project.launch(output, "--seed=1", folder="second")
+    assert [path.parent.name for path in machine.home.glob("second/runs/*/checkpoint-2")] == sent
+    assert "not copied" not in outcome.text
+
+
+def test_a_hard_coded_output_folder_still_resumes_and_the_plan_says_why(project, machine):
+    train(project, "out", "--logging_dir=out")
+    plan = project.launch("--logging_dir=logs", folder="second", dry_run=True).text
+    assert "send out/checkpoint-2 (" in plan and "the last launch wrote" in plan
+    assert "--exclude out/checkpoint-2 leaves it out" in plan
+    plan = project.launch(folder="second", dry_run=True, exclude=["out/checkpoint-2"]).text
+    assert "send out" not in plan and "matches nothing" not in plan
+    project.start("--logging_dir=logs", folder="second")
+    assert (machine.home / "second/out/checkpoint-2/model.safetensors").exists()
+
+
+def test_no_include_is_advised_for_a_folder_whose_checkpoint_the_workers_send(project, monkeypatch):
+    train(project, "runs/two", "runs/two")
+    flags = {"trains_here": True, "dry_run": True, "folder": "second"}
+    assert "names runs/two, which is not copied" in project.launch("--model=runs/two", **flags).text
+    for value in ("runs/two/checkpoint-2", "auto"):
+        monkeypatch.setenv(RESUME_VARIABLE, value)
+        assert "not copied" not in project.launch("runs/two", **flags).text
+
+
+def test_the_plan_tells_a_reused_python_from_an_installation_of_torch(project, machine, monkeypatch):
+    plan = project.launch(dry_run=True).text
+    assert f"reuse {machine.python}" in plan and "install" not in plan
+    assert "finds no GPU on rented, so the run trains on CPUs" in plan
+    monkeypatch.setattr(make_empty_environment(), "packages", [Package("torch", "2.0", "torch==2.0", True)])
+    plan = project.launch(dry_run=True).text
+    assert "torch is installed for CPUs" in plan and "reuse /" not in plan
