@@ -29,6 +29,7 @@ from functools import cache, partial
 import torch
 from torch import Tensor
 
+from hf_decentral.allreduce.last_chunks import split_last_chunks
 from hf_decentral.allreduce.residuals import OffloadedResidual, Residual
 from hf_decentral.codecs.gradients import tiles as tiling
 from hf_decentral.codecs.gradients.formats import build_format, count_hops_between_hosts, count_messages
@@ -85,7 +86,7 @@ class QuantizedReducer:
         numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
             total of ``shapes``.
         dtype: what unquantized chunks are sent in between hosts.
-        splits_last_chunks: send a small model's last unquantized gradients in smaller chunks.
+        splits_last_chunks: send a small model's last gradients in smaller chunks.
 
     Attributes:
         chunks: the pieces into which the gradients are split; each is sent as one message.
@@ -143,21 +144,7 @@ class QuantizedReducer:
         """Return the chunks in which a format would send these gradients."""
         size = self._chunk_size if fmt else min(self._chunk_size, _LARGEST_UNQUANTIZED)
         chunks = tiling.split_gradients_into_chunks(self._shapes, size, self._workers, fmt)
-        return self._split_last_chunks(chunks) if fmt is None and self._splits else chunks
-
-    def _split_last_chunks(self, chunks: list[GradientChunk]) -> list[GradientChunk]:
-        """Quarter the last two unquantized chunks of a model that has few, such as an adapter, so that little
-        is left to send when backward ends. The first stays whole: gloo sizes its socket's buffer by it.
-        """
-        kept = max(1, len(chunks) - 2)
-        chunks, last = chunks[:kept], chunks[kept:]
-        for chunk in last:
-            step = math.ceil(len(chunk.parts) / 4)
-            for first in range(0, len(chunk.parts), step):
-                parts = chunk.parts[first : first + step]
-                numel = sum(part.height * part.width for part in parts)
-                chunks.append(GradientChunk(parts, (numel + -numel % self._workers, 1, 1), None))
-        return chunks
+        return split_last_chunks(chunks, self._workers, fmt is not None) if self._splits else chunks
 
     def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
         residual = self._residuals[chunk].read()

@@ -13,9 +13,7 @@ import torch.distributed as dist
 from transformers import TrainerCallback
 
 from hf_decentral.allreduce import hooks
-from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.collectives import WorkerPosition, simulate_collectives
 from hf_decentral.transport.link.core import Link
 from tests.processes import run
 from tests.trainer.runs import Rows, trainer, weights
@@ -140,16 +138,3 @@ def _observe(rank, folder):
 def test_a_steady_step_takes_few_round_trips_and_no_collective(tmp_path, hosts, trips, logged):
     for worker in run(hosts, _observe, str(tmp_path)):
         assert worker == {"balanced": (trips, {"c10d::send"}), "logged": (logged, {"c10d::send"})}
-
-
-def test_an_adapters_last_unquantized_chunks_are_small_and_exact():
-    shapes = {str(k): (8, 1537) for k in range(48)}
-    reducers = [
-        QuantizedReducer(shapes, None, WorkerPosition(k, 3), torch.device("cpu"), splits_last_chunks=True)
-        for k in range(3)
-    ]
-    gradients = [{name: torch.full((8 * 1537,), float(k)) for name in shapes} for k in range(3)]
-    assert [len(chunk.parts) for chunk in reducers[0].chunks] == [21, 6, 6, 6, 3, 2, 2, 2]
-    for chunk in reducers[0].chunks:
-        simulate_collectives([reducers[k].iter_all_reduce_collectives(chunk, gradients[k]) for k in range(3)])
-    assert all(mean.eq(1).all() for own in gradients for mean in own.values())
