@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -92,6 +93,24 @@ def _run_jobs(queue: _Jobs) -> None:
         except BaseException as error:
             future.set_exception(error)
         del job, future, work  # an idle thread must keep nothing alive
+
+
+def has_one_core() -> bool:
+    """Return whether this thread may use only one core, which a background thread would have to share."""
+    return hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) == 1
+
+
+def run_in_this_thread(work: Callable[[], T]) -> Callable[..., T]:
+    """Run a CPU job now, but as a background thread would: without autocast, and keeping an error for the
+    returned function.
+    """
+    future: Future[T] = Future()
+    try:
+        with torch.no_grad(), torch.autocast("cpu", enabled=False):
+            future.set_result(work())
+    except Exception as error:
+        future.set_exception(error)
+    return future.result
 
 
 @cache

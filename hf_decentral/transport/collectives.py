@@ -3,7 +3,8 @@
 A reduction yields an :class:`CollectiveRequest` and is sent what arrived, so it reads from top to bottom
 although many are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread
 for CPU tensors, a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one
-before is decoded. CUDA tensors in staged groups need threads too, since waiting for them blocks.
+before is decoded. CUDA tensors in staged groups need threads too, since waiting for them blocks. A worker
+with a single core runs the first stage in the calling thread.
 """
 
 from __future__ import annotations
@@ -22,7 +23,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.topology.base import Hosts, group_by_host
-from hf_decentral.transport.background import BackgroundThread, get_side_stream, run_on_side_stream
+from hf_decentral.transport.background import (
+    BackgroundThread,
+    get_side_stream,
+    has_one_core,
+    run_in_this_thread,
+    run_on_side_stream,
+)
 from hf_decentral.transport.exchange import DeadlineWaiter, Waiter
 from hf_decentral.transport.layout import (
     ShardLayout,
@@ -106,6 +113,8 @@ class CollectivePipeline:
         waiter: the helper that waits with a timeout, and reports which worker did not answer.
         peers: the other workers.
         channels: for the scatters and gathers between hosts, unless NCCL sends them.
+        encodes_in_caller: run the first stage of CPU tensors in the calling thread. On a single core, another
+            thread would compete with the backward pass, and send later.
 
     Attributes:
         position: this worker's host, and its place in that host.
@@ -119,6 +128,7 @@ class CollectivePipeline:
         waiter: Waiter,
         peers: tuple[int, ...],
         channels: Mapping[CollectiveKind, Channel],
+        encodes_in_caller: bool = False,
     ) -> None:
         self._groups, self._waiter, self._peers, self._channels = dict(groups), waiter, peers, channels
         self._staged = not groups or bool(get_staged_backend())
@@ -129,6 +139,7 @@ class CollectivePipeline:
         axes = [hop for hop in (CollectiveKind.SCATTER, CollectiveKind.SCATTER_INSIDE) if hop in self._places]
         self.position = WorkerPosition(*(number for hop in axes for number in self._places[hop]))
         self._threads = [BackgroundThread() for _ in range(2 * len(axes) + 1)]
+        self._encodes_in_caller = encodes_in_caller
         self._pending: list[Callable[[], object]] = []
         self._in_flight: deque[tuple[int, Callable[[], object]]] = deque()  # bytes, and the host's wait
         self._sent = dict.fromkeys(CollectiveKind, 0)  # by hop, since each is started by another thread
@@ -160,7 +171,10 @@ class CollectivePipeline:
         link = Link.open(groups[CollectiveKind.GATHER])
         hops, compresses = (CollectiveKind.SCATTER, CollectiveKind.GATHER), read_launch_info().compresses
         channels = {hop: Channel(link, get_first_channel_tag(hop.value), compresses) for hop in hops if link}
-        pipeline = cls(groups, waiter, tuple(worker for worker in range(workers) if worker != me), channels)
+        peers = tuple(worker for worker in range(workers) if worker != me)
+        # Only over a channel: in the calling thread, a group's collective would pass for the script's.
+        encodes_in_caller = has_one_core() and bool(channels) and len(machines) == workers
+        pipeline = cls(groups, waiter, peers, channels, encodes_in_caller)
         across = next(group for group in zip(*machines, strict=True) if me in group)
         pipeline.partners = tuple(worker for worker in across if worker != me)
         return pipeline
@@ -200,6 +214,8 @@ class CollectivePipeline:
             stage = partial(self._start_next_collective, collectives, previous)
             if like.is_cuda and (lane == 0 or not blocks):  # the first stage waits for nothing
                 previous = done = run_on_side_stream(stage, lane)
+            elif lane == 0 and like.is_cpu and self._encodes_in_caller:
+                previous = done = run_in_this_thread(stage)
             else:
                 previous = done = thread.submit_for(like, stage, lane=1)
         if blocks:

@@ -1,5 +1,7 @@
-"""The bound on the chunks in flight."""
+"""The bound on the chunks in flight, and the thread that starts them."""
 
+import os
+import threading
 from unittest.mock import patch
 
 import pytest
@@ -46,3 +48,31 @@ def send_chunks(rank):
 @pytest.mark.processes
 def test_only_a_large_model_waits_for_room_and_balancing_does_not_count_that():
     run(2, send_chunks)
+
+
+def send_on_one_core(rank):
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    pipeline, one, seen = CollectivePipeline.open(ShardLayout.from_mesh(None), None, None), torch.ones(1), []
+
+    def exchange():
+        seen.append((threading.current_thread(), torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")))
+        seen.append((yield CollectiveRequest(CollectiveKind.GATHER, one * rank)).tolist())
+
+    def fail():
+        raise ArithmeticError("in encoding")
+        yield
+
+    with torch.autocast("cpu"):
+        pipeline.submit(exchange(), one)
+    pipeline.wait()
+    assert seen == [(threading.current_thread(), False, False), [0, 1]]
+
+    pipeline.submit(fail(), one)  # inside backward, which must go on
+    with pytest.raises(ArithmeticError, match="in encoding"):
+        pipeline.wait(recurs=False)
+    dist.barrier()
+
+
+@pytest.mark.processes
+def test_a_worker_with_one_core_encodes_in_the_calling_thread_and_raises_when_it_waits():
+    run(2, send_on_one_core)
