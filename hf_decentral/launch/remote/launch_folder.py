@@ -224,16 +224,11 @@ class LaunchFolder:
             return os.fsdecode((self.path / "checkpoint").read_bytes())
         return ""
 
-    def read_command(self) -> list[str]:
-        """Return the script and its arguments, or nothing if they are not known."""
-        with suppress(OSError, ValueError):
-            stored = json.loads((self.path / "command.json").read_bytes())
-            return [str(word) for word in stored] if isinstance(stored, list) else []
-        return []
-
     def has_command(self, command: Sequence[str]) -> bool:
         """Return whether this launch ran a script with these arguments."""
-        return self.read_command() == list(command)
+        with suppress(OSError, ValueError):
+            return bool(json.loads((self.path / "command.json").read_bytes()) == list(command))
+        return False
 
     @contextmanager
     def keep_output(self, command: Sequence[str]) -> Iterator[None]:

@@ -22,13 +22,14 @@ def train(project, output, *arguments):
     assert project.launch(*arguments, script=save).status == 0
 
 
-@pytest.mark.parametrize(("output", "sent"), [("runs/new", []), ("runs/a", ["a"])])
-def test_an_argument_that_the_output_has_followed_decides_the_upload(project, machine, output, sent):
+@pytest.mark.parametrize(
+    ("command", "sent"), [("runs/a", ["a"]), ("--output_dir=runs/new", []), ("runs/new", ["b"])]
+)
+def test_a_known_output_folder_decides_the_upload_and_otherwise_the_last_one(project, machine, command, sent):
     for earlier in ("runs/a", "runs/b"):
         train(project, earlier, earlier)
-    outcome = project.launch(output, "--seed=1", folder="second")
+    project.start(command, folder="second")
     assert [path.parent.name for path in machine.home.glob("second/runs/*/checkpoint-2")] == sent
-    assert "not copied" not in outcome.text
 
 
 def test_a_hard_coded_output_folder_still_resumes_and_the_plan_says_why(project, machine):
@@ -49,6 +50,7 @@ def test_no_include_is_advised_for_a_folder_whose_checkpoint_the_workers_send(pr
     for value in ("runs/two/checkpoint-2", "auto"):
         monkeypatch.setenv(RESUME_VARIABLE, value)
         assert "not copied" not in project.launch("runs/two", **flags).text
+    assert "names runs/two, which is not copied" in project.launch("--model=runs/two", **flags).text
 
 
 def test_the_plan_tells_a_reused_python_from_an_installation_of_torch(project, machine, monkeypatch):

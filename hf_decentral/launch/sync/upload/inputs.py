@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-from collections import defaultdict
-from collections.abc import Sequence
 from pathlib import Path
 
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
@@ -20,7 +18,7 @@ from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
 
 _ACCELERATE_STATE = "random_states_0.pkl"  # the last file of the stock save_state()
-_Place = tuple[str, str, int]  # the script, the last flag before an argument, and the distance from it
+OUTPUT_NOT_KNOWN = "this run's output folder is not known, and the last launch wrote to this one"
 
 
 def list_named_inputs(options: LaunchOptions, program: ScriptDescription) -> list[str]:
@@ -62,33 +60,6 @@ def list_checkpoints(folder: str) -> list[Path]:
     return [Path(folder)] if is_one else [path for path in inside if is_checkpoint_complete(path)]
 
 
-def _index_arguments(command: Sequence[str]) -> dict[_Place, str]:
-    """Return a command's values as paths, by their place."""
-    values, flag, distance = {}, "", 0
-    for word in (part for typed in command[1:] for part in typed.split("=", 1) if part):
-        if word.startswith("-"):
-            flag, distance = word, 0
-        else:
-            distance += 1
-            values[command[0], flag, distance] = os.path.abspath(word)
-    return values
-
-
-def _list_output_arguments(command: Sequence[str], records: Sequence[LaunchFolder]) -> list[str]:
-    """Return the arguments of a command that earlier launches show to be its output folder.
-
-    The output must have followed the argument to a second folder. One match may be chance, as when
-    ``--logging_dir`` names the folder that is written in the script.
-    """
-    seen: defaultdict[_Place, set[str]] = defaultdict(set)
-    for record in records:
-        outputs = set(map(os.path.abspath, record.list_outputs()))
-        for place, path in _index_arguments(record.read_command()).items():
-            if path in outputs:
-                seen[place].add(path)
-    return [path for place, path in _index_arguments(command).items() if len(seen[place]) > 1]
-
-
 def _find_output_folders(options: LaunchOptions) -> tuple[list[str], str]:
     """Return the folders that a script may resume from, and the reason for choosing them."""
     if options.output_dir:
@@ -96,12 +67,7 @@ def _find_output_folders(options: LaunchOptions) -> tuple[list[str], str]:
     records = [record for record in LaunchFolder.list_earlier() if record.list_outputs()]
     if same := [record for record in records if record.has_command(options.command)]:
         return same[0].list_outputs(), "the same command wrote to its folder"
-    latest = records[0].list_outputs() if records else []
-    if named := _list_output_arguments(options.command, records):
-        earlier = _list_output_arguments(records[0].read_command(), records)
-        others = [folder for folder in latest if os.path.abspath(folder) not in earlier]
-        return [*named, *others], "the command names its folder, or the last launch wrote to it"
-    return latest, "this run's output folder is not known, and the last launch wrote to this one"
+    return records[0].list_outputs() if records else [], OUTPUT_NOT_KNOWN
 
 
 def explain_checkpoints_to_resume(options: LaunchOptions) -> str:

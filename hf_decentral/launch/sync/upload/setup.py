@@ -126,10 +126,12 @@ class MachineSetup:
 
     def _list_uncopied_inputs(self) -> list[str]:
         """Return the paths in the command of which nothing is sent, by the set-up or by the workers."""
+        sent: list[str] = []
         if self._options.is_detached:
             sent = list(self.offered_stamps)
-        else:
-            sent = inputs.list_checkpoints_to_resume(self._options) if os.environ.get(RESUME_VARIABLE) else []
+        elif os.environ.get(RESUME_VARIABLE):
+            is_known = inputs.explain_checkpoints_to_resume(self._options) != inputs.OUTPUT_NOT_KNOWN
+            sent = inputs.list_checkpoints_to_resume(self._options) if is_known else []
         return [
             path
             for path in filter(self._folder.leaves_out, self._named)
