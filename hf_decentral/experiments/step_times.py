@@ -104,7 +104,7 @@ class StepTimes:
     def _build_result_table(self) -> Table:
         row = self.find_published_row()
         title = f"{'Computed' if self.computed_link else 'Measured'}: {_describe_hardware(self._baseline)}"
-        headings = ["method", "ms a step", "range", "speed-up", *(["published ms"] if row else [])]
+        headings = ["method", "ms a step", "range", "speedup", *(["published ms"] if row else [])]
         cells = []
         for result in self.list_results():
             intervals, published = result["interval_milliseconds"], result["published_milliseconds"]

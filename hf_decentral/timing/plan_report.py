@@ -103,13 +103,14 @@ def describe_recommendation(profile: ClusterProfile, plan: PlanResult) -> list[s
     row, hosts = _get_recommended_row(plan), len(set(profile.hosts))
     alone = predict_one_machine_seconds(profile)
     # A faster row may have been passed over as a near tie, as uncertain, or for its warning.
-    best = "best" if plan.rows[0].loss_adjusted_step_seconds >= alone else "best dependable"
+    is_best = plan.rows[0].loss_adjusted_step_seconds >= alone
+    method = "Even with the best method" if is_best else "With the method that we can advise"
     return [
-        f"recommended: stay on {_name_one_machine(profile)}. Even with the {best} method, {hosts} machines "
+        f"recommended: stay on {_name_one_machine(profile)}. {method}, {hosts} machines "
         f"take {row.loss_adjusted_step_seconds / alone:.2f} times as long.",
         "",
-        f"The rest applies only if you must use {hosts} machines. That method is "
-        f"{format_method_name(row)} ({format_launch_flags(row)}).",
+        f"If you must use {hosts} machines, choose {format_method_name(row)} ({format_launch_flags(row)}). "
+        "The rest compares the methods.",
     ]
 
 

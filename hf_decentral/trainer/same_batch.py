@@ -171,7 +171,7 @@ def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object]
     elif accumulation % workers and size > 1 and plugin.publishes and plugin.report.spans_machines:
         print_status(
             f"{PREFIX} {workers} workers do not divide gradient_accumulation_steps={accumulation}, so they "
-            "split micro-batches. Half of one may take more than half the time, so the reported speed-up "
+            "split micro-batches. Half of one may take more than half the time, so the reported speedup "
             "over one machine is an upper bound."
         )
     if parts < workers:

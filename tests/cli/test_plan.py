@@ -199,7 +199,7 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
     speedup = json.loads((tmp_path / "plan.json").read_text())["speedup_over_one_machine"]
     assert speedup < 1 and f"recommended: stay on {machine}." in out
     assert f"2 machines take {1 / speedup:.2f} times as long" in out and f"x {1 / speedup:.2f}" in out
-    assert "only if you must use 2 machines" in out.partition("--topology")[0]
+    assert "If you must use 2 machines" in out.partition("--topology")[0]
     for competing in ("start with", "as fast as All-Reduce", "faster than", "better choice"):
         assert competing not in out
 
@@ -207,7 +207,7 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
 def test_a_faster_row_with_a_warning_does_not_overrule_one_machine(typed):
     job = "--params 124M --step-seconds 1 --hosts 4 --link 200mbit --averaging plain"
     _, out, _ = typed(*job.split(), "--topology", "every(64, ring)")
-    assert "stay on one machine. Even with the best dependable method" in out and "mixes slowly" in out
+    assert "stay on one machine. With the method that we can advise" in out and "mixes slowly" in out
 
 
 def test_it_says_plainly_that_gossip_cannot_win(typed):

@@ -148,7 +148,7 @@ def test_the_recommended_flags_name_the_optimizer_of_the_step_ratio(tmp_path, ra
     files = ["--prices", str(tmp_path / "ratios.json"), "--write", str(tmp_path / "launch.yaml")]
     result = CliRunner().invoke(build_app("plan"), ["plan", *flags.split(), *files])
     out = " ".join(result.output.split())
-    assert "That method is aer" in out  # without compression, one machine is faster
+    assert "machines, choose aer" in out  # without compression, one machine is faster
     assert out.count("(--topology aer --optim accumadam)") + out.count("train.py --optim accumadam") == count
 
 

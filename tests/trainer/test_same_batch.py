@@ -379,9 +379,7 @@ def check_suggestions(rank, folder):
     for case in accepted + refused:
         model, data, script, ours = case
         make_trainer(folder, model, data, script | {"max_steps": 1}, ours | {"same_batch": False}).train()
-        assert ["Add --same-batch" in line for line in take_lines()] == [case in accepted] * (not rank), (
-            case
-        )
+        assert ["Add --same-batch" in line for line in take_lines()] == [case in accepted] * (not rank), case
         with nullcontext() if case in accepted else pytest.raises(SettingsError):
             make_trainer(folder, model, data, script | {"max_steps": 1}, ours).train()
         take_lines()

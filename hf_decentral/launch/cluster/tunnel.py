@@ -273,7 +273,7 @@ def _check_sshd(connection: MasterConnection) -> None:
     else:
         # The listener above holds each port, so an sshd that shares this network finds all of them taken.
         problem += ", or found every port in use, as it does if it runs on this machine"
-        advice = f"if {target} is this machine, use `--no-tunnel --address {LOOPBACK}`; otherwise {advice}"
+        advice += f"; if {target} is this machine, use `--no-tunnel --address {LOOPBACK}` instead"
     raise LaunchError(
         problem, "training through ssh needs forwards in both directions, at any port of 127.0.0.1", advice
     )
