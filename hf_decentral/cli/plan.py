@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from rich import box
 from rich.table import Table
 
+from hf_decentral.codecs.gradients.formats import AUTO_SUGGESTIONS
 from hf_decentral.timing.plan_report import (
     compare_with_one_machine,
     describe_batch_balancing_gain,
@@ -23,6 +24,7 @@ from hf_decentral.timing.plan_report import (
     predict_one_machine_seconds,
     predict_speedup_over_one_machine,
     select_rows_to_print,
+    suggest_uncompared_format,
 )
 from hf_decentral.timing.plan_settings import PlanSettings
 from hf_decentral.timing.units import format_number
@@ -103,10 +105,13 @@ class PlanCommand(PlanSettings):
         console = files.make_console()
         show = partial(console.print, markup=False, soft_wrap=True)
         head = [*compare_with_one_machine(given, planned), *describe_recommendation(given, planned)]
+        one_wins = is_one_machine_faster(given, planned)
+        if one_wins and not averagings and not find_rank(measured):  # an adapter's plan has every format
+            smallest = make_plan(measured, topologies=["allreduce"], averagings=AUTO_SUGGESTIONS[-1:])
+            head += suggest_uncompared_format(given, smallest)
         show(_wrap_lines([*head, "", format_cluster_summary(measured if self.lengths else given), ""]))
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
-        one_wins = is_one_machine_faster(given, planned)
         alone = predict_one_machine_seconds(given) if one_wins else None
         console.print(_build_table(planned, all_formats, self.global_batch is not None, alone), width=WIDTH)
         footnotes = list_table_footnotes(planned, notes, all_formats, measured, one_machine_wins=one_wins)

@@ -104,13 +104,25 @@ def describe_recommendation(profile: ClusterProfile, plan: PlanResult) -> list[s
     alone = predict_one_machine_seconds(profile)
     # A faster row may have been passed over as a near tie, as uncertain, or for its warning.
     is_best = plan.rows[0].loss_adjusted_step_seconds >= alone
-    method = "Even with the best method" if is_best else "With the method that we can advise"
+    method = "With the best of the compared methods" if is_best else "With the method that we can advise"
     return [
         f"recommended: stay on {_name_one_machine(profile)}. {method}, {hosts} machines "
         f"take {row.loss_adjusted_step_seconds / alone:.2f} times as long.",
         "",
         f"If you must use {hosts} machines, choose {format_method_name(row)} ({format_launch_flags(row)}). "
         "The rest compares the methods.",
+    ]
+
+
+def suggest_uncompared_format(profile: ClusterProfile, plan: PlanResult) -> list[str]:
+    """Return a paragraph on a ``plan`` whose format is compared only on request, if it beats one machine."""
+    if is_one_machine_faster(profile, plan):
+        return []
+    codec, speedup = plan.recommendation.codec, predict_speedup_over_one_machine(profile, plan)
+    return [
+        "",
+        f"If you are fine-tuning, {codec} may make the machines {speedup:.2f} times as fast as one. Its loss "
+        f"is less certain, so it is not compared here. Add --averaging auto,{codec} to see it.",
     ]
 
 

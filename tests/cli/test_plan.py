@@ -204,6 +204,16 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
         assert competing not in out
 
 
+def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typed):
+    job = ["--params", "124M", "--same-batch", "--hosts", "2", "--link", "50mbit", "--step-seconds"]
+    _, out, _ = typed(*job, "4")
+    assert "stay on one machine" in out and "subbit may make the machines 1.28 times as fast" in out
+    _, out, _ = typed(*job, "4", "--averaging", "auto,subbit")
+    assert "1.28 times as fast as one machine" in out and "stay on" not in out
+    _, out, _ = typed(*job, "0.1")
+    assert "stay on one machine" in out and "subbit" not in out
+
+
 def test_a_faster_row_with_a_warning_does_not_overrule_one_machine(typed):
     job = "--params 124M --step-seconds 1 --hosts 4 --link 200mbit --averaging plain"
     _, out, _ = typed(*job.split(), "--topology", "every(64, ring)")
