@@ -1,6 +1,7 @@
 """What the plan of a set-up says about checkpoints and Pythons, and which checkpoint it uploads."""
 
 import json
+import shutil
 
 import pytest
 
@@ -51,6 +52,17 @@ def test_no_include_is_advised_for_a_folder_whose_checkpoint_the_workers_send(pr
         monkeypatch.setenv(RESUME_VARIABLE, value)
         assert "not copied" not in project.launch("runs/two", **flags).text
     assert "names runs/two, which is not copied" in project.launch("--model=runs/two", **flags).text
+
+
+@pytest.mark.parametrize("trains_here", [True, False])
+def test_a_sent_checkpoint_does_not_hide_that_the_rest_of_its_folder_stays(project, monkeypatch, trains_here):
+    train(project, "runs/two", "runs/two")
+    monkeypatch.setenv(RESUME_VARIABLE, "runs/two/checkpoint-2")
+    flags = {"trains_here": trains_here, "dry_run": True, "folder": "second"}
+    assert "give --include" not in project.launch("--models=runs/two", **flags).text
+    shutil.copytree("runs/two/checkpoint-2", "runs/two/checkpoint-1")
+    plan = project.launch("--models=runs/two", **flags).text
+    assert "Of runs/two, only the checkpoint to resume from is sent" in plan
 
 
 def test_the_plan_tells_a_reused_python_from_an_installation_of_torch(project, machine, monkeypatch):

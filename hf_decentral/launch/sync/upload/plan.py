@@ -108,7 +108,7 @@ class SetupPlan:
 
     def describe_reused_python(self) -> list[str]:
         """Return a line that names the machine's Python if it has all packages already."""
-        if not self.base or self.missing:
+        if not self.base or self.missing or self.new_additions:
             return []
         return [escape_control_characters(f"reuse {self.base['path']}, which has all your packages")]
 

@@ -65,6 +65,7 @@ class MachineSetup:
         folder = self._folder
         checkpoints: dict[str, list[int]] = {}
         self._reasons: dict[str, str] = {}  # why output of earlier runs is uploaded, by path
+        self._uploaded_checkpoints: list[str] = []
         if self._options.is_detached:  # no worker here could send these to the others
             runs = [Path(path).absolute() for path in folder.left_out.get(EARLIER_RUNS, ())]
             for path in self._named:
@@ -73,7 +74,9 @@ class MachineSetup:
                     self._reasons[make_relative(os.curdir, path)] = "the command names it"
             reason = inputs.explain_checkpoints_to_resume(self._options)
             for path in inputs.list_checkpoints_to_resume(self._options):
-                checkpoints |= folder.add(path)
+                if stamps := folder.add(path):  # none under --exclude
+                    checkpoints |= stamps
+                    self._uploaded_checkpoints.append(path)
                 self._reasons.setdefault(path, f"the script may resume from it: {reason}")
                 if path in folder.left_out.get(EARLIER_RUNS, ()):
                     folder.left_out[EARLIER_RUNS].remove(path)
@@ -117,26 +120,37 @@ class MachineSetup:
                     f"Warning: {target} keeps files that are no longer copied: {format_names(stale)}."
                 )
         self._print_left_out(self._options.dry_run or any(plan.disk.is_first_copy for plan in plans))
-        absent = [name for plan in plans for name in plan.disk.absent]
-        if uncopied := [*self._list_uncopied_inputs(), *absent]:
+        self._print_uncopied_inputs([name for plan in plans for name in plan.disk.absent])
+
+    def _print_uncopied_inputs(self, absent: list[str]) -> None:
+        """Name the paths in the command that a remote machine will lack, wholly or in part."""
+        checkpoints = list(map(Path, self._list_sent_checkpoints()))
+        uncopied, partly_sent = [], []
+        for path in filter(self._folder.leaves_out, self._named):
+            relative = Path(make_relative(os.curdir, path))
+            if not any(checkpoint.is_relative_to(relative) for checkpoint in checkpoints):
+                uncopied.append(path)
+            elif relative not in checkpoints and not set(relative.iterdir()).issubset(checkpoints):
+                partly_sent.append(path)
+        if missing := [*uncopied, *absent]:
             print_message(
-                f"The command names {format_names(uncopied)}, which is not copied. If the script reads it, "
+                f"The command names {format_names(missing)}, which is not copied. If the script reads it, "
                 + ("move it into the working folder." if absent else "give --include PATH.")
             )
+        if partly_sent:
+            print_message(
+                f"Of {format_names(partly_sent)}, only the checkpoint to resume from is sent. If the script "
+                "reads other files there, give --include PATH."
+            )
 
-    def _list_uncopied_inputs(self) -> list[str]:
-        """Return the paths in the command of which nothing is sent, by the set-up or by the workers."""
-        sent: list[str] = []
+    def _list_sent_checkpoints(self) -> list[str]:
+        """Return the checkpoints that the set-up uploads, or that the workers are known to send."""
         if self._options.is_detached:
-            sent = list(self.offered_stamps)
-        elif os.environ.get(RESUME_VARIABLE):
-            is_known = inputs.explain_checkpoints_to_resume(self._options) != inputs.OUTPUT_NOT_KNOWN
-            sent = inputs.list_checkpoints_to_resume(self._options) if is_known else []
-        return [
-            path
-            for path in filter(self._folder.leaves_out, self._named)
-            if not any(Path(name).is_relative_to(make_relative(os.curdir, path)) for name in sent)
-        ]
+            return self._uploaded_checkpoints
+        if not os.environ.get(RESUME_VARIABLE):
+            return []
+        is_known = inputs.explain_checkpoints_to_resume(self._options) != inputs.OUTPUT_NOT_KNOWN
+        return inputs.list_checkpoints_to_resume(self._options) if is_known else []
 
     def _print_left_out(self, is_first_time: bool) -> None:
         left_out = dict(self._folder.left_out)
