@@ -4,7 +4,7 @@ A reduction yields an :class:`CollectiveRequest` and is sent what arrived, so it
 although many are in flight. The code between two exchanges is a stage, and each stage has a lane: a thread
 for CPU tensors, a stream for CUDA tensors. While one chunk is in flight, the next is encoded and the one
 before is decoded. CUDA tensors in staged groups need threads too, since waiting for them blocks. A worker
-with a single core runs the first stage in the calling thread.
+that trains on a single CPU core may run the first stage in the calling thread.
 """
 
 from __future__ import annotations
