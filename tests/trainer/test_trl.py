@@ -75,8 +75,10 @@ def make_trainer(folder, name, balance=None, mixin=None, data=None, family="Llam
     if name == "GRPO":
         extra["reward_funcs"] = reward
         more |= {"num_generations": 2, "max_completion_length": 6}
-        more |= {"generation_kwargs": {"sequence_bias": [[[0], 1.5]]}}  # so that some completions end
         model = build("LlamaForCausalLM", lora=True)
+        # Favour token 0, so that some completions end. Transformers 5.3 refuses a bias on that token itself.
+        bias = [[[token], -1.5] for token in range(1, model.config.vocab_size)]
+        more |= {"generation_kwargs": {"sequence_bias": bias}}
     bases = (mixin, balance and DecentralizedTrainerMixin, getattr(trl, f"{name}Trainer"))
     with patch.dict(
         "os.environ",
