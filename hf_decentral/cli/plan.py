@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
@@ -112,9 +113,10 @@ class PlanCommand(PlanSettings):
         show(_wrap_lines([*head, "", format_cluster_summary(measured if self.lengths else given), ""]))
         # The user named them, or they decide the gain, as they do for an adapter.
         all_formats = bool(averagings or find_rank(measured))
-        alone = predict_one_machine_seconds(given) if one_wins else None
-        console.print(_build_table(planned, all_formats, self.global_batch is not None, alone), width=WIDTH)
-        footnotes = list_table_footnotes(planned, notes, all_formats, measured, one_machine_wins=one_wins)
+        alone = predict_one_machine_seconds(given) if len(set(given.hosts)) > 1 else math.inf
+        table = _build_table(planned, all_formats, self.global_batch is not None, alone if one_wins else None)
+        console.print(table, width=WIDTH)
+        footnotes = list_table_footnotes(planned, notes, all_formats, measured, one_machine_seconds=alone)
         show(_wrap_lines(["", *gain, *footnotes]))
         result = {
             "rows": [asdict(row) for row in planned.rows],
@@ -157,7 +159,7 @@ def _build_table(plan: PlanResult, all_formats: bool, samples: bool, alone: floa
         ),
         "cost": lambda row: None if row.cost is None else format_number(row.cost * row.steps_to_same_loss),
         "faster than\nAll-Reduce": lambda row: None if alone else f"x {row.speedup_over_allreduce:.2f}",
-        "time against\none machine": lambda row: (
+        "slower than\none machine": lambda row: (
             f"x {row.loss_adjusted_step_seconds / alone:.2f}" if alone else None
         ),
     }

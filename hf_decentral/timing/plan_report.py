@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -161,18 +162,19 @@ def list_table_footnotes(
     all_formats: bool = False,
     profile: ClusterProfile | None = None,
     *,
-    one_machine_wins: bool = False,
+    one_machine_seconds: float = math.inf,
 ) -> list[str]:
     """Return the lines printed below the plan's table: warnings, omitted configurations and notes.
 
-    With ``one_machine_wins``, the lines that suggest other methods are left out.
+    No method is suggested that takes longer for a step than ``one_machine_seconds``.
     """
     from hf_decentral.timing.adapters import find_rank
     from hf_decentral.timing.planning import format_method_name
 
     rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
     is_measured = profile and uses_adapter_format(codec, find_rank(profile))  # so auto may take it too
-    safer = [] if one_machine_wins else _suggest_int4_all_reduce(plan)
+    one_machine_wins = one_machine_seconds < _get_recommended_row(plan).loss_adjusted_step_seconds
+    safer = [] if one_machine_wins else _suggest_int4_all_reduce(plan, one_machine_seconds)
     cautions = [] if is_measured else [*safer, get_caution(codec)]
     return [
         *filter(None, cautions),
@@ -203,10 +205,11 @@ def describe_batch_balancing_gain(balanced: PlanResult, equal: PlanResult) -> st
     )
 
 
-def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
+def _suggest_int4_all_reduce(plan: PlanResult, one_machine_seconds: float) -> list[str]:
     """Return advice to try int4 All-Reduce first, if the recommended configuration may converge more slowly.
 
-    The number of extra steps that it needs varies by model, so its predicted gain is less certain.
+    The number of extra steps that it needs varies by model, so its predicted gain is less certain. Where one
+    machine is faster than int4, its loss is the one to compare with.
     """
     from hf_decentral.timing.planning import format_launch_flags
 
@@ -215,6 +218,11 @@ def _suggest_int4_all_reduce(plan: PlanResult) -> list[str]:
     ratio = rows[advice.topology, advice.codec].steps_to_same_loss
     if safe is None or (ratio <= safe.steps_to_same_loss and not is_gradient_only(advice.codec)):
         return []
+    if one_machine_seconds < safe.loss_adjusted_step_seconds:
+        return [
+            "check in a short run that the recommended method reaches one machine's loss "
+            f"{_format_extra_steps(ratio)}, as this plan assumes"
+        ]
     return [
         f"start with {format_launch_flags(safe)}, which keeps All-Reduce's loss and is "
         f"{safe.speedup_over_allreduce:.2f} times as fast. Then check that the recommended method reaches "

@@ -210,6 +210,7 @@ def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typ
     assert "stay on one machine" in out and "subbit may make the machines 1.28 times as fast" in out
     _, out, _ = typed(*job, "4", "--averaging", "auto,subbit")
     assert "1.28 times as fast as one machine" in out and "stay on" not in out
+    assert "start with" not in out and "reaches one machine's loss with 50 % more steps" in out  # int4 loses
     _, out, _ = typed(*job, "0.1")
     assert "stay on one machine" in out and "subbit" not in out
 
