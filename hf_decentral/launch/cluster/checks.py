@@ -34,7 +34,7 @@ def format_machine_table(test_request: ConnectionTestRequest, links: AllLinks) -
     """Return a text table of the machines, with each one's devices, and its bandwidth and round-trip time to
     the first machine.
     """
-    rows = [("machine", "host", "address", "devices", "workers", "rate", "round trip")]
+    rows = [("machine", "host", "address", "devices", "workers", "bandwidth", "round trip")]
     from_first, notes = links.get(test_request.machines[0].id, {}), []
     for machine in test_request.machines:
         link = from_first.get(machine.id, ConnectionTestResult())

@@ -104,7 +104,7 @@ def describe_checkpoints(
     if best.rescued:
         text = f"Step {best.step}, the last complete one, is saved in {where}."
     else:
-        text = f"The launcher could not save the last step: {best.problem}."
+        text = f"The launcher could not save a new checkpoint: {best.problem}."
         text += f" The last checkpoint is {where}." if best.path else ""
     if best.path and best.call and not options.attached:
         how = ", with this machine as the first" if options.join else ""
