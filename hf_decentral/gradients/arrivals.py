@@ -3,10 +3,14 @@
 Autograd knows which parameters a pass will reach, except inside reentrant checkpoints, which run nested
 passes. Those are expected to deliver as many parts of a gradient as they have at most before. A part that
 arrives after its bucket was sent is *late*, and is kept apart.
+
+Autograd has a thread for each device, so the hooks of a parameter on the CPU or on a second GPU run beside
+the others. They all hold one lock, also while they send, so that no bucket overtakes another.
 """
 
 from __future__ import annotations
 
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -44,6 +48,7 @@ class Arrivals:
         self._missing: list[dict[Tensor, int]] = []  # by bucket, the parts that are still expected
         self._outer_pass: int | None = None
         self._sent = 0
+        self._lock = threading.RLock()
         self.has_begun = False
         self.nested: Counter[Tensor] = Counter()
         self.reached: dict[Tensor, None] = {}
@@ -52,19 +57,26 @@ class Arrivals:
     @contextmanager
     def watch(self, losses: Sequence[Tensor]) -> Iterator[None]:
         """Return the context of the pass. Its hooks are new, since a script may freeze or move parameters."""
-        hooks = [loss.register_hook(self._expect_gradients) for loss in losses]  # type: ignore[no-untyped-call]
+        expect = partial(self._call_locked, self._expect_gradients)
+        begin = partial(self._call_locked, self._begin_arrival)
+        record = partial(self._call_locked, self._record_arrival)
+        hooks = [loss.register_hook(expect) for loss in losses]  # type: ignore[no-untyped-call]
         try:
             for bucket in self._buckets:
                 for param in (p for p in bucket.parameters() if p.requires_grad):
                     # An accumulator's hook runs after all hooks that the script has on the parameter.
                     node = self._accumulators[param] = get_gradient_edge(param).node
-                    hooks.append(node.register_prehook(partial(self._set_apart_if_late, bucket, param)))
-                    hooks.append(node.register_hook(partial(self._record_arrival, bucket, param)))
+                    hooks.append(node.register_prehook(partial(begin, bucket, param)))
+                    hooks.append(node.register_hook(partial(record, bucket, param)))
             yield
         finally:
             for hook in hooks:
                 hook.remove()
             self._accumulators = {}
+
+    def _call_locked(self, hook: Callable[..., None], *args: object) -> None:
+        with self._lock:
+            hook(*args)
 
     def _expect_gradients(self, _: Tensor) -> None:
         if self._outer_pass is not None:
@@ -80,8 +92,14 @@ class Arrivals:
         is_reached: bool = torch._C._will_engine_execute_node(node)
         return is_reached + self._expected_nested.get(param, 0)
 
-    def _set_apart_if_late(self, bucket: Bucket, param: Tensor, _: object) -> None:
-        if bucket.index() < self._sent and param not in self.late:
+    def _begin_arrival(self, bucket: Bucket, param: Tensor, _: object) -> None:
+        """Hold a bucket back while autograd adds a part to it, or set the part apart if it is late."""
+        if self._outer_pass is None:
+            return
+        if bucket.index() >= self._sent:
+            # Another thread could send the bucket meanwhile, if this part was not expected.
+            self._missing[bucket.index()].setdefault(param, 1)
+        elif param not in self.late:
             self.late.add(param)
             param.grad = None  # the bucket has the earlier parts, and may share their memory
 

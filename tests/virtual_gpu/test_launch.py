@@ -123,6 +123,11 @@ def test_scripts_for_one_gpu_train_on_two(python, tmp_path):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_gradients_from_two_threads_leave_whole_and_in_order(python):
+    ended = run_on_two_gpus(python, "autograd_threads.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_a_bf16_adapter_uses_the_idle_link_with_solver_handles_from_before_step_1(python):
     ended = run_on_two_gpus(python, "adapter.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
