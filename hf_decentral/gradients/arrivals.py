@@ -46,6 +46,7 @@ class Arrivals:
         self._buckets, self._send, self._expected_nested = buckets, send, expected_nested
         self._accumulators: dict[Tensor, Node] = {}
         self._missing: list[dict[Tensor, int]] = []  # by bucket, the parts that are still expected
+        self._adding = [0] * len(buckets)  # the parts that autograd is adding now, outside the lock
         self._outer_pass: int | None = None
         self._sent = 0
         self._lock = threading.RLock()
@@ -94,18 +95,15 @@ class Arrivals:
 
     def _begin_arrival(self, bucket: Bucket, param: Tensor, _: object) -> None:
         """Hold a bucket back while autograd adds a part to it, or set the part apart if it is late."""
-        if self._outer_pass is None:
-            return
-        if bucket.index() >= self._sent:
-            # Another thread could send the bucket meanwhile, if this part was not expected.
-            self._missing[bucket.index()].setdefault(param, 1)
-        elif param not in self.late:
+        self._adding[bucket.index()] += 1
+        if bucket.index() < self._sent and param not in self.late:
             self.late.add(param)
             param.grad = None  # the bucket has the earlier parts, and may share their memory
 
     def _record_arrival(
         self, bucket: Bucket, param: Tensor, _: object, parts: Sequence[Tensor | None]
     ) -> None:
+        self._adding[bucket.index()] -= 1
         self.has_begun = True
         if parts[0] is not None:
             self.reached.pop(param, None)
@@ -116,7 +114,8 @@ class Arrivals:
             self.nested[param] += 1
         if bucket.index() < self._sent:
             return
-        bucket.free_gradient(param)
+        if not self._adding[bucket.index()]:  # another thread may be writing this very gradient
+            bucket.free_gradient(param)
         missing = self._missing[bucket.index()]
         if (count := missing.pop(param, 0)) > 1:
             missing[param] = count - 1
@@ -124,6 +123,9 @@ class Arrivals:
 
     def _send_complete_buckets(self) -> None:
         # The last bucket stays until the pass has ended, since a hook may wait there for all others.
-        while self._send and self._sent < len(self._buckets) - 1 and not self._missing[self._sent]:
+        while self._send and self._sent < len(self._buckets) - 1 and self._is_complete(self._sent):
             self._sent += 1
             self._send(self._buckets[self._sent - 1])
+
+    def _is_complete(self, index: int) -> bool:
+        return not (self._missing[index] or self._adding[index])

@@ -5,7 +5,8 @@ Each check holds one thread at the worst moment, until the other has had its tur
 
 import os
 from collections import Counter
-from threading import Event
+from functools import partial
+from threading import Event, current_thread, main_thread
 
 import torch
 from torch.autograd.graph import get_gradient_edge
@@ -21,6 +22,11 @@ def make_buckets():
     params = [torch.ones((), device=device, requires_grad=True) for device in (gpu, "cpu", gpu)]
     buckets = [Bucket([p], gpu, k, is_last=k == 2, shares_memory=False) for k, p in enumerate(params)]
     return params[0], params[1], buckets
+
+
+def record_gradient(sent, bucket):
+    bucket.fill()
+    sent.append(bucket.buffer().item())
 
 
 def wait_for(event):
@@ -49,10 +55,6 @@ def check_an_unexpected_part_is_not_lost_while_it_is_added():
     on_gpu, on_cpu, buckets = make_buckets()
     is_adding, gpu_is_done, sent = Event(), Event(), []
 
-    def send(bucket):
-        bucket.fill()
-        sent.append(bucket.buffer().item())
-
     def pause_before_adding(_):
         is_adding.set()
         wait_for(gpu_is_done)
@@ -60,14 +62,35 @@ def check_an_unexpected_part_is_not_lost_while_it_is_added():
     on_gpu.register_hook(lambda _: wait_for(is_adding))
     factor = torch.tensor(3.0, requires_grad=True)
     loss = on_gpu * checkpoint(on_cpu.mul, factor, use_reentrant=True)
-    with Arrivals(buckets, send, Counter()).watch([loss]):
+    with Arrivals(buckets, partial(record_gradient, sent), Counter()).watch([loss]):
         get_gradient_edge(on_cpu).node.register_prehook(pause_before_adding)
         get_gradient_edge(on_gpu).node.register_hook(lambda *_: gpu_is_done.set())
         loss.backward()
     assert sent == [3.0, 3.0], sent
 
 
+def check_two_threads_add_to_one_gradient():
+    on_gpu, on_cpu, buckets = make_buckets()
+    is_adding, outer_part_is_added, sent = Event(), Event(), []
+
+    def let_the_outer_part_overtake(_):
+        if current_thread() is main_thread():
+            wait_for(is_adding)
+        else:  # a nested pass that begins on a GPU's thread also runs its CPU nodes there
+            is_adding.set()
+            wait_for(outer_part_is_added)
+
+    factor = torch.full_like(on_gpu, 3.0, requires_grad=True)
+    loss = checkpoint(on_cpu.mul, factor, use_reentrant=True) + 5 * on_cpu
+    with Arrivals(buckets, partial(record_gradient, sent), Counter()).watch([loss]):
+        get_gradient_edge(on_cpu).node.register_prehook(let_the_outer_part_overtake)
+        get_gradient_edge(on_cpu).node.register_hook(lambda *_: outer_part_is_added.set())
+        loss.backward()
+    assert sent == [0.0, 8.0], sent
+
+
 if __name__ == "__main__":
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     check_no_bucket_overtakes_another()
     check_an_unexpected_part_is_not_lost_while_it_is_added()
+    check_two_threads_add_to_one_gradient()
