@@ -11,7 +11,7 @@ from hf_decentral.launch.remote.agent.results import Listing, RemoteFile
 from hf_decentral.launch.sync.download.fetching import is_well_formed
 from hf_decentral.launch.sync.download.outputs import OutputFolders
 from hf_decentral.launch.sync.download.placement import Placement
-from hf_decentral.launch.sync.upload.inputs import list_checkpoints_to_resume
+from hf_decentral.launch.sync.upload.inputs import find_checkpoints_to_resume
 
 SIDE = Path(".hf-decentral/1/far")
 
@@ -110,5 +110,5 @@ def test_a_fetched_checkpoint_can_ask_only_for_its_neighbour(best, sent):
     write_checkpoint("out/checkpoint-1", "a")
     write_checkpoint("out/checkpoint-2", "b", best_model_checkpoint=best)
     os.utime("out/checkpoint-2/decentral.json", (2e9, 2e9))
-    found = list_checkpoints_to_resume(LaunchOptions(["train.py", "--output_dir=out"], machines=1))
-    assert found == ["out/checkpoint-2", "out/checkpoint-1"][:sent]
+    found = find_checkpoints_to_resume(LaunchOptions(["train.py", "--output_dir=out"], machines=1))
+    assert found.paths == ["out/checkpoint-2", "out/checkpoint-1"][:sent]

@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.launch.remote.agent.additions import Additions
 from hf_decentral.launch.remote.agent.environment import Package
 from tests.launch.lifecycle.rig import MARKS, make_empty_environment
 
@@ -29,6 +30,7 @@ def train(project, output, *arguments):
 def test_a_known_output_folder_decides_the_upload_and_otherwise_the_last_one(project, machine, command, sent):
     for earlier in ("runs/a", "runs/b"):
         train(project, earlier, earlier)
+    assert "not copied" not in project.launch(command, folder="second", dry_run=True).text
     project.start(command, folder="second")
     assert [path.parent.name for path in machine.home.glob("second/runs/*/checkpoint-2")] == sent
 
@@ -63,6 +65,25 @@ def test_a_sent_checkpoint_does_not_hide_that_the_rest_of_its_folder_stays(proje
     shutil.copytree("runs/two/checkpoint-2", "runs/two/checkpoint-1")
     plan = project.launch("--models=runs/two", **flags).text
     assert "Of runs/two, only the checkpoint to resume from is sent" in plan
+
+
+def test_a_named_folder_whose_checkpoint_is_excluded_is_called_not_copied(project):
+    train(project, "runs/two", "runs/two")
+    plan = project.launch("runs/two", folder="second", dry_run=True, exclude=["runs/two/checkpoint-2"]).text
+    assert "names runs/two, which is not copied" in plan
+
+
+def test_a_named_file_in_an_uploaded_checkpoint_gets_no_warning(project, machine):
+    train(project, "out")
+    weights = "out/checkpoint-2/model.safetensors"
+    assert "give --include" not in project.launch(f"--weights={weights}", folder="second").text
+    assert (machine.home / "second" / weights).exists()
+
+
+def test_a_python_that_lacks_an_added_package_is_not_called_complete(project, monkeypatch):
+    monkeypatch.setattr(make_empty_environment(), "additions", Additions(requested=["flash-attn"]))
+    plan = project.launch(dry_run=True).text
+    assert "flash-attn" in plan and "has all your packages" not in plan
 
 
 def test_the_plan_tells_a_reused_python_from_an_installation_of_torch(project, machine, monkeypatch):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from typing import NamedTuple
 
 from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.folder import has_manifest, is_checkpoint_complete
@@ -18,7 +19,19 @@ from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME
 from hf_decentral.launch.remote.launch_folder import LaunchFolder
 
 _ACCELERATE_STATE = "random_states_0.pkl"  # the last file of the stock save_state()
-OUTPUT_NOT_KNOWN = "this run's output folder is not known, and the last launch wrote to this one"
+
+
+class ChosenFolders(NamedTuple):
+    """Output folders or checkpoints that a script may resume from.
+
+    Attributes:
+        reason: why these were chosen, in the words of the set-up's plan.
+        is_fallback: whether they are the last launch's, since nothing ties this command to a folder.
+    """
+
+    paths: list[str]
+    reason: str
+    is_fallback: bool = False
 
 
 def list_named_inputs(options: LaunchOptions, program: ScriptDescription) -> list[str]:
@@ -60,33 +73,32 @@ def list_checkpoints(folder: str) -> list[Path]:
     return [Path(folder)] if is_one else [path for path in inside if is_checkpoint_complete(path)]
 
 
-def _find_output_folders(options: LaunchOptions) -> tuple[list[str], str]:
-    """Return the folders that a script may resume from, and the reason for choosing them."""
-    if options.output_dir:
-        return [options.output_dir], "--output_dir names its folder"
-    records = [record for record in LaunchFolder.list_earlier() if record.list_outputs()]
-    if same := [record for record in records if record.has_command(options.command)]:
-        return same[0].list_outputs(), "the same command wrote to its folder"
-    return records[0].list_outputs() if records else [], OUTPUT_NOT_KNOWN
-
-
-def explain_checkpoints_to_resume(options: LaunchOptions) -> str:
-    """Return why :func:`list_checkpoints_to_resume` has chosen its checkpoints."""
-    if os.path.isdir(os.environ.get(RESUME_VARIABLE, "")):
-        return f"{RESUME_VARIABLE} names it"
-    return _find_output_folders(options)[1]
-
-
-def list_checkpoints_to_resume(options: LaunchOptions) -> list[str]:
+def find_checkpoints_to_resume(options: LaunchOptions) -> ChosenFolders:
     """Return the checkpoints that the script could resume from if it ran here."""
     if os.path.isdir(named := os.environ.get(RESUME_VARIABLE, "")):
-        found = [Path(named)]
-    else:
-        outputs, _ = _find_output_folders(options)
-        every = [path for folder in outputs for path in list_checkpoints(folder)]
-        highest = (CheckpointDir(folder, TRAINER_PREFIX).find_latest() for folder in outputs)
-        found = [*filter(None, highest), *sorted(every, key=read_time_of_save)[-1:]]
-    for path in list(found):  # its state may come from another machine, so only a neighbour counts
+        return ChosenFolders(_add_best_checkpoints([Path(named)]), f"{RESUME_VARIABLE} names it")
+    outputs = _find_output_folders(options)
+    every = [path for folder in outputs.paths for path in list_checkpoints(folder)]
+    highest = (CheckpointDir(folder, TRAINER_PREFIX).find_latest() for folder in outputs.paths)
+    found = [*filter(None, highest), *sorted(every, key=read_time_of_save)[-1:]]
+    return outputs._replace(paths=_add_best_checkpoints(found))
+
+
+def _find_output_folders(options: LaunchOptions) -> ChosenFolders:
+    """Return the folders that a script may resume from."""
+    if options.output_dir:
+        return ChosenFolders([options.output_dir], "--output_dir names its folder")
+    records = [record for record in LaunchFolder.list_earlier() if record.list_outputs()]
+    if same := [record for record in records if record.has_command(options.command)]:
+        return ChosenFolders(same[0].list_outputs(), "the same command wrote to its folder")
+    reason = "this run's output folder is not known, and the last launch wrote to this one"
+    return ChosenFolders(records[0].list_outputs() if records else [], reason, is_fallback=True)
+
+
+def _add_best_checkpoints(checkpoints: list[Path]) -> list[str]:
+    """Return the relative paths of some checkpoints, and of those that their states name as the best."""
+    found = list(checkpoints)
+    for path in checkpoints:  # its state may come from another machine, so only a neighbour counts
         best = path.with_name(Path(str(read_state_entry(path, "best_model_checkpoint"))).name or path.name)
         found += [best] if CHECKPOINT_NAME.fullmatch(best.name) and is_checkpoint_complete(best) else []
     return list(dict.fromkeys(make_relative(os.curdir, str(path)) for path in found))

@@ -72,12 +72,12 @@ class MachineSetup:
                 if any(map(Path(path).absolute().is_relative_to, runs)):
                     folder.stamps |= folder.add(path)
                     self._reasons[make_relative(os.curdir, path)] = "the command names it"
-            reason = inputs.explain_checkpoints_to_resume(self._options)
-            for path in inputs.list_checkpoints_to_resume(self._options):
+            resumable = inputs.find_checkpoints_to_resume(self._options)
+            for path in resumable.paths:
                 if stamps := folder.add(path):  # none under --exclude
                     checkpoints |= stamps
                     self._uploaded_checkpoints.append(path)
-                self._reasons.setdefault(path, f"the script may resume from it: {reason}")
+                self._reasons.setdefault(path, f"the script may resume from it: {resumable.reason}")
                 if path in folder.left_out.get(EARLIER_RUNS, ()):
                     folder.left_out[EARLIER_RUNS].remove(path)
         held_back = {name: read_stamp(name) for name in folder.left_out.get(CREDENTIALS, ())}
@@ -149,8 +149,8 @@ class MachineSetup:
             return self._uploaded_checkpoints
         if not os.environ.get(RESUME_VARIABLE):
             return []
-        is_known = inputs.explain_checkpoints_to_resume(self._options) != inputs.OUTPUT_NOT_KNOWN
-        return inputs.list_checkpoints_to_resume(self._options) if is_known else []
+        resumable = inputs.find_checkpoints_to_resume(self._options)
+        return [] if resumable.is_fallback else resumable.paths
 
     def _print_left_out(self, is_first_time: bool) -> None:
         left_out = dict(self._folder.left_out)
