@@ -72,8 +72,11 @@ def predict_speedup_over_one_machine(profile: ClusterProfile, plan: PlanResult) 
 
 def is_one_machine_faster(profile: ClusterProfile, plan: PlanResult) -> bool:
     """Return whether the fastest host alone beats the method that is recommended for all hosts."""
-    speedup = predict_speedup_over_one_machine(profile, plan)
-    return speedup is not None and speedup < 1
+    return len(set(profile.hosts)) > 1 and _beats_recommendation(predict_one_machine_seconds(profile), plan)
+
+
+def _beats_recommendation(step_seconds: float, plan: PlanResult) -> bool:
+    return step_seconds < _get_recommended_row(plan).loss_adjusted_step_seconds
 
 
 def compare_with_one_machine(profile: ClusterProfile, plan: PlanResult) -> list[str]:
@@ -173,7 +176,7 @@ def list_table_footnotes(
 
     rows, codec = select_rows_to_print(plan, all_formats), plan.recommendation.codec
     is_measured = profile and uses_adapter_format(codec, find_rank(profile))  # so auto may take it too
-    one_machine_wins = one_machine_seconds < _get_recommended_row(plan).loss_adjusted_step_seconds
+    one_machine_wins = _beats_recommendation(one_machine_seconds, plan)
     safer = [] if one_machine_wins else _suggest_int4_all_reduce(plan, one_machine_seconds)
     cautions = [] if is_measured else [*safer, get_caution(codec)]
     return [
