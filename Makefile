@@ -60,7 +60,7 @@ RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.t
 TESTS ?= tests/trainer tests/plugin tests/transport tests/test_patch_list.py tests/test_old_states.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
-# A new TRL fails tests/trainer/test_trl.py until trl_table.py has been checked against it.
+# A new TRL fails tests/trainer/test_trl.py until trainer/trl/table.py has been checked against it.
 newest: WANTED = $(RANGES) trl
 clients: WANTED = transformers accelerate peft trl sentence-transformers scipy
 # Not side by side: the tests of a file share their launches.

@@ -15,10 +15,10 @@ TENSOR_PARALLELISM = "they are not deferred under tensor parallelism. Keep all w
 
 def explain_version(versions: Iterable[str]) -> str:
     """Return the cause and the cure for the untested versions of TRL that the workers have."""
-    tested = TESTED_VERSIONS[-1].rstrip(".")
+    tested = [version.rstrip(".") for version in TESTED_VERSIONS]
     return (
-        f"this run has TRL {' and '.join(sorted(set(versions)))}, and only {tested} is supported. Install "
-        f"'trl=={tested}.*' on every machine; it needs Python 3.11 or later"
+        f"this run has TRL {' and '.join(sorted(set(versions)))}, and only {' and '.join(tested)} are "
+        f"supported. Install 'trl=={tested[-1]}.*' on every machine; it needs Python 3.11 or later"
     )
 
 
