@@ -1,0 +1,125 @@
+"""Wrap the methods of one Trainer or Accelerator, in one written order.
+
+A feature declares each wrapper with :func:`wraps_method`, and applies it with :func:`install_wrappers`.
+Wrappers go on the instance, so that they surround a subclass's override too. The class's method is looked up
+at each call, since a script may patch the class after it has an instance.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import IntEnum, auto
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+Method = Callable[..., Any]
+_Wrapper = TypeVar("_Wrapper", bound=Method)
+
+
+class TrainerLayer(IntEnum):
+    """The features that wrap a Trainer's methods, from the innermost to the outermost."""
+
+    CALIBRATION = auto()
+    TRL_METHODS = auto()  # these call the class's function with a stand-in for the Trainer
+    LOCKSTEP = auto()
+    CHECKPOINTS = auto()
+    AVERAGED_WEIGHTS = auto()
+    OPTIMIZER_MODE = auto()  # a schedule-free optimizer changes the weights before they are averaged
+    TRL_METRICS = auto()
+    BALANCE = auto()
+    ELASTIC = auto()  # it chooses the position in the data that balancing reads from
+    SAME_BATCH = auto()  # it takes back how the loader was dealt
+    TIMING = auto()
+
+
+class AcceleratorLayer(IntEnum):
+    """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
+
+    GRADIENT_SYNC = auto()  # it extends the DDP options that HANDLER sets
+    MODEL_SAVES = auto()
+    HANDLER = auto()
+    CALL_TRACKING = auto()  # it tells the other workers of a collective before HANDLER waits in it
+    UNMODIFIED_SCRIPT = auto()
+    QUIET_READS = auto()
+    SIGNALS = auto()
+    SEARCH = auto()
+    CALIBRATION = auto()
+
+
+Layer = TrainerLayer | AcceleratorLayer
+
+
+class Declaration(NamedTuple):
+    """The methods that a wrapper surrounds, its place in the order, and the module that defines it."""
+
+    layer: Layer
+    names: tuple[str, ...]
+    module: str
+
+
+DECLARATIONS: dict[Method, Declaration] = {}  # of the modules that are loaded
+
+
+class WrappedMethod(partial[Any]):
+    """The chain of wrappers around one method of one instance.
+
+    Attributes:
+        original: what the innermost wrapper calls: the script's earlier patch of the instance, or else
+            the class's current method.
+    """
+
+    original: Method
+    wrappers: dict[Layer, Method]
+    __name__: str
+    __wrapped__: Method
+
+
+def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
+    """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
+
+    def declare(wrapper: _Wrapper) -> _Wrapper:
+        DECLARATIONS[wrapper] = Declaration(layer, names, wrapper.__module__)
+        return wrapper
+
+    return declare
+
+
+def install_wrappers(target: object, *wrappers: Method) -> None:
+    """Apply declared wrappers, given as functions, bound methods or partials, to a Trainer or Accelerator."""
+    for wrapper in wrappers:
+        function = getattr(wrapper, "func", wrapper)
+        declaration = DECLARATIONS[getattr(function, "__func__", function)]
+        for name in declaration.names:
+            add_wrapper(target, name, declaration.layer, wrapper)
+
+
+def add_wrapper(target: object, name: str, layer: Layer, wrapper: Method) -> None:
+    """Put a wrapper into a method's chain, in place of any earlier one of its layer."""
+    current = getattr(target, name)
+    if isinstance(current, WrappedMethod):
+        original = current.original
+        wrappers = {**current.wrappers, layer: wrapper}
+        current = current.__wrapped__
+    else:
+        original = vars(target).get(name, partial(call_class_method, target, name))
+        wrappers = {layer: wrapper}
+    method = original
+    for _, outer in sorted(wrappers.items()):
+        method = WrappedMethod(outer, method)
+        method.original = original
+        method.wrappers = wrappers
+        # For inspect.signature(), and for the checks whether a method is the library's.
+        method.__name__ = name
+        method.__wrapped__ = current
+    setattr(target, name, method)
+
+
+def call_class_method(target: object, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a method as Python would if the instance had no attribute of that name."""
+    for kind in type(target).__mro__:
+        if name in vars(kind):
+            break
+    method = vars(kind)[name]
+    if hasattr(method, "__get__"):  # a mock, or another object's bound method, gets no ``self``
+        method = method.__get__(target, type(target))
+    return method(*args, **kwargs)
