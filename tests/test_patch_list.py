@@ -19,17 +19,22 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.utils.log import warn_once
-from hf_decentral.utils.patch_list import PATCHES, check_patched_names
+from hf_decentral.utils.patch_list import check_patched_names, list_patches
+from tests.declarations import load_declarations
 from tests.test_house import INSIDE, TEXTS, places
 from tests.versions import IS_OLD
 
-ROWS = [(owner, row, name) for owner, rows in PATCHES.items() for row in rows for name in row.names.split()]
 BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(wrap_method|_wrap)\([\w.]+), name,")
 PATCHING = re.compile(r"\b(setattr|wrap_method|_wrap|temporarily_set_attributes|Overlay)\(")
 
 
+def list_rows():
+    load_declarations()
+    return [(owner, row, name) for owner, row in list_patches() for name in row.names.split()]
+
+
 def test_every_name_and_home_exists():
-    for owner, row, name in ROWS:
+    for owner, row, name in list_rows():
         assert find_spec(f"hf_decentral.{row.home}") and row.if_missing in ("warn", "raise", "ignore")
         if not find_spec(re.split("[.:]", owner)[0]) or (IS_OLD and row.if_missing == "ignore"):
             continue
@@ -62,7 +67,7 @@ def test_every_replaced_function_is_listed():
     functions = {
         name for owner in owners for name, value in vars(owner).items() if type(value) is FunctionType
     }
-    unlisted = functions - {name.rpartition(".")[2] for *_, name in ROWS}
+    unlisted = functions - {name.rpartition(".")[2] for *_, name in list_rows()}
     found = [f"{place} {name}" for place, name in list_replaced_names() if name in unlisted]
     assert not found, "\n".join(["add these to hf_decentral/utils/patch_list.py:", *found])
 

@@ -17,17 +17,28 @@ from hf_decentral.config.strategy import AUTO
 from hf_decentral.errors import LaunchError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.run.loop import UnmodifiedScriptPlugin
 from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.method_wrappers import (
+    AcceleratorLayer,
+    TrainerLayer,
+    install_wrappers,
+    wraps_method,
+)
 
 
 class _MeasurementFinished(BaseException):
     """Ends the user's script once it is measured; not an Exception, so that the script does not catch it."""
 
 
+@wraps_method(TrainerLayer.CALIBRATION, "_save_checkpoint")
 def _skip_checkpoint_saving(*args: Any, **kwargs: Any) -> None:
     """Do nothing instead of saving: a measurement must not overwrite a real run's checkpoints."""
+
+
+@wraps_method(AcceleratorLayer.CALIBRATION, "save_state")
+def _skip_state_saving(*args: Any, **kwargs: Any) -> None:
+    """Do nothing instead of saving a loop's checkpoint."""
 
 
 def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
@@ -37,12 +48,12 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
     def attach_measuring(plugin: DecentralizedPlugin, accelerator: Accelerator) -> DecentralizedPlugin:
         plugin._configure_calibration_run(str(cluster_file))
         plugins.append(attach(plugin, accelerator))
-        accelerator.save_state = _skip_checkpoint_saving
+        install_wrappers(accelerator, _skip_state_saving)
         return plugin
 
     def init_without_saving(stops: TrainerStops, trainer: PluginTrainer, *args: Any) -> None:
         init_stops(stops, trainer, *args)
-        vars(trainer)["_save_checkpoint"] = _skip_checkpoint_saving  # a subclass's may write by itself
+        install_wrappers(trainer, _skip_checkpoint_saving)  # a subclass's may write by itself
 
     def stop_when_measured(*_: Any) -> None:
         if not plugins:
@@ -58,7 +69,6 @@ def _run_script_until_measured(argv: Sequence[str], cluster_file: Path) -> None:
         patch.dict(os.environ, DECENTRAL_TOPOLOGY=AUTO),  # so that `run` attaches a plugin to a stock loop
         patch.object(DecentralizedPlugin, "attach", attach_measuring),
         patch.multiple(TrainerStops, __init__=init_without_saving, _save=_skip_checkpoint_saving),
-        patch.object(UnmodifiedScriptPlugin, "_save_state", _skip_checkpoint_saving),
         register_optimizer_step_post_hook(stop_when_measured),
         suppress(_MeasurementFinished),
     ):

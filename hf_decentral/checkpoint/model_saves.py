@@ -28,12 +28,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from hf_decentral.checkpoint.model_files import ModelSave
 from hf_decentral.utils.launched import declare_output_folder
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 from hf_decentral.workers.parameters import is_dtensor
 
 logger = logging.getLogger(__name__)
-Method = Callable[..., Any]
 SHARDING = (DistributedType.FSDP, DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM)
 _is_suspended = ContextVar("is_suspended", default=False)
 # How many saves of each module are in progress; a rescue saves from another thread.
@@ -60,7 +60,7 @@ class ModelSaver:
         if not self._is_enabled:
             return
         self._step_hook = self._step_hook or register_optimizer_step_post_hook(self._count_step)
-        accelerator.save_model = partial(_save_accelerator_model, accelerator, accelerator.save_model)
+        install_wrappers(accelerator, partial(_save_accelerator_model, accelerator))
         if transformers := sys.modules.get("transformers"):
             is_older = not hasattr(transformers.PreTrainedModel, "should_save_on_this_rank")
             _patch_save_pretrained(transformers.PreTrainedModel, writes_on_all_ranks=is_older)
@@ -145,6 +145,7 @@ def _patch_save_pretrained(owner: Any, writes_on_all_ranks: bool) -> None:
     owner.save_pretrained = save_pretrained
 
 
+@wraps_method(AcceleratorLayer.MODEL_SAVES, "save_model")
 def _save_accelerator_model(
     accelerator: Accelerator,
     original: Method,

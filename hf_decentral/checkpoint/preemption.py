@@ -29,6 +29,7 @@ from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.transport import messages
 from hf_decentral.transport.lost import summarize_distributed_error
 from hf_decentral.utils.launched import SAVED_VARIABLE, get_shutdown_timeout
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrappers, wraps_method
 
 logger = logging.getLogger(__name__)
 _POLL_SECONDS = 0.25
@@ -231,7 +232,7 @@ class AccelerateLoopSignalHandler:
             )
         if self._active is None or self._active.closed:
             self._active = StopSignalCoordinator()
-            accelerator.end_training = partial(self._close_and_end_training, accelerator.end_training)
+            install_wrappers(accelerator, self._close_and_end_training)
         # Gradients of an unfinished accumulation window are in no checkpoint.
         if accelerator.sync_gradients and self._active.should_stop():
             self._active.save_and_exit(self.make_save_function(save))
@@ -242,6 +243,7 @@ class AccelerateLoopSignalHandler:
         """Return a function that saves a checkpoint, given either such a function or a folder to save to."""
         return save if callable(save) else partial(self._accelerator.save_state, save)
 
+    @wraps_method(AcceleratorLayer.SIGNALS, "end_training")
     def _close_and_end_training(self, original_end_training: Callable[[], None]) -> None:
         if self._active is not None:
             self._active.close()

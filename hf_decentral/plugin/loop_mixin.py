@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch.utils.data import DataLoader
 
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.plugin.wrapping import warn_if_custom_method_is_skipped
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
     from hf_decentral.checkpoint.workers import CheckpointablePlugin
@@ -108,13 +110,17 @@ class TrainingLoopHelpersMixin:
         steps = self.steps(total, start, same)
         return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)
 
-    def _save_loop_state(self: Plugin, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
+    def _save_loop_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
         from hf_decentral.checkpoint.state import save_state
 
+        warn_if_custom_method_is_skipped(self.accelerator, "save_state")
         with self.handler.tally.time_part("checkpoints"):
             return save_state(self, *args, **kwargs)
 
-    def _load_loop_state(self: Plugin, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(AcceleratorLayer.PLUGIN, "load_state")
+    def _load_loop_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
         from hf_decentral.checkpoint.state import load_state
 
+        warn_if_custom_method_is_skipped(self.accelerator, "load_state")
         return load_state(self, *args, **kwargs)

@@ -46,6 +46,7 @@ from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agr
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.combinations import FSDP2, make_refusal
+from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_patched_names
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
         )
         if self.axis is not None or not launch.get_sharding_backend_name(accelerator):
-            accelerator.save_state, accelerator.load_state = self._save_loop_state, self._load_loop_state
+            install_wrappers(accelerator, self._save_loop_state, self._load_loop_state)
         self._preemption = AccelerateLoopSignalHandler(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")

@@ -33,6 +33,8 @@ from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.utils.combinations import COMPRESSION, GOSSIP, make_refusal
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.workers.initial_weights import replace_ddp_broadcast
 from hf_decentral.workers.parameters import count_trained_bytes, find_trained_models
 from hf_decentral.workers.step_listeners import add_step_listener
@@ -40,6 +42,37 @@ from hf_decentral.workers.steps import is_nested_step
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
+
+
+class HandlerPatches:
+    """Tells the handler and the report of an Accelerator's backward passes, and of the end of training."""
+
+    def __init__(self, accelerator: Accelerator, handler: SyncHandler, report: RunReport) -> None:
+        self._accelerator = accelerator
+        self._handler = handler
+        self._report = report
+        install_wrappers(accelerator, self._backward, self._release_handler, self._finish_report)
+
+    @wraps_method(AcceleratorLayer.HANDLER, "backward")
+    @_disable_dynamo
+    def _backward(self, original: Method, loss: torch.Tensor, **kwargs: Any) -> None:
+        self._report.check_loop(self._accelerator)
+        self._handler.before_backward(loss, self._accelerator.scaler)
+        with self._handler.backward_context(self._accelerator.sync_gradients):
+            original(loss, **kwargs)
+
+    @wraps_method(AcceleratorLayer.HANDLER, "free_memory")
+    def _release_handler(self, original: Method, *objects: Any) -> Any:
+        self._report.finish()
+        self._handler.release_models_and_optimizers()
+        return original(*objects)
+
+    @wraps_method(AcceleratorLayer.HANDLER, "end_training")
+    def _finish_report(self, original: Method) -> None:
+        if sys.exc_info()[0] is not None:  # after an error, wait for no other worker
+            self._report.discard_statistics()
+        self._report.finish()
+        original()
 
 
 class AcceleratorPatches:
@@ -70,17 +103,17 @@ class AcceleratorPatches:
         self._depth = 0
         self._new_models: list[nn.Module] = []
         self._average = True
-        names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
+        HandlerPatches(accelerator, handler, report)
+        install_wrappers(accelerator, self._prepare, self._prepare_model, self._prepare_optimizer)
+        install_wrappers(accelerator, self._free_memory, self._end_training)
         if handler.config.mesh is not None or not get_sharding_backend_name(accelerator):
-            names += ["get_state_dict", "save_model"]
+            install_wrappers(accelerator, self._get_state_dict, self._save_model)
         if handler.replicas_differ:
-            names += ["join_uneven_inputs", "wait_for_everyone"]
+            install_wrappers(accelerator, self._join_uneven_inputs, self._wait_for_everyone)
             add_step_listener(self)
-        self._original = {name: getattr(accelerator, name) for name in names}
-        for name in names:
-            setattr(accelerator, name, getattr(self, f"_{name}"))
 
-    def _prepare(self, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
+    def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         has_model = any(isinstance(item, nn.Module) for item in args)
         self._report.state_loop_batch(self._accelerator, args)
         if has_model:
@@ -94,7 +127,7 @@ class AcceleratorPatches:
                 send_only_differing_weights(self._accelerator),
                 self._shard_fsdp_within_replica() if sharded else nullcontext(),
             ):
-                result = self._original["prepare"](*args, **kwargs)
+                result = original(*args, **kwargs)
         finally:
             self._depth -= 1
         self._register_prepared_objects()
@@ -125,20 +158,19 @@ class AcceleratorPatches:
         for model in accelerator._models[prepared:]:
             self._handler.prepare_fsdp(model)
 
-    def _prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
-        prepared = self._original["prepare_optimizer"](*args, **kwargs)
+    @wraps_method(AcceleratorLayer.PLUGIN, "prepare_optimizer")
+    def _prepare_optimizer(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        prepared = original(*args, **kwargs)
         self._register_prepared_objects()
         return prepared
 
-    @_disable_dynamo
-    def _backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        self._report.check_loop(self._accelerator)
-        self._handler.before_backward(loss, self._accelerator.scaler)
-        with self._handler.backward_context(self._accelerator.sync_gradients):
-            self._original["backward"](loss, **kwargs)
-
+    @wraps_method(AcceleratorLayer.PLUGIN, "prepare_model")
     def _prepare_model(
-        self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
+        self,
+        original: Method,
+        model: nn.Module,
+        device_placement: bool | None = None,
+        evaluation_mode: bool = False,
     ) -> Any:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
@@ -156,9 +188,7 @@ class AcceleratorPatches:
         try:
             # evaluation_mode skips only DDP: device placement, autocast and compilation stay.
             with replace_ddp_broadcast():
-                prepared = self._original["prepare_model"](
-                    model, device_placement=device_placement, evaluation_mode=not wraps
-                )
+                prepared = original(model, device_placement=device_placement, evaluation_mode=not wraps)
         finally:
             accelerator.ddp_handler = own
         if not evaluation_mode:
@@ -238,19 +268,22 @@ class AcceleratorPatches:
             consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.transport)
         self._register_optimizer(optimizer)
 
-    def _free_memory(self, *objects: Any) -> Any:
+    @wraps_method(AcceleratorLayer.PLUGIN, "free_memory")
+    def _free_memory(self, original: Method, *objects: Any) -> Any:
         self._average_parameters()  # scripts often save the model right after this call
-        self._report.finish()
-        self._handler.release_models_and_optimizers()
         if self._auto is not None:
             self._auto.reset()
-        return self._original["free_memory"](*objects)
+        return original(*objects)
 
-    def _get_state_dict(self, model: nn.Module, unwrap: bool = True, average: bool | None = None) -> Any:
+    @wraps_method(AcceleratorLayer.PLUGIN, "get_state_dict")
+    def _get_state_dict(
+        self, original: Method, model: nn.Module, unwrap: bool = True, average: bool | None = None
+    ) -> Any:
         """Return the state dict, by default of the workers' mean, without torch.compile's prefixes.
 
         Collective unless ``average=False``.
         """
+        warn_if_custom_method_is_skipped(self._accelerator, "get_state_dict")
         average = self._average if average is None else average
         plain = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
         if not (average and self._handler.exchanges_parameters(model)):
@@ -258,32 +291,50 @@ class AcceleratorPatches:
         with self._handler.averaged(model):
             return clone_state_dict(get_full_state_dict(plain, self._accelerator.is_local_main_process))
 
+    @wraps_method(AcceleratorLayer.PLUGIN, "save_model")
     def _save_model(
-        self, model: nn.Module, save_directory: Any, *args: Any, average: bool = True, **kwargs: Any
+        self,
+        original: Method,
+        model: nn.Module,
+        save_directory: Any,
+        *args: Any,
+        average: bool = True,
+        **kwargs: Any,
     ) -> Any:
         """Save the model, by default the workers' mean. Collective unless ``average=False``."""
         self._average = average
         try:
-            return self._original["save_model"](model, save_directory, *args, **kwargs)
+            return original(model, save_directory, *args, **kwargs)
         finally:
             self._average = True
 
-    def _wait_for_everyone(self) -> None:
+    @wraps_method(AcceleratorLayer.PLUGIN, "wait_for_everyone")
+    def _wait_for_everyone(self, original: Method) -> None:
         """Wait for all workers and average their parameters, since scripts usually save the model next."""
-        self._original["wait_for_everyone"]()
+        original()
         self._average_parameters()
 
-    def _end_training(self) -> None:
-        """Average the parameters and finish the report; after an error, wait for no other worker."""
-        if sys.exc_info()[0] is not None:
-            self._report.discard_statistics()
-        elif dist.is_initialized() and self._handler.replicas_differ:
+    @wraps_method(AcceleratorLayer.PLUGIN, "end_training")
+    def _end_training(self, original: Method) -> None:
+        """Average the parameters; after an error, wait for no other worker."""
+        if sys.exc_info()[0] is None and dist.is_initialized() and self._handler.replicas_differ:
             self._average_parameters()
-        self._report.finish()
-        self._original["end_training"]()
+        original()
 
-    def _join_uneven_inputs(self, *args: Any, **kwargs: Any) -> NoReturn:
+    @wraps_method(AcceleratorLayer.PLUGIN, "join_uneven_inputs")
+    def _join_uneven_inputs(self, original: Method, *args: Any, **kwargs: Any) -> NoReturn:
         raise make_refusal(GOSSIP, "join_uneven_inputs()")
+
+
+def warn_if_custom_method_is_skipped(accelerator: Accelerator, name: str) -> None:
+    """Warn if the script has patched or overridden a method that the plugin replaces instead of calling."""
+    # functools.wraps copies __module__, but not the globals.
+    module = getattr(getattr(type(accelerator), name), "__globals__", {}).get("__name__")
+    if module != Accelerator.__module__:
+        warn_once(
+            f"The script has replaced Accelerator.{name}(), but the plugin uses its own version. Put that "
+            "code around the call, or into a hook such as accelerator.register_save_state_pre_hook()."
+        )
 
 
 def _remove_autocast_wrapper(model: nn.Module) -> None:

@@ -11,8 +11,8 @@ call, or once for 30 s (at most a quarter of ``comm_timeout``).
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,14 @@ from hf_decentral.run.followers import WeightCopyTracker
 from hf_decentral.run.passes import LoaderIteration
 from hf_decentral.run.rendezvous import AllRanksCallDetector
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import (
+    AcceleratorLayer,
+    Method,
+    call_class_method,
+    install_wrappers,
+    wraps_method,
+)
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 GRACE_SECONDS = 30.0
 _ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
@@ -53,8 +61,7 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         super().attach(accelerator)
         self._passes: list[LoaderIteration] = []
         self._weight_copies = WeightCopyTracker()
-        accelerator.load_state = partial(self._load_state, accelerator.load_state)
-        accelerator.free_memory = partial(self._free_memory, accelerator.free_memory)
+        install_wrappers(accelerator, self._load_state, self._free_memory)
         if self.workers == 1:
             return self
         if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
@@ -62,11 +69,9 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
             self._rendezvous = AllRanksCallDetector(f"loop {self._attached}", grace)
             self._rendezvous.track_collectives(accelerator, self.handler)
-            accelerator.save_state = partial(self._save_state, accelerator.save_state)
-            # save_model calls this one.
-            accelerator.get_state_dict = partial(self._get_state_dict, accelerator.get_state_dict)
-        for name in ("save_state", "load_state", "get_state_dict", "prepare"):
-            setattr(accelerator, name, self._suppress_state_dict_warning()(getattr(accelerator, name)))
+            # save_model() calls get_state_dict().
+            install_wrappers(accelerator, self._save_state, self._get_state_dict)
+        install_wrappers(accelerator, self._read_weights_quietly)
         if self.handler.replicas_differ:
             self.report.remark = (
                 "The script's own optimizer gossips. All replicas are also averaged after each epoch, before "
@@ -229,6 +234,11 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
         finally:
             self._quiet_reads = before
 
+    @wraps_method(AcceleratorLayer.QUIET_READS, "save_state", "load_state", "get_state_dict", "prepare")
+    def _read_weights_quietly(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        with self._suppress_state_dict_warning():
+            return original(*args, **kwargs)
+
     def _warn_if_evaluated_unaveraged(self) -> None:
         if self._eval_at not in (None, self._total_optimizer_steps):
             self._warn_of_unaveraged_weights("An evaluation without a prepared DataLoader used")
@@ -246,12 +256,14 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
     def _warn_of_unaveraged_weights(self, message_start: str) -> None:
         warn_once(f"{message_start} one worker's replica, not the mean of all workers. {_ADVICE}")
 
-    def _free_memory(self, original: Callable[..., Any], *objects: Any) -> Any:
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "free_memory")
+    def _free_memory(self, original: Method, *objects: Any) -> Any:
         released = original(*objects)
         self._equal_at, self._saved_at = 0, None  # the next optimizer counts its steps from zero
         return released
 
-    def _get_state_dict(self, original: Callable[..., Any], model: nn.Module, unwrap: bool = True) -> Any:
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "get_state_dict")
+    def _get_state_dict(self, original: Method, model: nn.Module, unwrap: bool = True) -> Any:
         if self._needs_averaging and self.exchanges_parameters(model):
             if self._is_called_on_all_ranks("weights"):
                 self._saved_at = self._total_optimizer_steps
@@ -261,7 +273,8 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             )
         return original(model, unwrap, average=False)
 
-    def _save_state(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "save_state")
+    def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if self._is_called_on_all_ranks("state"):
             self._saved_at = self._total_optimizer_steps
             self._average_weight_copies()
@@ -275,18 +288,16 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
 
     def _save_state_without_collectives(self, *args: Any, **kwargs: Any) -> Any:
         accelerator = self.accelerator
-        with ExitStack() as stack:
-            for name in ("get_state_dict", "wait_for_everyone"):  # ours are collective
-                stack.callback(setattr, accelerator, name, getattr(accelerator, name))
-                vars(accelerator).pop(name, None)
+        names = ("get_state_dict", "wait_for_everyone")  # ours are collective
+        unwrapped = {name: partial(call_class_method, accelerator, name) for name in names}
+        with temporarily_set_attributes(accelerator, **unwrapped):
             folder = Accelerator.save_state(accelerator, *args, **kwargs)
         # An older checkpoint's manifest would describe files that were just replaced.
         (Path(folder) / MANIFEST).unlink(missing_ok=True)
         return folder
 
-    def _load_state(
-        self, original: Callable[..., Any], input_dir: Any = None, *args: Any, **kwargs: Any
-    ) -> None:
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "load_state")
+    def _load_state(self, original: Method, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         original(input_dir, *args, **kwargs)
         self._weight_copies.clear()
         self._equal_at, self._saved_at, self._eval_at = None, self._total_optimizer_steps, None

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import re
-import sys
-from collections.abc import Callable
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 from accelerate import Accelerator
-from torch import Tensor, nn
-from torch._compile import _disable_dynamo
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
@@ -25,14 +21,14 @@ from hf_decentral.plugin import launch
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
 from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.sync_config import build_sync_config
-from hf_decentral.plugin.wrapping import send_only_differing_weights
+from hf_decentral.plugin.wrapping import HandlerPatches, send_only_differing_weights
 from hf_decentral.run.loop import GRACE_SECONDS
 from hf_decentral.run.rendezvous import AllRanksCallDetector
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.handshake import check_same_on_all_workers
 
-Method = Callable[..., Any]
 _serial = count()
 
 
@@ -51,23 +47,19 @@ class PlainDDPLoopPatches:
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
         GradientSyncPatches(accelerator, self._handler, settings)
-        names = ["prepare", "prepare_model", "prepare_optimizer", "backward", "free_memory", "end_training"]
+        HandlerPatches(accelerator, self._handler, self._report)
+        self._rendezvous: AllRanksCallDetector | None = None
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
             self._rendezvous = AllRanksCallDetector(f"plain loop {next(_serial)}", grace)
             self._rendezvous.track_collectives(accelerator, self._handler)
             accelerator.register_load_state_pre_hook(self._check_hosts_load_same_checkpoint)
-            names.append("save_state")
         model_saver.attach(accelerator)
-        for name in names:
-            method = getattr(self, f"_{name}", self._prepare)
-            setattr(accelerator, name, partial(method, getattr(accelerator, name)))
-        accelerator.save_state = self._report.time_part("checkpoints")(accelerator.save_state)
+        install_wrappers(accelerator, self._prepare, self._save_state)
 
+    @wraps_method(AcceleratorLayer.PLUGIN, "prepare", "prepare_model", "prepare_optimizer")
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        """Call the Accelerator's original ``original``, then register the new models and optimizers for the
-        run report.
-        """
+        """Prepare as Accelerate does, then register the new models and optimizers for the run report."""
         accelerator, handler = self._accelerator, self._handler
         known = len(handler.models)
         self._report.state_loop_batch(accelerator, args)
@@ -90,29 +82,22 @@ class PlainDDPLoopPatches:
                 handler.prepare_optimizer(held.optimizer, handler.models)
         return prepared
 
-    @_disable_dynamo
-    def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
-        self._report.check_loop(self._accelerator)
-        self._handler.before_backward(loss, self._accelerator.scaler)
-        with self._handler.time_backward(self._accelerator.sync_gradients):
-            original(loss, **kwargs)
-
-    def _free_memory(self, original: Method, *objects: Any) -> Any:
-        self._report.finish()
-        self._handler.release_models_and_optimizers()
-        return original(*objects)
-
-    def _end_training(self, original: Method) -> None:
-        self._report.finish() if sys.exc_info()[0] is None else self._report.discard_statistics()
-        original()
-
     def _is_called_on_all_ranks(self, call_name: str) -> bool:
         """Wait briefly for the other processes, and return whether all of them have reached the same call in
         the script.
         """
-        return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(call_name, 0)
+        if self._rendezvous is None or not dist.is_initialized():
+            return False
+        return self._rendezvous.do_all_ranks_reach_call(call_name, 0)
 
-    def _save_state(self, original: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
+    def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        with self._report.time_part("checkpoints"):
+            if self._rendezvous is None:
+                return original(*args, **kwargs)
+            return self._save_on_each_disk(original, *args, **kwargs)
+
+    def _save_on_each_disk(self, original: Method, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming

@@ -8,8 +8,8 @@ import time
 import traceback
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -21,8 +21,7 @@ from torch.optim import Optimizer
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.utils.log import warn_once
-
-_COLLECTIVES = ("gather", "reduce", "wait_for_everyone", "end_training")
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 
 
 class AllRanksCallDetector:
@@ -50,29 +49,27 @@ class AllRanksCallDetector:
 
         A process that waits at a save can then tell that another has skipped it.
         """
-        for name in _COLLECTIVES:
-            setattr(accelerator, name, partial(self._record_and_run_collective, getattr(accelerator, name)))
-        accelerator.backward = partial(self._record_and_run_backward, accelerator, accelerator.backward)
-        join = accelerator.join_uneven_inputs
-        accelerator.join_uneven_inputs = lambda *args, **kwargs: self._wrap_join_uneven_inputs(
-            join(*args, **kwargs)
-        )
+        install_wrappers(accelerator, self._record_and_run_collective, self._wrap_join_uneven_inputs)
+        install_wrappers(accelerator, partial(self._record_and_run_backward, accelerator))
         if isinstance(handler, AllReduceHandler):
             handler.on_forward = self._record_forward_or_backward
 
-    def _record_and_run_collective(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(AcceleratorLayer.CALL_TRACKING, "gather", "reduce", "wait_for_everyone", "end_training")
+    def _record_and_run_collective(self, method: Method, *args: Any, **kwargs: Any) -> Any:
         self.record_collective()
         return method(*args, **kwargs)
 
+    @wraps_method(AcceleratorLayer.CALL_TRACKING, "join_uneven_inputs")
     @contextmanager
-    def _wrap_join_uneven_inputs(self, join: AbstractContextManager[None]) -> Iterator[None]:
-        with join:
+    def _wrap_join_uneven_inputs(self, join: Method, *args: Any, **kwargs: Any) -> Iterator[None]:
+        with join(*args, **kwargs):
             yield
         self.record_collective()  # the workers took different numbers of steps
 
+    @wraps_method(AcceleratorLayer.CALL_TRACKING, "backward")
     @_disable_dynamo
     def _record_and_run_backward(
-        self, accelerator: Accelerator, method: Callable[..., Any], *args: Any, **kwargs: Any
+        self, accelerator: Accelerator, method: Method, *args: Any, **kwargs: Any
     ) -> Any:
         for prepared in accelerator._optimizers:
             if prepared.optimizer not in self._optimizers:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import partial
 from statistics import fmean
 from typing import Any, cast
 
@@ -44,10 +43,10 @@ from hf_decentral.trainer.same_batch import (
 )
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
 from hf_decentral.utils.log import warn_for_all_machines
+from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 _Samples = tuple[Sequence[object], Tensor | int | None]
-_WRAPPED = ("_run_epoch", "get_batch_samples", "training_step", "_finalize_training")
 
 
 class MicroBatchPlaceholder(dict[str, Tensor]):
@@ -57,10 +56,7 @@ class MicroBatchPlaceholder(dict[str, Tensor]):
 
 
 class BalancedTrainerPatches:
-    """Patches a Trainer so that fast workers compute more of each step's rows.
-
-    Each wrapper is named after the method that it wraps, and takes that method as its first argument.
-    """
+    """Patches a Trainer so that fast workers compute more of each step's rows."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = cast(PluginTrainer, trainer)
@@ -71,9 +67,11 @@ class BalancedTrainerPatches:
         self._started: tuple[BatchBalancer, GlobalBatchReader] | None = None
         self._steps: Iterator[GlobalBatch] | None = None
         self._alone: OneWorkerRegrouping | None = None
-        for name in _WRAPPED:
-            setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
+        install_wrappers(
+            trainer, self._run_epoch, self._get_batch_samples, self._training_step, self._finalize_training
+        )
 
+    @wraps_method(TrainerLayer.BALANCE, "_run_epoch")
     def _run_epoch(self, run_epoch: Callable[..., None], **loop: Any) -> None:
         """Train an epoch, reading whole steps in place of the loader that the Trainer has prepared."""
         args = self._trainer.args
@@ -162,6 +160,7 @@ class BalancedTrainerPatches:
             f"balance: {callback} sees no gradients with {flag}. If it reads them, {advice}."
         )
 
+    @wraps_method(TrainerLayer.BALANCE, "get_batch_samples")
     def _get_batch_samples(
         self, original: Callable[..., _Samples], iterator: Iterator[object], number: int, device: torch.device
     ) -> _Samples:
@@ -191,6 +190,7 @@ class BalancedTrainerPatches:
     def _list_counted_columns(self) -> tuple[str, str]:
         return getattr(self._trainer.model, "main_input_name", "input_ids"), "attention_mask"
 
+    @wraps_method(TrainerLayer.BALANCE, "training_step")
     def _training_step(
         self,
         original: Callable[..., Tensor],
@@ -248,6 +248,7 @@ class BalancedTrainerPatches:
         labels = count_labels(batch.inputs, skip_first_label=True) or 0.0
         return metrics.attribute_to(batch.rounds[0], rank=0, keep=bool(batch.weight), labels=labels)
 
+    @wraps_method(TrainerLayer.BALANCE, "_finalize_training")
     def _finalize_training(
         self, original: Callable[..., TrainOutput], *args: object, **kwargs: object
     ) -> TrainOutput:

@@ -34,15 +34,10 @@ from hf_decentral.trainer.checkpoints.writer import SaveReason
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import ELASTIC, REFUSED, SAME_BATCH
 from hf_decentral.utils.launched import declare_checkpoint_folder, read_launch_info
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
-Method = Callable[..., Any]
-_WRAPPED = (
-    *("train", "_run_epoch", "get_batch_samples", "_load_rng_state", "_finalize_training"),
-    *("_init_training_state", "evaluate", "predict", "save_model", "is_world_process_zero"),
-    *("get_train_dataloader", "training_step"),
-)
 _SAME_ARGUMENTS = (
     *("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "max_grad_norm"),
     *("per_device_train_batch_size", "gradient_accumulation_steps", "label_smoothing_factor"),
@@ -71,10 +66,7 @@ class _HostSyncCallback(TrainerCallback):
 
 
 class ElasticTrainerPatches:
-    """Patches a Trainer so that its host can join or rejoin a fault-tolerant run at any step.
-
-    Each wrapper is named after the method that it wraps, and takes that method as its first argument.
-    """
+    """Patches a Trainer so that its host can join or rejoin a fault-tolerant run at any step."""
 
     def __init__(
         self,
@@ -101,9 +93,12 @@ class ElasticTrainerPatches:
             0, _HostSyncCallback(handler, self._is_evaluation_scheduled)
         )
         loader.restrict_to_host(self._localize_request)
-        for name in _WRAPPED:
-            setattr(trainer, name, partial(getattr(self, f"_{name.lstrip('_')}"), getattr(trainer, name)))
+        install_wrappers(trainer, self._train, self._init_training_state, self._finalize_training)
+        install_wrappers(trainer, self._run_epoch, self._training_step, self._load_rng_state)
+        install_wrappers(trainer, self._get_train_dataloader, self._get_batch_samples)
+        install_wrappers(trainer, self._evaluate, self._save_model, self._is_world_process_zero)
 
+    @wraps_method(TrainerLayer.ELASTIC, "train")
     def _train(
         self, train: Method, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
@@ -149,6 +144,7 @@ class ElasticTrainerPatches:
         )
         return handler.elastic.slots > 1 and not folder.exists()
 
+    @wraps_method(TrainerLayer.ELASTIC, "get_train_dataloader")
     def _get_train_dataloader(self, original: Method) -> Any:
         """Return a training loader with this host's share of the batches that DDP would read."""
         trainer, config = self._trainer, self._handler.elastic
@@ -173,11 +169,13 @@ class ElasticTrainerPatches:
             raise make_elastic_refusal("a training loader with other data")
         return loader
 
+    @wraps_method(TrainerLayer.ELASTIC, "_init_training_state")
     def _init_training_state(self, init: Method, *args: Any, **kwargs: Any) -> tuple[int, int]:
         """Initialize the Trainer's state at epoch 0; joining the other hosts later sets the data position."""
         init(*args, **kwargs)
         return 0, 0
 
+    @wraps_method(TrainerLayer.ELASTIC, "_run_epoch")
     def _run_epoch(self, run_epoch: Method, **loop: Any) -> None:
         """Join the other hosts if not yet joined, then train from their step to the end of the epoch."""
         trainer = self._trainer
@@ -275,6 +273,7 @@ class ElasticTrainerPatches:
         has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
         return max(self._slot_checkpoints.list_complete_checkpoints(), default=int(has_model))
 
+    @wraps_method(TrainerLayer.ELASTIC, "get_batch_samples")
     def _get_batch_samples(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Return a step's batches, and a token count averaged over hosts to normalize the loss as in DDP."""
         trainer, handler = self._trainer, self._handler
@@ -291,6 +290,7 @@ class ElasticTrainerPatches:
             tokens = None if tokens is None else torch.tensor(mean, device=trainer.args.device)
         return batches, tokens
 
+    @wraps_method(TrainerLayer.ELASTIC, "training_step")
     def _training_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Run a training step, and return the mean loss of all hosts under All-Reduce, as DDP logs it."""
         if not isinstance(handler := self._handler, ElasticAllReduce):
@@ -298,9 +298,11 @@ class ElasticTrainerPatches:
         handler.loss_offset = 0.0
         return original(*args, **kwargs) + handler.loss_offset
 
+    @wraps_method(TrainerLayer.ELASTIC, "_load_rng_state")
     def _load_rng_state(self, load: Method, checkpoint: str | None) -> None:
         """Skip loading the saved random state: a joining host is seeded from its index and the step."""
 
+    @wraps_method(TrainerLayer.ELASTIC, "_finalize_training")
     def _finalize_training(
         self, finalize: Method, trial: Any, samples: float, *args: Any, **kwargs: Any
     ) -> Any:
@@ -312,6 +314,7 @@ class ElasticTrainerPatches:
             samples *= self._handler.elastic.slots
         return finalize(trial, samples, *args, **kwargs)
 
+    @wraps_method(TrainerLayer.ELASTIC, "evaluate", "predict")
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
         """Evaluate or predict with the mean of the hosts' weights."""
         if (
@@ -337,8 +340,7 @@ class ElasticTrainerPatches:
             return True
         return bool(state.global_step >= state.max_steps or (strategy == "epoch" and state.epoch % 1 == 0))
 
-    _predict = _evaluate
-
+    @wraps_method(TrainerLayer.ELASTIC, "save_model")
     def _save_model(self, save: Method, output_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Save the model: to the requested folder on the first live host, to a per-host folder on others.
 
@@ -350,6 +352,7 @@ class ElasticTrainerPatches:
             output_dir = self._slot_folder
         save(output_dir, *args, **kwargs)
 
+    @wraps_method(TrainerLayer.ELASTIC, "is_world_process_zero")
     def _is_world_process_zero(self, original: Method) -> bool:
         return bool(original()) and self._handler.writes_final_outputs
 

@@ -10,6 +10,7 @@ from hf_decentral.balance.order import CannotBalanceError
 from hf_decentral.balance.shares import LossReduction
 from hf_decentral.trainer.trl import table as trl_table
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
+from hf_decentral.utils.method_wrappers import WrappedMethod
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -98,7 +99,7 @@ class TrainerLoss:
                 continue
             reason = f"the Trainer has its own {name}(), which may depend on the batch size"
             # One that the script has put around ours would get placeholders.
-            if name != "training_step" or not heads.is_defined_in(self._trainer.training_step, heads.STOCK):
+            if name != "training_step" or not isinstance(self._trainer.training_step, WrappedMethod):
                 raise CannotBalanceError(reason)
             if not is_declared:
                 raise CannotBalanceError(f"{reason}. If it does not, give balance_loss (docs/balance.md)")

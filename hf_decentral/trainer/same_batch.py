@@ -7,7 +7,6 @@ schedule and position after a resume, however many workers there are. Loaded on 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import cast
 
 from accelerate.data_loader import (
@@ -37,26 +36,23 @@ from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
-from hf_decentral.trainer.upstream import wrap_instance_method
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import PREFIX, print_status, warn_for_all_machines
+from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.workers.parameters import find_fsdp_modules, reshard_fsdp_modules
 
-_WRAPPED = ("get_train_dataloader", "_get_train_sampler", "get_total_train_batch_size")
-
 
 class SameBatchPatches:
-    """Patches a Trainer so that its training loader and its count of a step's rows are one worker's.
-
-    Each wrapper is named after the method that it wraps, and takes that method as its first argument.
-    """
+    """Patches a Trainer so that its training loader and its count of a step's rows are one worker's."""
 
     def __init__(self, trainer: PluginTrainer) -> None:
         self._trainer = trainer
-        for name in _WRAPPED:
-            wrap_instance_method(trainer, name, partial(partial, getattr(self, f"_{name.lstrip('_')}")))
+        install_wrappers(
+            trainer, self._get_train_dataloader, self._get_train_sampler, self._get_total_train_batch_size
+        )
 
+    @wraps_method(TrainerLayer.SAME_BATCH, "get_train_dataloader")
     def _get_train_dataloader(self, original: Callable[[], DataLoader[object]]) -> DataLoader[object]:
         """Return the script's loader, dealt only to the processes of one worker."""
         accelerator, processes = self._trainer.accelerator, count_processes_of_worker(self._trainer.plugin)
@@ -74,6 +70,7 @@ class SameBatchPatches:
             _count_batches_for(loader, processes)
         return loader
 
+    @wraps_method(TrainerLayer.SAME_BATCH, "_get_train_sampler")
     def _get_train_sampler(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Return the sampler of one worker; some arrange their rows by the arguments' ``world_size``."""
         arguments, processes = self._trainer.args, count_processes_of_worker(self._trainer.plugin)
@@ -82,6 +79,7 @@ class SameBatchPatches:
         with temporarily_set_attributes(arguments, distributed_state=alone):
             return original(*args, **kwargs)
 
+    @wraps_method(TrainerLayer.SAME_BATCH, "get_total_train_batch_size")
     def _get_total_train_batch_size(
         self, original: Callable[[TrainingArguments], int], args: TrainingArguments
     ) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from accelerate.utils import release_memory
@@ -13,6 +14,7 @@ from transformers.trainer_utils import default_hp_space_optuna
 
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import StockTrainer
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 
@@ -83,12 +85,12 @@ def _share_trial(trainer: PluginTrainer) -> Iterator[None]:
 
     with temporarily_set_attributes(trainer, _report_to_hp_search=report):
         yield
-    accelerator = trainer.accelerator  # the trial's own
-
-    def clear(*objects: Any) -> Any:
-        # free_memory() is collective under gossip. The next trial frees the model on all workers.
-        return release_memory(*objects) if trainer.hp_search_backend else accelerator.free_memory(*objects)
-
-    accelerator.clear = clear
+    install_wrappers(trainer.accelerator, partial(_clear_after_trial, trainer))  # each trial has its own
     if pruned:
         raise pruned[0]
+
+
+@wraps_method(AcceleratorLayer.SEARCH, "clear")
+def _clear_after_trial(trainer: PluginTrainer, original: Method, *objects: Any) -> Any:
+    # The original is collective under gossip. The next trial frees the model on all workers.
+    return release_memory(*objects) if trainer.hp_search_backend else original(*objects)

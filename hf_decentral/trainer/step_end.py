@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from torch import Tensor
 
@@ -20,22 +20,33 @@ from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.lockstep import SyncedCallbackHandler
 from hf_decentral.trainer.upstream import StockTrainer, is_overridden
+from hf_decentral.utils.method_wrappers import (
+    Method,
+    TrainerLayer,
+    WrappedMethod,
+    install_wrappers,
+    wraps_method,
+)
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.progress_file import ProgressFile
 
 
 class StepEnd:
-    """Stands in for one Trainer's ``_maybe_log_save_evaluate``."""
+    """Wraps one Trainer's ``_maybe_log_save_evaluate``."""
 
-    def __init__(self, trainer: PluginTrainer, stops: TrainerStops, original: Callable[..., None]) -> None:
-        self._trainer, self._stops, self._original = trainer, stops, original
+    def __init__(self, trainer: PluginTrainer, stops: TrainerStops) -> None:
+        self._trainer, self._stops = trainer, stops
         self._progress = ProgressFile()
+        install_wrappers(trainer, self._end_step)
+        # Also for run_outside_loop(), which no wrapper calls.
+        self._original = cast(WrappedMethod, trainer._maybe_log_save_evaluate).original
 
-    def __call__(self, *args: Any, **kwargs: Any) -> None:
+    @wraps_method(TrainerLayer.CHECKPOINTS, "_maybe_log_save_evaluate")
+    def _end_step(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Log, evaluate and save as due; then save and exit if a signal has arrived."""
         with self._trainer.plugin.report.time_part("logging"):
             self._stops.begin_step_end()
-            self._log_save_evaluate(*args, **kwargs)
+            self._log_save_evaluate(original, *args, **kwargs)
             self._report_progress()
             self._stops.exit_if_signalled()
 
@@ -48,14 +59,12 @@ class StepEnd:
         """Do what the Trainer's control asks for, at a step that was resumed. Collective."""
         trainer = self._trainer
         place = self._stops.trial, trainer.state.epoch, ignore_keys_for_eval, time.time()
-        self._log_save_evaluate(trainer._tr_loss, None, trainer.model_wrapped, *place)
+        self._log_save_evaluate(self._original, trainer._tr_loss, None, trainer.model_wrapped, *place)
 
-    def _log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
+    def _log_save_evaluate(self, original: Method, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
         trainer, stops, control = self._trainer, self._stops, self._trainer.control
         has_work, saves = control.should_log or control.should_evaluate or control.should_save, stops.saves
-        is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(
-            self._original, STOCK
-        )
+        is_stock = not is_overridden(trainer, "_maybe_log_save_evaluate") and is_defined_in(original, STOCK)
         if stops.rescuer:
             stops.rescuer.mark()  # after a loss, a resume repeats all that follows
         if trainer._deferred_metrics is not None:
@@ -68,7 +77,7 @@ class StepEnd:
                 )
                 StockTrainer._maybe_log_save_evaluate(view, tr_loss, *args, **kwargs)
             else:
-                self._original(tr_loss, *args, **kwargs)
+                original(tr_loss, *args, **kwargs)
         if stops.saves > saves:
             self._agree_after("on_save")
         if has_work and not is_stock:

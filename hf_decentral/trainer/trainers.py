@@ -36,22 +36,12 @@ from hf_decentral.trainer.step_end import StepEnd
 from hf_decentral.trainer.stream_position import keep_stream_position
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.launched import declare_checkpoint_folder, declare_output_folder
+from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
+from hf_decentral.utils.patching import temporarily_set_attributes
 
 if TYPE_CHECKING:
     from hf_decentral.trainer.trl.interface import TrlTrainer
 
-# The methods that run on the consensus, and their names in errors.
-_ON_CONSENSUS = {
-    "evaluate": "evaluate() or predict()",
-    "predict": "evaluate() or predict()",
-    "save_model": "save_model()",
-}
-# The methods that the report counts apart from the passes.
-_TIMED_PARTS = {
-    "evaluate": "evaluation",
-    "predict": "evaluation",
-    "save_model": "checkpoints",
-}
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 
@@ -94,30 +84,20 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         silence_if_relayed(self.callback_handler.callbacks)
         upstream.warn_if_loss_is_divided_twice(self)
         # On the instance: Unsloth and axolotl read their source, and replace them in the class.
-        self._wrap("get_batch_samples", self._get_batches_in_lockstep)
-        self._wrap("evaluation_loop", self._run_evaluation_loop)
+        install_wrappers(self, self._get_batches_in_lockstep, self._run_evaluation_loop)
         self._take_over_checkpoints()
         if not self._is_plain_ddp:
             self._keep_workers_in_lockstep()
         self._deferred_metrics = trl_patches.patch_after_init(cast("TrlTrainer", self)) if is_trl else None
         self._patch_for_balance_and_lost_hosts()
-        for name, part in _TIMED_PARTS.items():
-            upstream.wrap_instance_method(self, name, self._time_part(part))
-
-    def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
-        """Replace this instance's method by ``wrapper``, whose first argument is that method."""
-        upstream.wrap_instance_method(self, name, lambda original: partial(wrapper, original))
+        install_wrappers(self, self._time_evaluation, self._time_model_save)
 
     def _take_over_checkpoints(self) -> None:
         trainer, checkpoints = cast(PluginTrainer, self), self._decentral_checkpoints
-        self._decentral_loader = CheckpointLoader(trainer, checkpoints)
+        loader = self._decentral_loader = CheckpointLoader(trainer, checkpoints)
         stops = self._decentral_stops = TrainerStops(trainer, checkpoints)
-        upstream.wrap_instance_method(self, "_maybe_log_save_evaluate", partial(StepEnd, trainer, stops))
-        step_end = cast(StepEnd, self._maybe_log_save_evaluate)
-        self._resumed_step = ResumedStep(trainer, checkpoints, stops, step_end)
-        upstream.wrap_instance_method(self, "save_model", checkpoints.follow_model_save())
-        self._wrap("_load_from_checkpoint", self._decentral_loader.load_any_weights)
-        self._wrap("_load_best_model", self._decentral_loader.load_best_weights)
+        self._resumed_step = ResumedStep(trainer, checkpoints, stops, StepEnd(trainer, stops))
+        install_wrappers(self, checkpoints.save_model, loader.load_any_weights, loader.load_best_weights)
 
     def _keep_workers_in_lockstep(self) -> None:
         has_mean = self.plugin.handler.replicas_differ
@@ -127,12 +107,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             partial(self._use_averaged_weights, "a checkpoint") if has_mean else None,
             lambda event: self._consensus.warn_if_read(self.model, event),
         )
-        for name, operation in _ON_CONSENSUS.items():
-            upstream.wrap_instance_method(self, name, self._use_averaged_weights(operation))
-        for name in ("evaluate", "predict"):
-            upstream.wrap_instance_method(self, name, self._use_optimizer_eval_mode())
+        install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
         if has_mean:  # an override must see it, wherever it is called
-            self._wrap("_save_checkpoint", self._save_on_all_workers)
+            install_wrappers(self, self._save_on_all_workers)
 
     def _patch_for_balance_and_lost_hosts(self) -> None:
         settings = self.plugin.settings
@@ -146,15 +123,20 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
             parts = self._decentral_loader, self._decentral_stops, self._resumed_step
             ElasticTrainerPatches(cast(PluginTrainer, self), self.plugin.elastic, *parts)
-        if shares_batch:  # last, since it takes back how the loader was dealt
+        if shares_batch:
             from hf_decentral.trainer.same_batch import SameBatchPatches
 
             SameBatchPatches(cast(PluginTrainer, self))
 
-    @contextmanager
-    def _time_part(self, part: str) -> Iterator[None]:
-        with self.plugin.report.time_part(part):  # a hyperparameter search has a plugin for each trial
-            yield
+    @wraps_method(TrainerLayer.TIMING, "evaluate", "predict")
+    def _time_evaluation(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self.plugin.report.time_part("evaluation"):
+            return evaluate(*args, **kwargs)
+
+    @wraps_method(TrainerLayer.TIMING, "save_model")
+    def _time_model_save(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self.plugin.report.time_part("checkpoints"):
+            return save(*args, **kwargs)
 
     def create_accelerator_and_postprocess(self) -> None:
         """Create the Accelerator and attach the plugin to it."""
@@ -261,6 +243,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             dataset = data.make_dataset_evenly_shardable(dataset, self.plugin.processes)
         return super()._get_dataloader(dataset, *args, **kwargs)
 
+    @wraps_method(TrainerLayer.LOCKSTEP, "get_batch_samples")
     def _get_batches_in_lockstep(
         self,
         get: Callable[..., Any],
@@ -292,17 +275,13 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             with self.plugin.handler.time_communication_wait():
                 return super()._get_num_items_in_batch(batch_samples, device)
         gather = self._make_desync_detecting_gather("the next batches of the data")
-        stock_gather = self.accelerator.gather
 
         def gather_counts(count: torch.Tensor) -> torch.Tensor:
             self._token_counts = gather(count.tolist())
             return count.new_tensor(self._token_counts)
 
-        self.accelerator.gather = gather_counts
-        try:
+        with temporarily_set_attributes(self.accelerator, gather=gather_counts):
             return super()._get_num_items_in_batch(batch_samples, device)
-        finally:
-            self.accelerator.gather = stock_gather
 
     # ---- the consensus ----
 
@@ -316,13 +295,24 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         ):
             yield
 
-    @contextmanager
-    def _use_optimizer_eval_mode(self) -> Iterator[None]:
-        """Switch a schedule-free optimizer to its evaluation weights; enter this before averaging them."""
+    @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "evaluate", "predict")
+    def _evaluate_consensus(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self._use_averaged_weights("evaluate() or predict()"):
+            return evaluate(*args, **kwargs)
+
+    @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "save_model")
+    def _save_consensus(self, save: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self._use_averaged_weights("save_model()"):
+            return save(*args, **kwargs)
+
+    @wraps_method(TrainerLayer.OPTIMIZER_MODE, "evaluate", "predict")
+    def _set_optimizer_eval_mode(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Switch a schedule-free optimizer to its evaluation weights, and evaluate."""
         if callable(getattr(self.optimizer, "eval", None)):
             cast(Any, self.optimizer).eval()
-        yield
+        return evaluate(*args, **kwargs)
 
+    @wraps_method(TrainerLayer.LOCKSTEP, "evaluation_loop")
     def _run_evaluation_loop(self, loop: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run ``evaluation_loop``, with few exchanges between hosts."""
         from hf_decentral.trainer.evaluation.loop import run_evaluation_loop
@@ -438,6 +428,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         """Save with all workers. All call the stock method, but maybe not an override that skips it."""
         self._save_on_all_workers(self._save_stock_checkpoint, *args, **kwargs)
 
+    @wraps_method(TrainerLayer.AVERAGED_WEIGHTS, "_save_checkpoint")
     def _save_on_all_workers(
         self, save: Callable[..., None], model: Any, trial: Any = None, *args: Any, **kwargs: Any
     ) -> None:

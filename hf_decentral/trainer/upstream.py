@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import transformers
 from transformers import Trainer
@@ -19,26 +17,12 @@ if TYPE_CHECKING:
 else:
     TrainerMixin = object
 StockTrainer = Trainer  # for modules that load after hf_decentral.run has replaced that name
-Method = Callable[..., Any]
 
 
 def is_overridden(trainer: Trainer, name: str, known: tuple[str, ...] = ()) -> bool:
     """Return whether a Trainer's class replaces a stock method, other than in the ``known`` packages."""
     found = (vars(kind)[name] for kind in type(trainer).__mro__ if name in vars(kind))
     return not all(is_defined_in(method, (*STOCK, *known)) for method in found)
-
-
-def wrap_instance_method(trainer: Trainer, name: str, wrap: Callable[[Method], Method]) -> None:
-    """Replace a method on one Trainer by ``wrap(method)``, so that it surrounds a subclass's override too.
-
-    The class's method is looked up at each call, since a script may patch the class after it has a Trainer.
-    """
-
-    @wraps(getattr(trainer, name))
-    def call_class(*args: Any, **kwargs: Any) -> Any:
-        return getattr(type(trainer), name)(trainer, *args, **kwargs)
-
-    setattr(trainer, name, wrap(vars(trainer).get(name, call_class)))
 
 
 def warn_if_loss_is_divided_twice(trainer: Trainer) -> None:

@@ -35,10 +35,11 @@ class TrainerLayer(IntEnum):
 class AcceleratorLayer(IntEnum):
     """The features that wrap an Accelerator's methods, from the innermost to the outermost."""
 
-    GRADIENT_SYNC = auto()  # it extends the DDP options that HANDLER sets
+    GRADIENT_SYNC = auto()  # it extends the DDP options that PLUGIN sets
     MODEL_SAVES = auto()
     HANDLER = auto()
-    CALL_TRACKING = auto()  # it tells the other workers of a collective before HANDLER waits in it
+    PLUGIN = auto()  # it averages the parameters before HANDLER releases them
+    CALL_TRACKING = auto()  # it tells the other workers of a collective before PLUGIN waits in it
     UNMODIFIED_SCRIPT = auto()
     QUIET_READS = auto()
     SIGNALS = auto()
@@ -50,11 +51,11 @@ Layer = TrainerLayer | AcceleratorLayer
 
 
 class Declaration(NamedTuple):
-    """The methods that a wrapper surrounds, its place in the order, and the module that defines it."""
+    """The methods that a wrapper surrounds, its place in the order, and the subpackage that defines it."""
 
     layer: Layer
     names: tuple[str, ...]
-    module: str
+    package: str
 
 
 DECLARATIONS: dict[Method, Declaration] = {}  # of the modules that are loaded
@@ -78,7 +79,8 @@ def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
     """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
 
     def declare(wrapper: _Wrapper) -> _Wrapper:
-        DECLARATIONS[wrapper] = Declaration(layer, names, wrapper.__module__)
+        package = wrapper.__module__.removeprefix("hf_decentral.").partition(".")[0]
+        DECLARATIONS[wrapper] = Declaration(layer, names, package)
         return wrapper
 
     return declare

@@ -1,4 +1,4 @@
-"""Every patch of torch, Accelerate, transformers and TRL, and the check that what it relies on still exists.
+"""Every patch of another library or of Python's own, and the check that what it relies on still exists.
 
 Many of these names are private. If one were renamed, its replacement might never run, and nothing would fail.
 """
@@ -6,11 +6,13 @@ Many of these names are private. If one were renamed, its replacement might neve
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import DECLARATIONS, TrainerLayer
 
 
 class Patch(NamedTuple):
@@ -32,7 +34,8 @@ _ANY_GRADIENT = "DDP averages gradients however they were computed"
 _OUTPUTS = "the libraries report where they save"
 _TUNNEL = "torch connects through forwarded ports"
 
-# By the patched module, or module:Class.
+# By the patched module, or module:Class. Wrappers of a Trainer or Accelerator are declared where they are
+# defined (utils/method_wrappers.py), and list_patches() adds them.
 PATCHES = {
     "torch.distributed": [
         # And every other collective that ProcessGroup has.
@@ -71,13 +74,10 @@ PATCHES = {
     ],
     "torch.utils.data._utils.worker": [Patch("checkpoint.signals", "_worker_loop", "it can ignore signals")],
     "accelerate:Accelerator": [
-        Patch("plugin", "prepare prepare_model prepare_optimizer backward free_memory", _PLUGINS),
-        Patch("plugin", "end_training wait_for_everyone join_uneven_inputs", _PLUGINS),
-        Patch("plugin", "save_state load_state get_state_dict save_model", _DISKS),
+        Patch("run", "prepare prepare_model prepare_optimizer", _SCRIPTS),
         Patch("checkpoint.model_saves", "save", _DISKS),
         Patch("plugin.gradient_sync", "unscale_gradients", _ANY_GRADIENT),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
-        Patch("trainer.search", "clear", "a search calls it on all ranks"),
         Patch("balance.balancer", "_do_sync", _UNEVEN),
         Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),
     ],
@@ -92,17 +92,14 @@ PATCHES = {
         Patch("trainer", "create_accelerator_and_postprocess train _run_epoch log", _PLUGINS, "raise"),
         Patch("trainer", "_init_training_state _prepare_for_training _finalize_training", _PLUGINS, "raise"),
         Patch("trainer", "get_optimizer_cls_and_kwargs create_optimizer _evaluate", _PLUGINS, "raise"),
-        Patch("trainer", "set_initial_training_values _get_dataloader get_batch_samples", _UNEVEN, "raise"),
-        Patch("trainer", "_get_num_items_in_batch _maybe_log_save_evaluate", _LATENCY, "raise"),
+        Patch("trainer", "set_initial_training_values _get_dataloader", _UNEVEN, "raise"),
+        Patch("trainer", "_get_num_items_in_batch prediction_step", _LATENCY, "raise"),
         Patch("trainer.evaluation", "_prepare_input", _LATENCY, "raise"),
-        Patch("trainer", "evaluate predict evaluation_loop prediction_step", _LATENCY, "raise"),
-        Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler save_model", _DISKS, "raise"),
+        Patch("trainer", "_save _save_checkpoint _save_optimizer_and_scheduler", _DISKS, "raise"),
         Patch("trainer", "_load_from_checkpoint _load_optimizer_and_scheduler _load_scaler", _DISKS, "raise"),
-        Patch("trainer", "_save_rng_state _load_rng_state _load_best_model", _DISKS, "raise"),
+        Patch("trainer", "_save_rng_state _load_rng_state", _DISKS, "raise"),
         Patch("trainer", "_push_from_checkpoint _get_output_dir", _DISKS, "raise"),
         Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
-        Patch("trainer.same_batch", "_get_train_sampler get_total_train_batch_size", _UNEVEN),
-        Patch("trainer.elastic", "get_train_dataloader training_step is_world_process_zero", _PLUGINS),
     ],
     "transformers.trainer": [
         Patch("run", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
@@ -133,7 +130,7 @@ PATCHES = {
     ],
     "numpy.random": [Patch("run.single_gpu.seeds", "default_rng", _SCRIPTS)],
     "torch": [
-        Patch("run.single_gpu.files", "save", _SCRIPTS),  # and Python's own functions for files
+        Patch("run.single_gpu.files", "save", _SCRIPTS),
         Patch("run.outputs", "save", _OUTPUTS),
     ],
     "safetensors.torch": [Patch("run.outputs", "save_file", _OUTPUTS)],
@@ -157,15 +154,38 @@ PATCHES = {
         Patch("trainer.trl.metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl.patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
     ],
+    "argparse:ArgumentParser": [Patch("run", "parse_args parse_known_args", _SCRIPTS)],
+    "builtins": [
+        Patch("run.deferred", "__import__", _SCRIPTS),
+        Patch("run.single_gpu.files", "open", _SCRIPTS),
+    ],
+    "importlib": [Patch("run.deferred", "import_module", _SCRIPTS)],
+    "io": [Patch("run.single_gpu.files", "open", _SCRIPTS)],
+    "multiprocessing.process:BaseProcess": [Patch("run.patches", "run", _SCRIPTS)],
+    "os": [Patch("run.single_gpu.files", "mkdir remove unlink rename replace", _SCRIPTS)],
+    "shutil": [Patch("run.single_gpu.files", "rmtree move", _SCRIPTS)],
 }
+
+
+def list_patches() -> Iterator[tuple[str, Patch]]:
+    """Yield each patch with its module or class: those above, and the wrappers of loaded modules."""
+    for owner, patches in PATCHES.items():
+        yield from ((owner, patch) for patch in patches)
+    for layer, names, package in DECLARATIONS.values():
+        patch = Patch(package, " ".join(names), _PLUGINS)
+        if not isinstance(layer, TrainerLayer):
+            yield "accelerate:Accelerator", patch
+        elif layer is not TrainerLayer.TRL_METHODS:  # only some of TRL's classes have these
+            yield "transformers.trainer:Trainer", patch._replace(if_missing="raise")
 
 
 def check_patched_names() -> None:
     """Warn of each name that an imported library lacks; raise if our Trainer is loaded and needs it."""
-    for owner, patches in PATCHES.items():
+    for owner, patch in list_patches():
         module, _, kind = owner.partition(":")
-        checked = [patch for patch in patches if patch.if_missing != "ignore" and module in sys.modules]
-        for patch, name in ((row, name) for row in checked for name in row.names.split()):
+        if patch.if_missing == "ignore" or module not in sys.modules:
+            continue
+        for name in patch.names.split():
             try:
                 attrgetter(f"{kind}.{name}" if kind else name)(sys.modules[module])
             except AttributeError:

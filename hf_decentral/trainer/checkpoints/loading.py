@@ -20,10 +20,10 @@ from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, savi
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
-Method = Callable[..., Any]
 
 
 class CheckpointLoader:
@@ -90,6 +90,7 @@ class CheckpointLoader:
             if all(trainer.plugin.handler.gather(best)) and not trainer.is_fsdp_enabled:
                 copies.share_checkpoint(trainer.plugin, Path(str(best)), self._checkpoints.is_writer)
 
+    @wraps_method(TrainerLayer.CHECKPOINTS, "_load_from_checkpoint")
     def load_any_weights(
         self, original: Method, resume_from_checkpoint: str, *args: Any, **kwargs: Any
     ) -> None:
@@ -97,6 +98,7 @@ class CheckpointLoader:
         if not self._load_without_model_file(Path(resume_from_checkpoint), is_resume=True):
             original(resume_from_checkpoint, *args, **kwargs)
 
+    @wraps_method(TrainerLayer.CHECKPOINTS, "_load_best_model")
     def load_best_weights(self, original: Method) -> None:
         """Load the best weights. A subclass's ``original`` runs only if there is a model file."""
         best = Path(str(self._trainer.state.best_model_checkpoint))

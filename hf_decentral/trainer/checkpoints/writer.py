@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum, auto
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -32,11 +32,11 @@ from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 
 logger = logging.getLogger(__name__)
-Method = Callable[..., Any]
 
 
 class SaveReason(Enum):
@@ -352,11 +352,8 @@ class TrainerCheckpoints:
         if request.is_overridden and writer.is_writer:  # that code may copy or upload the folder now
             writer.set_marker(False)
 
-    def follow_model_save(self) -> Callable[[Method], Method]:
-        """Return a decorator for the Trainer's ``save_model``."""
-        return lambda original: wraps(original)(partial(self._save_model, original))
-
-    def _save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(TrainerLayer.CHECKPOINTS, "save_model")
+    def save_model(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Defer an error of ``save_model``, since the last collective of the Trainer's save follows it."""
         trainer = self._trainer
         self._has_reached_model, self._has_written_model = True, False

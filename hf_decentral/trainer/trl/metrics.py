@@ -28,6 +28,7 @@ from hf_decentral.trainer.trl import causes, samples, table
 from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides
 from hf_decentral.utils.log import logger
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, add_wrapper
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
 _Values = dict[str, tuple[float, float]]  # each metric's value and weight
@@ -108,7 +109,7 @@ class DeferredMetrics:
         self._has_early_reader = self._has_any_early_reader = False  # on this worker; as last exchanged
         for name in row.methods:
             if hasattr(trainer, name) and name not in vars(trainer):
-                setattr(trainer, name, partial(self._call, name))
+                add_wrapper(trainer, name, TrainerLayer.TRL_METHODS, partial(self._call, name))
         for name in row.watched:
             setattr(type(trainer), name, WatchedAttribute(name))
 
@@ -309,7 +310,7 @@ class DeferredMetrics:
         method = next(list_overrides(self._trainer, self.row.methods), None)
         return causes.explain_override(method) if method else ""
 
-    def _call(self, name: str, /, *args: object, **kwargs: object) -> object:
+    def _call(self, name: str, original: Method, /, *args: object, **kwargs: object) -> object:
         """Run TRL's method. The code that it calls, such as the user's, keeps the real Accelerator."""
         trainer, method = self._trainer, getattr(type(self._trainer), name)
         place = self._place or _Place(next(self._rounds), trainer.accelerator.process_index)
@@ -318,10 +319,10 @@ class DeferredMetrics:
                 self._plan = self._agree(is_training=False)
         if self._can_defer_inside_override(name, place):
             with self._defer_base_method(name, place):
-                return method(trainer, *args, **kwargs)
+                return original(*args, **kwargs)
         if (row := self._choose_row(name, place)) is None:
             self.flush()  # TRL's method is collective too
-            return method(trainer, *args, **kwargs)
+            return original(*args, **kwargs)
         result = self._call_locally(lambda alone: method(alone, *args, **kwargs), row, place)
         # GRPO's rewards follow its generation, which also counts tokens in the state that checkpoints hold.
         # A pass with a given place is not one that all workers run.

@@ -7,7 +7,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial, wraps
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -19,16 +19,16 @@ from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.metrics import DeferredMetrics
 from hf_decentral.utils import network
 from hf_decentral.utils.log import format_with_unit, warn_once
+from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 
-_Method = Callable[..., Any]
 _PRECOMPUTE, _SCORE = "_precompute_ref_logps", "_generate_and_score_completions"
 
 
 def patch_before_init(trainer: TrlTrainer) -> None:
     """Patch what TRL's constructors call."""
     if hasattr(trainer, _PRECOMPUTE) and is_method_defined_in(trainer, _PRECOMPUTE, ("trl.",)):
-        setattr(trainer, _PRECOMPUTE, partial(_precompute_on_each_disk, trainer))
+        install_wrappers(trainer, partial(_precompute_on_each_disk, trainer))
 
 
 def patch_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
@@ -38,60 +38,67 @@ def patch_after_init(trainer: TrlTrainer) -> DeferredMetrics | None:
     if trainer.plugin.settings.has_one_worker(trainer.plugin.processes):
         return None
     if row is None:
-        _warn_when_loss_gathers(trainer, partial(causes.explain_unknown_class, trainer))
+        _GatherWarning(trainer, partial(causes.explain_unknown_class, trainer))
         return None
     metrics = DeferredMetrics(trainer, row)
-    _warn_when_loss_gathers(trainer, metrics.explain_gathers)
-
-    def evaluate(original: _Method, *args: object, **kwargs: object) -> object:
-        with metrics.defer_in_evaluation():
-            return original(*args, **kwargs)
-
-    def run_epoch(original: _Method, *args: object, **kwargs: object) -> None:
-        with metrics.defer_in_epoch():
-            original(*args, **kwargs)
-
-    def finalize(original: _Method, *args: object, **kwargs: object) -> object:
-        metrics.flush()
-        return original(*args, **kwargs)
-
-    trainer.evaluation_loop = partial(evaluate, trainer.evaluation_loop)
-    trainer._run_epoch = partial(run_epoch, trainer._run_epoch)
-    trainer._finalize_training = partial(finalize, trainer._finalize_training)
+    _GatherWarning(trainer, metrics.explain_gathers)
+    for wrapper in (_defer_in_evaluation, _defer_in_epoch, _flush_and_finalize):
+        install_wrappers(trainer, partial(wrapper, metrics))
     if row is table.GRPO:
-        setattr(trainer, _SCORE, partial(_score_with_one_gather_of_texts, trainer, metrics))
+        install_wrappers(trainer, partial(_score_with_one_gather_of_texts, trainer, metrics))
     return metrics
 
 
-def _warn_when_loss_gathers(trainer: TrlTrainer, explain: Callable[[], str]) -> None:
-    """Warn with the cause that ``explain`` returns, once a pass is seen to gather while there is one."""
-    patched, has_warned = vars(trainer).get("compute_loss"), False
+@wraps_method(TrainerLayer.TRL_METRICS, "evaluation_loop")
+def _defer_in_evaluation(metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any) -> Any:
+    with metrics.defer_in_evaluation():
+        return original(*args, **kwargs)
 
-    def compute_loss(*args: object, **kwargs: object) -> object:
-        compute: _Method = patched or partial(type(trainer).compute_loss, trainer)
-        if has_warned or not (cause := explain()):
-            return compute(*args, **kwargs)
-        gather = partial(warn_and_gather, cause, trainer.accelerator.gather)
-        with temporarily_set_attributes(trainer.accelerator, gather=gather):
-            return compute(*args, **kwargs)
 
-    def warn_and_gather(cause: str, gather: _Method, tensor: object) -> object:
-        nonlocal has_warned
-        has_warned = True
-        causes.warn_of_cost(trainer.plugin, "TRL gathers each of its metrics in every micro-batch", cause)
+@wraps_method(TrainerLayer.TRL_METRICS, "_run_epoch")
+def _defer_in_epoch(metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any) -> None:
+    with metrics.defer_in_epoch():
+        original(*args, **kwargs)
+
+
+@wraps_method(TrainerLayer.TRL_METRICS, "_finalize_training")
+def _flush_and_finalize(metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any) -> Any:
+    metrics.flush()
+    return original(*args, **kwargs)
+
+
+class _GatherWarning:
+    """Warns with the cause that ``explain`` returns, once a pass is seen to gather while there is one."""
+
+    def __init__(self, trainer: TrlTrainer, explain: Callable[[], str]) -> None:
+        self._trainer = trainer
+        self._explain = explain
+        self._has_warned = False
+        install_wrappers(trainer, self._compute_loss)
+
+    @wraps_method(TrainerLayer.TRL_METRICS, "compute_loss")
+    def _compute_loss(self, original: Method, *args: object, **kwargs: object) -> object:
+        if self._has_warned or not (cause := self._explain()):
+            return original(*args, **kwargs)
+        gather = partial(self._warn_and_gather, cause, self._trainer.accelerator.gather)
+        with temporarily_set_attributes(self._trainer.accelerator, gather=gather):
+            return original(*args, **kwargs)
+
+    def _warn_and_gather(self, cause: str, gather: Method, tensor: object) -> object:
+        self._has_warned = True
+        plugin = self._trainer.plugin
+        causes.warn_of_cost(plugin, "TRL gathers each of its metrics in every micro-batch", cause)
         return gather(tensor)
 
-    # As a wrapper, so that a function of the script's is still recognized.
-    vars(trainer)["compute_loss"] = wraps(patched)(compute_loss) if patched else compute_loss
 
-
+@wraps_method(TrainerLayer.TRL_METHODS, _SCORE)
 def _score_with_one_gather_of_texts(
-    trainer: TrlTrainer, metrics: DeferredMetrics, *args: Any, **kwargs: Any
+    trainer: TrlTrainer, metrics: DeferredMetrics, original: Method, *args: Any, **kwargs: Any
 ) -> Any:
     """Generate and score GRPO's completions, and answer the four gathers for its tables from one message."""
     score, module = getattr(type(trainer), _SCORE), sys.modules[metrics.row.module]
     if not (metrics.is_unchanged(_SCORE) and metrics.is_tested):
-        return score(trainer, *args, **kwargs)
+        return original(*args, **kwargs)
 
     def calculate_rewards(inputs: object, prompts: object, completions: object, ids: object) -> object:
         rewards, gather = trainer._calculate_rewards(inputs, prompts, completions, ids), module.gather_object
@@ -110,14 +117,17 @@ def _score_with_one_gather_of_texts(
         return score(Overlay(trainer, _calculate_rewards=calculate_rewards), *args, **kwargs)
 
 
-def _precompute_on_each_disk(trainer: TrlTrainer, dataset: Any, *args: object, **kwargs: object) -> object:
+@wraps_method(TrainerLayer.TRL_METHODS, _PRECOMPUTE)
+def _precompute_on_each_disk(
+    trainer: TrlTrainer, original: Method, dataset: Any, *args: object, **kwargs: object
+) -> object:
     """Compute the reference model's log-probabilities, which TRL would cache on rank 0's disk alone."""
     from datasets.fingerprint import generate_random_fingerprint, get_temporary_cache_files_directory
 
     gather, rank = trainer.plugin.handler.gather, trainer.accelerator.process_index
     precompute = getattr(type(trainer), _PRECOMPUTE)
     if not all(gather(table.is_version_tested())):  # it may ask for the file on only one rank
-        return precompute(trainer, dataset, *args, **kwargs)
+        return original(dataset, *args, **kwargs)
     accelerator = Overlay(trainer.accelerator, is_main_process=rank == 0)
 
     def choose_file(fingerprint: str) -> str:
