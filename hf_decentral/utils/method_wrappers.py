@@ -1,7 +1,7 @@
 """Wrap the methods of one Trainer or Accelerator, in one written order.
 
 A feature declares each wrapper with :func:`wraps_method`, and applies it with :func:`install_wrappers`.
-Wrappers go on the instance, so that they surround a subclass's override too. The class's method is looked up
+Wrappers are set on the instance, so they surround a subclass's override too. The class's method is looked up
 at each call, since a script may patch the class after it has an instance.
 """
 
