@@ -86,7 +86,7 @@ def resume_on_own_disk(rank, root, step):
     class Record(TrainerCallback):
         def on_step_begin(self, args, state, control, **kwargs):
             held = in_memory(trainer.plugin, trainer.model, trainer.optimizer)
-            loaded.append((state.global_step, trainer.plugin.handler.tally.chosen_formats, held))
+            loaded.append((state.global_step, trainer.plugin.handler.state.chosen_formats, held))
 
     settings = runs.settings("out", max_steps=step + 1, topology="allreduce", averaging="auto", hosts="1,1")
     model = runs.shallow_model(0.1)

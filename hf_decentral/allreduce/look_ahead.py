@@ -240,7 +240,7 @@ class _SyncHandlerProtocol(Protocol):
     config: Any
     models: list[nn.Module]
     reduces_gradients: bool
-    tally: Any
+    state: Any
 
     def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
 
@@ -310,7 +310,7 @@ def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
 
 def _has_format_with_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
     """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
-    names = handler.config.averaging, *handler.tally.chosen_formats
+    names = handler.config.averaging, *handler.state.chosen_formats
     has_default = any(formats.resolve_look_ahead_setting(name, None) for name in names)
     return has_default or (not optimizer.state and is_dummy_step())
 

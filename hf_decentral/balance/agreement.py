@@ -143,16 +143,16 @@ class RowAgreement:
     @contextmanager
     def measure_passes(self, step: GlobalBatch, models: Sequence[nn.Module]) -> Iterator[None]:
         """Time this worker's passes of a step."""
-        sizes, tally = step.micro_batch_sizes, self._handler.tally
+        sizes, shares = step.micro_batch_sizes, self._handler.state.shares
         own = self.get_assignment(sizes)[self._worker]
         cost = self._policy.costs.get(self._worker) if self._policy else None
         fixed, full = cost.fixed if cost else 0.0, max(sizes)
         whole = Load(len(sizes), sum(sizes) / full).count_full_passes(fixed)
-        tally.pass_sizes = [Load(1, rows.size / full).count_full_passes(fixed) / whole for rows in own]
-        tally.equal_share_seconds = self._policy.equal_share_seconds if self._policy else None
-        tally.has_fixed_speeds = self._policy is None
+        shares.pass_sizes = [Load(1, rows.size / full).count_full_passes(fixed) / whole for rows in own]
+        shares.equal_share_seconds = self._policy.equal_share_seconds if self._policy else None
+        shares.has_fixed_speeds = self._policy is None
         tokens = [count_tokens(step.loaded[part]) for part in own]
-        self._sharing.record_step(tally, tokens, self._lengths, len(sizes))
+        self._sharing.record_step(shares, self._handler.tally.tokens, tokens, self._lengths, len(sizes))
         with self.timer.time_step(models, len(sizes) >= len(self._typical_sizes)):
             yield
         accumulates = len(self._typical_sizes) > self._workers
@@ -163,14 +163,15 @@ class RowAgreement:
     def finish_step(self, reader: GlobalBatchReader, sizes: Sequence[int]) -> None:
         """Record a step that need not be repeated."""
         tally, by_tokens = self._handler.tally, self._sharing.plan is not None
-        if by_tokens or tally.shares_tokens:
+        shares = self._handler.state.shares
+        if by_tokens or shares.by_tokens:
             tally.rows.clear()  # tokens are summed, since a single step's say little
         tally.rows.append(
             self._sharing.count_recent_tokens()
             if by_tokens
             else count_rows_per_worker(self._assign_rows(sizes))
         )
-        tally.shares_tokens, tally.single_pass_workers = by_tokens, self._single_pass
+        shares.by_tokens, shares.single_pass_workers = by_tokens, self._single_pass
         self._sharing.review(self.limits, reader.loading_seconds)
         self._steps += 1
 

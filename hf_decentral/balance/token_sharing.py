@@ -28,7 +28,8 @@ from hf_decentral.balance.shares import (
     assign_rows_to_workers,
     list_whole_ranges,
 )
-from hf_decentral.handlers.tally import StepStatistics
+from hf_decentral.handlers.state import Shares
+from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.utils.log import warn_for_all_machines
 
 _FEWEST_STEPS, _RECENT_STEPS = 6, 16
@@ -186,7 +187,12 @@ class TokenSharing:
         warn_for_all_machines(f"balance: steps are shared by samples and not by tokens, because {reason}.")
 
     def record_step(
-        self, tally: StepStatistics, own: Sequence[int], reports: Mapping[int, LengthReport], batches: int
+        self,
+        shares: Shares,
+        totals: TokenTotals,
+        own: Sequence[int],
+        reports: Mapping[int, LengthReport],
+        batches: int,
     ) -> None:
         """Give the report and ``auto`` the costs in tokens, if lengths differ.
 
@@ -203,12 +209,14 @@ class TokenSharing:
         if len(reports) > 1 or self.plan:
             stock = sum(batch.tokens for batch in self._batches) if self.plan else tokens.total()
             alone = stock + batches * cost.overhead
-            tally.pass_sizes = [cost.predict_seconds([count]) / alone for count in own]
+            shares.pass_sizes = [cost.predict_seconds([count]) / alone for count in own]
             passes = sum(map(len, self.plan.values())) if self.plan else batches
-            tally.tokens.add_step(own, stock, batches, tokens.total(), passes, cost.overhead)
+            shares.pass_tokens.append(own)
+            shares.pass_overhead = cost.overhead
+            totals.add_step(stock, batches, tokens.total(), passes, cost.overhead)
         share = fmean(count for step in self._tokens for count in step.values())
         passes = max(1, batches // max(1, len(self._costs)))
-        tally.equal_share_seconds = {
+        shares.equal_share_seconds = {
             worker: known.predict_seconds([share / passes] * passes) for worker, known in self._costs.items()
         }
 

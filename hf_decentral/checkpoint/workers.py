@@ -196,7 +196,7 @@ def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
 
 def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
     """Return the entries of a manifest that describe the run."""
-    chosen = plugin.handler.tally.chosen_formats
+    chosen = plugin.handler.state.chosen_formats
     return {
         "version": 1,
         "workers": plugin.handler.config.workers,
@@ -263,7 +263,7 @@ def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State],
     plugin.handler.load_state_dict(
         [a | b for a, b in zip_longest(choices, residuals, fillvalue=dict[str, Any]())]
     )
-    if names := list(filter(None, plugin.handler.tally.chosen_formats)):
+    if names := list(filter(None, plugin.handler.state.chosen_formats)):
         kept, is_dense = ", ".join(names), any(parse_format(name).is_dense for name in names)
         choice.announce(
             f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."

@@ -191,12 +191,12 @@ class ElasticAllReduce(ElasticHandler):
                 self._mean = None
                 gc.collect()
             whole = group.size == self.elastic.slots  # compiling for another size would prolong a recovery
-            averaging = "".join(self.tally.chosen_formats) or self.config.averaging
+            averaging = "".join(self.state.chosen_formats) or self.config.averaging
             with self._membership.extend_stall_deadline():
                 self._mean = GradientAverager(
                     group, self._params, averaging, whole, self._membership.wait_for_jobs
                 )
-            self._mean.host_mean.get_conditions = self.tally.get_run_conditions
+            self._mean.host_mean.get_conditions = self.state.get_run_conditions
         return self._mean
 
     def _try_average_gradients(self, loss: float) -> tuple[GradientAverager, list[Tensor] | None]:
@@ -214,7 +214,7 @@ class ElasticAllReduce(ElasticHandler):
         # Inside the attempt, since a format that measures the link communicates.
         mean.host_mean.finish_step(while_planning=self._membership.extend_stall_deadline)
         if mean.host_mean.chosen:
-            self.tally.chosen_formats = [mean.host_mean.chosen]
+            self.state.chosen_formats = [mean.host_mean.chosen]
         self._warn_if_learning_rates_differ([note.learning_rate for note in mean.notes])
         return mean, first_hosts_buffers
 
@@ -290,7 +290,7 @@ class ElasticAllReduce(ElasticHandler):
     def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
         """Restore a chosen format, but no residuals. A host that has joined keeps its group's format."""
         if not self.joined:
-            self.tally.chosen_formats = [decode_choice(self.config.averaging, next(iter(state), {}))]
+            self.state.chosen_formats = [decode_choice(self.config.averaging, next(iter(state), {}))]
 
     def leave(self) -> None:
         """Leave the run, and free the copy of the gradients."""

@@ -83,6 +83,7 @@ class ElasticHandler(SyncHandler):
         self._params: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []
         self.tally.faults = HostFaultCounts()
+        self.state.slots = elastic.slots
 
     @cached_property
     def _local_group(self) -> LocalProcessGroup:
@@ -181,7 +182,7 @@ class ElasticHandler(SyncHandler):
             fingerprints = self.data.encode_fingerprints()  # first, so that others do not wait for it
             size = sum(p.nbytes for p in self._params.values())
             self._membership = HostMembership(
-                self.elastic, texts, state, self.tally, size, self.data.compare_joiners
+                self.elastic, texts, state, self.tally, self.state, size, self.data.compare_joiners
             )
             self._membership.status.data = fingerprints
             # After step 0 these hold the values of a checkpoint, which the donor's replace.

@@ -28,7 +28,13 @@ def announce(line: str, level: int = logging.WARNING, event: str = "") -> None:
 
 
 def report_new_group(
-    plan: NextGroupPlan, before: Sequence[int], step: int, cause: str, seconds: float, tally: StepStatistics
+    plan: NextGroupPlan,
+    before: Sequence[int],
+    step: int,
+    cause: str,
+    seconds: float,
+    tally: StepStatistics,
+    is_balanced: bool,
 ) -> None:
     """Announce a new group, and count its changes against the slots ``before`` for the final report."""
     slots = {host.slot for host in plan.members}
@@ -51,7 +57,7 @@ def report_new_group(
     line = f"Step {step}: {change}. Training with {describe_hosts(slots)} after a pause of {seconds:.1f} s."
     if missing and before:  # a host that joins has not set up its balancing yet
         unread = f" The data of {describe_hosts(missing)} goes unread, so the batch shrinks."
-        line += " The batch stays whole." if tally.is_balanced else unread
+        line += " The batch stays whole." if is_balanced else unread
     announce(line, event="group")
 
 

@@ -99,7 +99,7 @@ class AllReduceHandler(SyncHandler):
             reducer = self._create_quantized_all_reduce(model)
             reducer.prepare_ddp_model(model)
             hook = reducer.reduce
-            if self.tally.has_low_latency:
+            if self.state.has_low_latency:
                 from hf_decentral.allreduce.near_hosts import ChosenFormatHook
 
                 with self.translate_errors():
@@ -202,14 +202,16 @@ class AllReduceHandler(SyncHandler):
 
         destroy_unused_groups(self.gather)
         config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
-        hosts, tally = self.find_worker_hosts(), self.tally
+        hosts = self.find_worker_hosts()
         reducer = create_and_track_process_groups(
             partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
         )
         is_ddp = isinstance(
             model, DistributedDataParallel
         )  # whose forward passes start a step's first message
-        reducer._mean.get_conditions = partial(tally.get_run_conditions, _count_link_users(hosts), is_ddp)
+        reducer._mean.get_conditions = partial(
+            self.state.get_run_conditions, _count_link_users(hosts), is_ddp
+        )
         self._reducers[unwrap_compiled(model)] = reducer
         return reducer
 
@@ -369,7 +371,7 @@ class AllReduceHandler(SyncHandler):
 
     @_disable_dynamo
     def _record_chosen_formats(self, *_: object) -> None:
-        self.tally.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
+        self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
 
 
 def _run_torch_hook(group: Any, averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:

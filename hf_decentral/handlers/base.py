@@ -22,6 +22,7 @@ from hf_decentral.averaging.rules import mark_ddp_ignored_tensors
 from hf_decentral.codecs.gradients.formats import resolve_look_ahead_setting
 from hf_decentral.engine import registry
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.handlers.state import RunState
 from hf_decentral.handlers.tally import StepStatistics, TrafficCounters
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import ProcessTransport, find_host_of_each_worker, messages
@@ -96,6 +97,7 @@ class SyncHandler:
         reduces_gradients: whether models are wrapped in DistributedDataParallel.
         models: the prepared models that are being trained.
         optimizers: the prepared optimizers.
+        state: the machines, link, chosen formats and shares of the run.
         tally: the step times and traffic for the report at the end of a run.
         measures_distance: whether the distance between the workers' parameters can be computed.
         save_on_signal: a callback that saves the last complete step if a stop signal arrives during a long
@@ -111,7 +113,8 @@ class SyncHandler:
         self.config = config
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
-        self.tally, self.stopwatch = StepStatistics(), Stopwatch()
+        self.state = RunState()
+        self.tally, self.stopwatch = StepStatistics(self.state), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
         self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []
@@ -153,7 +156,7 @@ class SyncHandler:
         _expose_inner_step_hooks(optimizer)
         self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
         self.optimizers.append(optimizer)
-        self.tally.optimizer_types = list(map(type, self.optimizers))
+        self.state.optimizer_types = list(map(type, self.optimizers))
         self._step_hooks.append(configure_look_ahead(optimizer, models, self))
         self._clear_offsets = zero_look_ahead_offsets
 

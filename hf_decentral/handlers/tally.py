@@ -6,7 +6,7 @@ import statistics
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import astuple, dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,13 +16,11 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.handlers.token_totals import TokenTotals
-from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.transport.script_totals import script_collectives
 from hf_decentral.workers.parameters import get_trainable_params, to_local
 from hf_decentral.workers.progress import transfer_totals
 
 if TYPE_CHECKING:
-    from hf_decentral.allreduce.choice import RunConditions
     from hf_decentral.handlers.job_clock import JobClock
 
 _RECENT_STEPS = 256
@@ -82,56 +80,37 @@ class StepStatistics:
         remote: the workers to which sent bytes are counted; None, which turns counting off, until a report
             begins.
         ring_leaves: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
-        link: the bandwidth between hosts, measured before training.
-        has_low_latency: whether that measurement found the hosts as near as on a local network.
-        chosen_formats: the gradient format that was chosen for each model; empty strings until then.
-        optimizer_types: the class of each optimizer.
-        planned_steps: the run's length, or 0 if it is unknown.
         faults: the counts of lost and joined hosts; None outside fault-tolerant training.
         others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
-        rows: each live worker's rows in the recent steps, if batches are balanced.
-        shares_tokens: whether ``rows`` counts tokens, since the steps are shared by those.
+        rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
         tokens: the padded tokens of the steps, if their samples differ in length.
-        has_fixed_speeds: whether the shares ignore ``equal_share_seconds``.
-        is_balanced: whether batches are being balanced.
-        worker_hosts: the host of each worker in ``rows``.
-        equal_share_seconds: each worker's time for an equal share; None unless speeds are measured.
-        single_pass_workers: the workers whose memory holds no second pass.
-        pass_sizes: the cost of each balanced pass in this worker's step, as a part of the global batch's.
         clock: the times for the comparison with one machine; None unless this process prints that.
         on_step: a function to call after each step.
     """
 
-    def __init__(self) -> None:
-        self.is_balanced = self.shares_tokens = self.has_fixed_speeds = False
-        self.worker_hosts: Sequence[int] = ()
-        self.equal_share_seconds: dict[int, float] | None = None
-        self.single_pass_workers: Sequence[int] = ()
-        self.pass_sizes: Sequence[float] = ()
+    def __init__(self, state: Any = None) -> None:
+        self._state = state
         self.clock: JobClock | None = None
         self.on_step: Callable[[], None] = lambda: None
         self.remote: frozenset[int] | None = None
         self.ring_leaves = False
-        self.link: LinkBandwidth | None = None
-        self.has_low_latency = False
-        self.chosen_formats: list[str] = []
-        self.optimizer_types: list[type] = []
-        self.planned_steps = 0
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.reset()
 
-    def get_link_rate(self) -> float:
-        """Return the bits per second between hosts, or 0 if they were not measured."""
-        return self.link.bits_per_second if self.link else 0.0
+    def __getattr__(self, name: str) -> Any:
+        if name not in ("link", "is_balanced"):
+            raise AttributeError(name)
+        return getattr(self._state if name == "link" else self._state.shares, name)
 
-    def get_run_conditions(self, link_users: float = 1.0, can_use_idle_link: bool = False) -> RunConditions:
-        """Return what the choice of a format needs, if so many senders share the link."""
-        from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
-
-        is_known = are_known_optimizers(self.optimizer_types)
-        rate, costs = self.get_link_rate() / link_users, tuple(self.tokens.list_relative_costs())
-        return RunConditions(rate, self.is_balanced, is_known, can_use_idle_link, costs, self.planned_steps)
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Forward to the run's state what the plugin and the Trainer still write here."""
+        if name in ("link", "planned_steps"):
+            setattr(self._state, name, value)
+        elif name in ("is_balanced", "worker_hosts"):
+            setattr(self._state.shares, name, value)
+        else:
+            super().__setattr__(name, value)
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""

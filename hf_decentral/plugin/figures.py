@@ -8,7 +8,8 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.handlers.tally import HostFaultCounts, StepStatistics, TrainingTotals
+from hf_decentral.handlers.state import Shares
+from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.plugin.fastest import NOTICEABLE, Baselines
 from hf_decentral.plugin.gain import (
@@ -105,23 +106,23 @@ class RunSummary:
         return Baselines(self.names, speeds, self.own, self.pass_share, self.tokens.saved_time_share)
 
 
-def add_measured_speeds(summary: RunSummary, tally: StepStatistics, units: Sequence[int]) -> RunSummary:
+def add_measured_speeds(summary: RunSummary, shares: Shares, units: Sequence[int]) -> RunSummary:
     """Compare the hosts by the balancer's times, if it took any: unlike a time per row, they count passes."""
-    if tally.equal_share_seconds is None:
+    if shares.equal_share_seconds is None:
         return summary
     seconds: dict[int, float] = {}
     speeds: dict[int, float] = {}
-    for worker, own in tally.equal_share_seconds.items():
+    for worker, own in shares.equal_share_seconds.items():
         if (unit := units[worker]) in summary.names and own > 0:
             seconds[unit] = max(own, seconds.get(unit, 0.0))
             speeds[unit] = speeds.get(unit, 0.0) + 1 / own
-    full = sorted({units[worker] for worker in tally.single_pass_workers} & set(summary.names))
+    full = sorted({units[worker] for worker in shares.single_pass_workers} & set(summary.names))
     seconds = seconds or dict(summary.compute_seconds)
     return replace(
         summary,
         compute_seconds=seconds,
         speeds=speeds,
-        follows_speeds=not tally.has_fixed_speeds,
+        follows_speeds=not shares.has_fixed_speeds,
         memory_full=full,
     )
 

@@ -88,6 +88,7 @@ class RunReport:
         self, handler: SyncHandler, settings: Settings, log: Callable[[Figures], object] | None = None
     ) -> None:
         self._handler, self._tally = weakref.ref(handler), handler.tally
+        self._state = handler.state
         self._settings, self._log, self._is_ddp = settings, log, handler.uses_stock_all_reduce
         self._replicas_differ = handler.replicas_differ
         self._pid, self._rank, self._round = os.getpid(), 0, 0
@@ -167,7 +168,7 @@ class RunReport:
     def _count_workers(self, handler: SyncHandler) -> tuple[float, int]:
         """Return how many processes as fast as this one its machine is worth, and the run's processes."""
         own = [rank for rank, unit in enumerate(self._units) if unit == self._units[0]]
-        seconds = self._tally.equal_share_seconds
+        seconds = self._state.shares.equal_share_seconds
         return sum(seconds[0] / seconds[rank] for rank in own) if seconds else len(own), len(self._units)
 
     def _end_step(self) -> None:
@@ -179,8 +180,11 @@ class RunReport:
                 self._publish_totals("early")
         if (clock := tally.clock) is None or handler is None:
             return
-        (own, workers), sizes = self._count_workers(handler), tally.pass_sizes if tally.is_balanced else ()
-        before, self._format = self._format, "".join(tally.chosen_formats)
+        (own, workers), sizes = (
+            self._count_workers(handler),
+            self._state.shares.pass_sizes if tally.is_balanced else (),
+        )
+        before, self._format = self._format, "".join(self._state.chosen_formats)
         has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
         scale = (1 / sum(sizes) if any(sizes) else workers) / own
         clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
@@ -243,7 +247,7 @@ class RunReport:
 
     def _get_format(self) -> str:
         return (
-            next(filter(None, self._tally.chosen_formats), self._settings.strategy.gradient_format) or PLAIN
+            next(filter(None, self._state.chosen_formats), self._settings.strategy.gradient_format) or PLAIN
         )
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
@@ -289,7 +293,7 @@ class RunReport:
         self._tally.link = measure_link_bandwidth(average_, processes, model_bytes, device)
         if times and self._settings.averaging == AUTO_FORMAT:
             ring_all_reduce_mean_(shortest := torch.tensor([min(times)], dtype=torch.float32, device=device))
-            self._tally.has_low_latency = float(shortest) < _LOW_LATENCY_SECONDS
+            self._state.has_low_latency = float(shortest) < _LOW_LATENCY_SECONDS
 
     def compare_prepared(self, accelerator: Accelerator, handler: SyncHandler) -> None:
         """Compare the machines' data and hyperparameters once a loop has prepared a model. Collective."""
@@ -340,9 +344,9 @@ class RunReport:
         from hf_decentral.plugin.balance import add_row_shares
         from hf_decentral.plugin.figures import add_measured_speeds
 
-        run = replace(run, shares_tokens=self._tally.shares_tokens)
-        units = self._tally.worker_hosts if run.unit == "machine" else self._units
-        return add_measured_speeds(add_row_shares(run, self._tally.rows, units), self._tally, units)
+        run = replace(run, shares_tokens=self._state.shares.by_tokens)
+        units = self._state.shares.worker_hosts if run.unit == "machine" else self._units
+        return add_measured_speeds(add_row_shares(run, self._tally.rows, units), self._state.shares, units)
 
     @property
     def num_hosts(self) -> int:
@@ -408,11 +412,13 @@ class RunReport:
         run = replace(run, data_differences=[*run.data_differences, *self.data.differences])
         run = replace(run, file_differences=self._code.differences if self._code else ())
         run = replace(run, setting_differences=self.hyperparameters.differences)
-        run = replace(run, chosen_format=", ".join(filter(None, tally.chosen_formats)))
+        run = replace(run, chosen_format=", ".join(filter(None, self._state.chosen_formats)))
         if self._bits is not None:
             run = replace(run, has_smaller_format=self._bits.has_smaller_format(self._get_format()))
-        if self._bits is not None and self._tally.get_run_conditions().has_known_optimizer:
-            run = replace(run, step_ratio=self._bits.get_step_ratio(self._get_format(), tally.planned_steps))
+        if self._bits is not None and self._state.get_run_conditions().has_known_optimizer:
+            run = replace(
+                run, step_ratio=self._bits.get_step_ratio(self._get_format(), self._state.planned_steps)
+            )
         return self._add_batch_shares_to_summary(run)
 
     def _collect_summary(self, stage: str) -> RunSummary:

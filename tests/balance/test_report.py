@@ -1,17 +1,18 @@
 """The report names the slower host, also if a second pass made the faster one finish last."""
 
-from hf_decentral.handlers.tally import StepStatistics, TrainingTotals
+from hf_decentral.handlers.state import Shares
+from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute_run_metrics, format_report
 
 
 def test_hosts_are_compared_at_equal_shares():
-    tally, totals = StepStatistics(), TrainingTotals(11, 10.0, 4.0, 1e6, 1e7)
-    tally.equal_share_seconds = {0: 0.8, 1: 1.2}
+    shares, totals = Shares(), TrainingTotals(11, 10.0, 4.0, 1e6, 1e7)
+    shares.equal_share_seconds = {0: 0.8, 1: 1.2}
     for rows, full in (([9, 7], []), ([7, 9], []), ([8, 8], [0]), ([8, 8], [1])):
-        tally.single_pass_workers = full
+        shares.single_pass_workers = full
         run = RunSummary("machine", [[totals]] * 2, {0: 1.6, 1: 1.2}, {0: "fast", 1: "slow"})
-        run = add_measured_speeds(add_row_shares(run, [dict(enumerate(rows))], [0, 1]), tally, [0, 1])
+        run = add_measured_speeds(add_row_shares(run, [dict(enumerate(rows))], [0, 1]), shares, [0, 1])
         text = format_report(run, compute_run_metrics(run))
         assert "slow computes 1.5" in text and "balance=speed" not in text
         assert ("memory" in text) == (full == [0])

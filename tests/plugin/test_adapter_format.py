@@ -21,7 +21,7 @@ from hf_decentral.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.codecs.gradients.formats import choose_for_adapter, get_step_ratio
 from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
-from hf_decentral.handlers.tally import StepStatistics
+from hf_decentral.handlers.state import RunState
 from hf_decentral.plugin.format_bits import FormatBits
 from tests.elastic import hosts as elastic_hosts
 from tests.elastic.test_two_hosts import as_launched, meet
@@ -179,7 +179,7 @@ def train(folder, rate, resume=None, variant="lora", **changed):
     args = DecentralizedTrainingArguments(**runs.settings(folder, **how))
     trainer = DecentralizedTrainer(make_model(variant), args, train_dataset=runs.Rows())
     with (
-        patch.object(StepStatistics, "get_link_rate", lambda _: rate),
+        patch.object(RunState, "get_link_rate", lambda _: rate),
         redirect_stderr(io.StringIO()) as output,
     ):
         trainer.train(resume_from_checkpoint=resume)
@@ -188,7 +188,7 @@ def train(folder, rate, resume=None, variant="lora", **changed):
 
 def choose_and_resume(rank, folder):
     whole, printed = train(f"{folder}/whole", SLOW, hosts="1,1", save_strategy="steps", save_steps=6)
-    assert whole.plugin.handler.tally.chosen_formats == ["subbit"]
+    assert whole.plugin.handler.state.chosen_formats == ["subbit"]
     if rank == 0:
         bits = 8 * whole.plugin.sent_bytes / 8 / len(join_trained(whole.model))  # no step was in int4
         assert 0.55 < bits < 0.65 and f"and {bits:.2f} in subbit." in printed
@@ -206,7 +206,7 @@ def choose_and_resume(rank, folder):
         (FAST, {}),
     ):
         trainer, printed = train(folder, rate, hosts="1,1", max_steps=5, **changed)
-        chosen += trainer.plugin.handler.tally.chosen_formats
+        chosen += trainer.plugin.handler.state.chosen_formats
         assert any(OFFSET in state for state in trainer.optimizer.state.values()) == (chosen[-1] == "subbit")
         assert rank or ("until it has chosen" in printed) == (chosen[-1] == "subbit")
     assert chosen[:3] == ["subbit", "int4", "int4"] and chosen[3] in ("plain", "bf16", "int8", "int4")
@@ -228,10 +228,10 @@ def choose_the_idle_link(rank, folder):
         ),
     ):
         whole, printed = train(f"{folder}/whole", SLOW, **how)
-    assert whole.plugin.handler.tally.chosen_formats == ["subbit-idle"]
+    assert whole.plugin.handler.state.chosen_formats == ["subbit-idle"]
     assert starts[-3:] == [True, True, False]  # both forward passes, and then the backward pass
     assert rank or re.search(r"auto chose subbit-idle for this adapter, 1\.2\d bits .* 1.09 times", printed)
-    assert whole.plugin.handler.tally.planned_steps == 8  # a long run has 1.04
+    assert whole.plugin.handler.state.planned_steps == 8  # a long run has 1.04
     resumed, _ = train(f"{folder}/resumed", FAST, f"{folder}/whole/checkpoint-6", **how)
     assert torch.equal(join_trained(resumed.model), join_trained(whole.model))
 
@@ -261,7 +261,7 @@ def test_auto_goes_below_four_bits_only_where_that_was_measured_and_pays(tmp_pat
 def train_under_a_lighthouse(rank, store, folder):
     as_launched(rank, store)
     trainer, printed = train(f"{folder}/{rank}", SLOW)
-    assert trainer.plugin.handler.tally.chosen_formats == ["subbit"] and "until it has chosen" in printed
+    assert trainer.plugin.handler.state.chosen_formats == ["subbit"] and "until it has chosen" in printed
     meet(rank, store, "trained")
     return join_trained(trainer.model)
 

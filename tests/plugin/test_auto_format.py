@@ -112,14 +112,14 @@ def test_unequal_workers_agree_on_what_the_link_carries(hosts, kinds):
 def resume(rank, folder, hosts="1,1"):
     r = loops.Run("allreduce", averaging="auto", hosts=hosts, seed=3)
     r.accelerator.load_state(folder)
-    return continued(r)[0], r.plugin.handler.tally.chosen_formats
+    return continued(r)[0], r.plugin.handler.state.chosen_formats
 
 
 @patch.object(loops, "model", wide_mlp)
 def save_and_resume(rank, folder):
     for averaging, kept in (("auto", "int4"), ("int4", "int4"), ("int8", "int8"), ("int1", "")):
         r = loops.Run("allreduce", averaging=averaging, hosts="1,1")
-        r.plugin.handler.tally.link = LinkBandwidth(10.0, False)
+        r.plugin.handler.state.link = LinkBandwidth(10.0, False)
         r.train(5, noisy=False)
         r.accelerator.save_state(f"{folder}/{averaging}")
         with patch("hf_decentral.utils.log.logger.warning") as warn:
@@ -170,7 +170,7 @@ def test_the_trainer_resumes_exactly_from_the_step_of_the_change(tmp_path):
 def fall_silent_after_the_choice(rank):
     r = loops.Run("allreduce", averaging="auto", hosts="1,1", comm_timeout=4)
     r.train(6)
-    assert r.plugin.handler.tally.chosen_formats == ["plain"]
+    assert r.plugin.handler.state.chosen_formats == ["plain"]
     loss = r.model(torch.ones(4, loops.WIDTH)).sum()
     if rank == 0:
         with pytest.raises(PeerLost, match="Worker 1"):
@@ -190,7 +190,7 @@ def resume_under_a_lighthouse(rank, store, folder):
     for steps, checkpoint in ((6, None), (8, "auto")):
         trainer = runs.trainer(f"{folder}/{rank}/{rank * steps}", max_steps=steps, save_steps=6, **how)
         metrics = trainer.train(resume_from_checkpoint=checkpoint).metrics
-        assert trainer.plugin.handler.tally.chosen_formats == ["plain"]
+        assert trainer.plugin.handler.state.chosen_formats == ["plain"]
         meet(rank, store, f"took {steps}")
     rows = metrics["train_samples_per_second"] / metrics["train_steps_per_second"]
     assert rows == pytest.approx(2 * trainer.args.train_batch_size, rel=0.1)

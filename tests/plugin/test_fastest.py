@@ -8,7 +8,8 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.handlers.tally import StepStatistics, TrainingTotals
+from hf_decentral.handlers.state import Shares
+from hf_decentral.handlers.tally import TrainingTotals
 from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.fastest import compute_pass_share
 from hf_decentral.plugin.figures import (
@@ -85,9 +86,9 @@ def test_only_passes_and_evaluations_shrink_on_the_fastest_machine():
 def test_a_machine_is_as_fast_as_all_its_workers():
     run = make_run((1, 1), 50, processes={0: 1, 1: 2})
     assert "1.00 times as fast as rented alone" in describe(run)
-    tally = StepStatistics()
-    tally.equal_share_seconds = {0: 1.0, 1: 2.0, 2: 0.5}
-    assert "0.80 times as fast as rented alone" in describe(add_measured_speeds(run, tally, [0, 1, 1]))
+    shares = Shares()
+    shares.equal_share_seconds = {0: 1.0, 1: 2.0, 2: 0.5}
+    assert "0.80 times as fast as rented alone" in describe(add_measured_speeds(run, shares, [0, 1, 1]))
 
 
 def test_further_steps_count_against_the_first_machine():

@@ -183,7 +183,7 @@ def _trainers(rank, folder):
         )
         with observe() as seen:
             own.train()
-        assert not own.plugin.handler.tally.is_balanced
+        assert not own.plugin.handler.state.shares.is_balanced
         if rank == 0:
             assert ("--allow-different data" in seen.text) == (not allowed)
             for part in (
@@ -216,7 +216,7 @@ def _data_in_loops(rank):
                     own.backward(model(batch).mean())
                     optimizer.step()
             assert rank or seen.text.count("on rented") == 2 * changed, seen.text
-            assert not balances or plugin.handler.tally.is_balanced != changed
+            assert not balances or plugin.handler.state.shares.is_balanced != changed
 
 
 def test_loops_name_other_data_whenever_the_loader_is_prepared():

@@ -123,7 +123,7 @@ def _observe(rank, folder):
     balanced = _train(
         rank, folder, marks["balanced"], logging_steps=99, balance="speed", balance_loss="mean_over_labels"
     )
-    assert balanced.plugin.handler.tally.is_balanced
+    assert balanced.plugin.handler.state.shares.is_balanced
     assert len(ours.plugin.handler.quantized_all_reduces[0]._mean.reducers[""].chunks) > 2
     assert torch.equal(weights(ours.model), weights(stock.model))
     assert ours.model.lm_head.unused.eq(1).all() and ours.model.lm_head.rare.ne(1).all()

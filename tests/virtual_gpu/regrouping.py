@@ -14,7 +14,7 @@ def shares_tokens(accumulation: int) -> bool:
     expected = train(script.make_trainer(sys.argv[1]))
     trainer = script.make_trainer(sys.argv[1], {"topology": "allreduce", "balance": "speed"})
     assert_same_run(train(trainer), expected)
-    return trainer.plugin.handler.tally.shares_tokens
+    return trainer.plugin.handler.state.shares.by_tokens
 
 
 if __name__ == "__main__":

@@ -263,7 +263,7 @@ def train_with_faults(rank, store, folder):
     run = train(faults.trainer)
     store.set(f"{rank} has ended", "")
     store.wait([f"{host} has ended" for host in (0, 2, 3)])
-    return run | {"shares_tokens": faults.trainer.plugin.handler.tally.shares_tokens}
+    return run | {"shares_tokens": faults.trainer.plugin.handler.state.shares.by_tokens}
 
 
 def test_a_failed_and_a_returning_machine_change_nothing(tmp_path):

@@ -11,6 +11,7 @@ from hf_decentral.allreduce.step_model import StepTimer, TimedStep
 from hf_decentral.balance import reader
 from hf_decentral.handlers import job_clock
 from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.handlers.state import Shares
 from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.plugin.fastest import Baselines
 from hf_decentral.plugin.gain import describe_doubt, describe_padding
@@ -94,7 +95,7 @@ def test_passes_never_count_for_longer_than_they_took():
 
 def test_the_gain_is_split_into_padding_and_machines():
     tokens, times = TokenTotals(), job_clock.JobTimes.add_up()
-    tokens.add_step([300], stock_tokens=900, stock_passes=4, tokens=675, passes=5, overhead=25)
+    tokens.add_step(stock_tokens=900, stock_passes=4, tokens=675, passes=5, overhead=25)
     times.spent["computing"], times.alone["computing"] = 4, 10
     assert describe_padding(times, Baselines({}, {}, saved_share=tokens.saved_time_share), tokens) == (
         "regrouping by length saved 25% of the padded tokens; "
@@ -106,9 +107,9 @@ def test_the_gain_is_split_into_padding_and_machines():
 
 
 def test_auto_predicts_an_average_step_and_not_the_shortest():
-    tokens, timer = TokenTotals(), StepTimer(time.monotonic)
+    shares, timer = Shares(), StepTimer(time.monotonic)
     for count, pause in (100, 0), (500, 60), (300, 0):
-        tokens.add_step([count], count, 1, count, 1, overhead=0)
+        shares.pass_tokens.append([count])
         timer.steps.append(TimedStep(count / 100 + pause, {}))
-    assert timer.estimate_average_step(tokens.list_relative_costs()).seconds == pytest.approx(3)
+    assert timer.estimate_average_step(shares.list_relative_costs()).seconds == pytest.approx(3)
     assert timer.estimate_average_step(()).seconds == 1
