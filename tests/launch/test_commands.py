@@ -148,7 +148,8 @@ def test_the_time_limit_stops_the_run_and_the_machine_stops_itself_while_the_lap
     assert not stopped.exists()
     (remote / ".hold2").unlink()
     wait_for_the_end_on(machines, 1)
-    assert wait_until(lambda: stopped.exists() and stopped.read_text()) == "of-the-provider\n"
+    assert set(wait_until(lambda: stopped.exists() and stopped.read_text()).split()) == {"of-the-provider"}
+    (machines.home(1) / ".cache/hf-decentral/idle/owner.json").unlink()  # a real stop would end the watcher
 
     machines.allow_only_ssh(0)
     assert "It is safe" in run(machines, "fetch") and list(local.glob("runs/a/checkpoint-*/optimizer.pt"))

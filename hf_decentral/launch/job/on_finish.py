@@ -91,7 +91,8 @@ def run_on_finish(command: str) -> None:
     Raises:
         LaunchError: it has failed.
     """
-    print_message("Running the command of --on-finish.")
+    # Some providers' commands exit with 0 when they are refused.
+    print_message("Running the command of --on-finish. Check its output: status 0 does not prove a stop.")
     if failure := subprocess.run(command, shell=True, stdin=subprocess.DEVNULL).returncode:
         raise LaunchError(
             f"the run has finished, but the command of --on-finish ended with status {failure}",

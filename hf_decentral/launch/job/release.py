@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.launch.output import escape_control_characters, format_names, get_first_line, print_message
+from hf_decentral.launch.remote.agent.idle import IdleAttempts
 from hf_decentral.launch.remote.agent.runs import RunStatus
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
 from hf_decentral.launch.remote.machine import RemoteMachine
@@ -35,6 +36,7 @@ class MachineVerdict:
         problem: why it could not be asked, or why a download from it has failed; or "".
         recorded: the latest and the unsettled runs from here whose records it has, the latest first.
         missing: the runs from here that are not collected, and whose records it has lost.
+        idle_attempts: those of ``--on-idle`` that have not stopped it; only ``status`` asks for them.
     """
 
     target: SshTarget
@@ -42,6 +44,7 @@ class MachineVerdict:
     problem: str = ""
     recorded: list[LaunchedRun] = field(default_factory=list)
     missing: list[LaunchedRun] = field(default_factory=list)
+    idle_attempts: IdleAttempts = field(default_factory=IdleAttempts)
 
     @property
     def is_safe(self) -> bool:

@@ -8,13 +8,15 @@ import threading
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 
+from hf_decentral.errors import LaunchError
 from hf_decentral.launch.job.phases import adopt_run
 from hf_decentral.launch.job.release import MachineVerdict, judge_machine, remember_ssh_command
-from hf_decentral.launch.output import format_names, format_table
+from hf_decentral.launch.output import escape_control_characters, format_names, format_table
+from hf_decentral.launch.remote.agent import idle
 from hf_decentral.launch.remote.agent.records import PREPARING, RUNNING
 from hf_decentral.launch.remote.agent.runs import Progress, RunStatus
 from hf_decentral.launch.remote.launch_folder import Launch, LaunchFolder
@@ -77,7 +79,12 @@ class Status:
     def to_json(self) -> dict[str, object]:
         """Return what ``--json`` prints."""
         machines = [
-            {"name": str(verdict.target), "safe_to_stop": verdict.is_safe, "problem": verdict.problem or None}
+            {
+                "name": str(verdict.target),
+                "safe_to_stop": verdict.is_safe,
+                "problem": verdict.problem or None,
+                "idle_attempts": None if verdict.problem else verdict.idle_attempts.count,
+            }
             for verdict in self.machines
         ]
         return {"runs": list(map(asdict, self.runs)), "machines": machines, "safe_to_stop": self.is_safe}
@@ -88,6 +95,8 @@ class Status:
         lines = [format_table([self.HEADER, *rows]) if rows else "No run was found."]
         for verdict in self.machines:
             lines += verdict.list_doubts()
+            if verdict.idle_attempts.count:
+                lines.append(_describe_idle_attempts(verdict))
             if verdict.problem:
                 lines.append(f"{verdict.target} cannot be reached: {verdict.problem}.")
             else:
@@ -95,6 +104,15 @@ class Status:
                     f"It is {'safe' if verdict.is_safe else 'not safe yet'} to stop renting {verdict.target}."
                 )
         return "\n".join(lines)
+
+
+def _describe_idle_attempts(verdict: MachineVerdict) -> str:
+    attempts = verdict.idle_attempts
+    times = "once" if attempts.count == 1 else f"{attempts.count} times"
+    return escape_control_characters(
+        f"{verdict.target} is still running, although the command of --on-idle was started {times}. "
+        f"Its output is in {attempts.log} there."
+    )
 
 
 def read_status(run_id: str, way: Launch | None) -> Status:
@@ -142,6 +160,9 @@ def _ask(target: SshTarget) -> MachineVerdict:
         try:
             verdict = judge_machine(machine)
             is_late = verdict.problem and timer.finished.is_set()
+            if not verdict.problem:
+                with suppress(LaunchError):  # it may be stopping right now
+                    verdict = replace(verdict, idle_attempts=machine.call(idle.read_attempts))
         finally:
             timer.cancel()
     return replace(verdict, problem=f"no answer within {_ANSWER_SECONDS:g} s") if is_late else verdict

@@ -122,6 +122,7 @@ class Machine:
         for run in self.runs:
             if run.is_active:
                 run.end(None)
+        shutil.rmtree(self.home / ".cache/hf-decentral/idle", ignore_errors=True)  # ends its watcher
 
 
 class Worker:

@@ -5,7 +5,9 @@ import shutil
 import pytest
 
 from hf_decentral.launch.job import cleaning
+from hf_decentral.launch.job.status import read_status
 from tests.launch.lifecycle.rig import BELOW_LARGE_MB, LARGE, MARKS, REFUSED, Project, read, write
+from tests.launch.rig import wait_until
 
 pytestmark = MARKS
 
@@ -138,3 +140,22 @@ def test_an_edit_of_the_data_after_an_unseen_end_holds_on_finish_back(project):
     outcome = project.launch()
     assert not outcome.has_run_on_finish and "an earlier version of data.jsonl.\n" in outcome.text
     assert project.read("out/model.safetensors") == "model"
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_on_idle_is_repeated_and_shown_while_the_machine_still_runs(project, machine, status):
+    def count_shown_attempts():
+        return project.read_status()["machines"][0]["idle_attempts"]
+
+    run = project.start(on_idle=f"echo refused; exit {status}", idle_time=0.1)
+    log = machine.home / "tune/.hf-decentral/on-idle.log"
+    assert count_shown_attempts() == 0
+    run.end()
+    wait_until(lambda: read(log).count("refused") > 3)
+    assert count_shown_attempts() > 3
+    shown = read_status("", None).format()
+    assert "rented is still running" in shown and str(log) in shown
+
+    # A stop ends the watcher, and a machine that was started again has not refused anything.
+    (machine.home / ".cache/hf-decentral/idle/owner.json").unlink()
+    wait_until(lambda: count_shown_attempts() == 0)

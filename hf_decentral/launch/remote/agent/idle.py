@@ -13,8 +13,8 @@ import shutil
 import subprocess
 import sys
 import time
-from contextlib import suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from hf_decentral.launch.remote.agent.files import locate
@@ -35,7 +35,7 @@ _IN_MEMORY, _OF_CONTAINERS = ("tmpfs", "ramfs"), ("overlay", "fuse.fuse-overlayf
 _VAST_VARIABLES = "CONTAINER_API_KEY", "VAST_CONTAINERLABEL"  # that provider keeps a stopped container's disk
 _LOGIND = "org.freedesktop.login1"
 _ASK_LOGIND = "busctl", "get-property", _LOGIND, "/org/freedesktop/login1", f"{_LOGIND}.Manager"
-_LONGEST_POLL_SECONDS, _ATTEMPTS = 10.0, 3
+_LONGEST_POLL_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -46,6 +46,14 @@ class IdleRequest:
     folder: str
     command: str
     seconds: float
+
+
+@dataclass(frozen=True)
+class IdleAttempts:
+    """How often the command was started without stopping the machine, and the path of its output."""
+
+    count: int = 0
+    log: str = ""
 
 
 def list_temporary_paths(folder: str, paths: list[str]) -> list[str]:
@@ -111,7 +119,7 @@ def start_watcher(request: IdleRequest, program: str) -> None:
     """Start a watcher in place of any earlier one; ``program`` is Python that calls :func:`watch`."""
     write_record(_get_owner_path(), {"run": request.run_id})
     variables = read_provider_variables()
-    with open(os.path.join(request.folder, RECORDS, "on-idle.log"), "ab") as log:
+    with open(_get_log_path(request), "ab") as log:
         watcher = subprocess.Popen(
             [sys.executable, "-I", "-u", "-"],
             # Without our variables, by which a launcher finds the processes of a lost connection to end them.
@@ -127,21 +135,42 @@ def start_watcher(request: IdleRequest, program: str) -> None:
 
 
 def watch(request: IdleRequest) -> None:
-    """Wait until the machine is idle, and run the command. End if a later launch or ``clean`` says so."""
-    idle_since, failures = time.monotonic(), 0
-    while read_record(_get_owner_path()).get("run") == request.run_id and failures < _ATTEMPTS:
-        runs = StoredRun.list_all([request.folder])
-        if any(run.is_active for run in runs) or is_locked(_get_owner_path().with_name("busy")):
-            idle_since = time.monotonic()
-        elif time.monotonic() - idle_since >= request.seconds:
-            if endangered := [path for run in runs if run.state == ENDED for path in _list_endangered(run)]:
-                _log(f"The command waits: a stop would erase {endangered[0]}, which is not downloaded.")
-            elif _run_command(request):
-                return
-            else:
-                failures += 1
-            idle_since = time.monotonic()
-        time.sleep(min(_LONGEST_POLL_SECONDS, request.seconds / 4))
+    """Run the command whenever the machine is idle, until it stops or a later launch or ``clean`` says so.
+
+    The command's exit status proves nothing: ``vastai`` exits with 0 when it is refused.
+    """
+    idle_since, pause, attempts = time.monotonic(), request.seconds, 0
+    with ExitStack() as locks:
+        while read_record(_get_owner_path()).get("run") == request.run_id:
+            runs = StoredRun.list_all([request.folder])
+            if any(run.is_active for run in runs) or is_locked(_get_owner_path().with_name("busy")):
+                idle_since, pause = time.monotonic(), request.seconds
+            elif time.monotonic() - idle_since >= pause:
+                ended = (run for run in runs if run.state == ENDED)
+                if endangered := [path for run in ended for path in _list_endangered(run)]:
+                    _log(f"The command waits: a stop would erase {endangered[0]}, which is not downloaded.")
+                else:
+                    attempts += 1
+                    _record_attempts(IdleAttempts(attempts, _get_log_path(request)), locks)
+                    _run_command(request)
+                    pause *= 2  # so that a repetition does not put off a delayed shutdown for ever
+                idle_since = time.monotonic()
+            time.sleep(min(_LONGEST_POLL_SECONDS, request.seconds / 4))
+
+
+def _record_attempts(attempts: IdleAttempts, locks: ExitStack) -> None:
+    """Record the attempts under a lock, which a stop of the machine releases."""
+    with suppress(OSError):  # a full disk must not keep the machine running
+        write_record(_get_owner_path().with_name("attempts.json"), asdict(attempts))
+        locks.close()
+        locks.enter_context(take_lock(_get_owner_path().with_name("attempted")))
+
+
+def read_attempts() -> IdleAttempts:
+    """Return how often the command was started since this machine last stopped."""
+    if not is_locked(_get_owner_path().with_name("attempted")):
+        return IdleAttempts()
+    return IdleAttempts(**read_record(_get_owner_path().with_name("attempts.json")))
 
 
 def _list_endangered(run: StoredRun) -> list[str]:
@@ -150,17 +179,20 @@ def _list_endangered(run: StoredRun) -> list[str]:
     return list_temporary_paths(run.record.folder, [str(file.path) for file in list_pending(run)])
 
 
-def _run_command(request: IdleRequest) -> bool:
+def _run_command(request: IdleRequest) -> None:
     _log("The machine is idle. Running the command of --on-idle.")
     folder = request.folder if os.path.isdir(request.folder) else None
     status = subprocess.run(request.command, shell=True, cwd=folder, stdin=subprocess.DEVNULL).returncode
-    _log(f"It ended with status {status}.")
-    return not status
+    _log(f"It ended with status {status}. It is repeated if the machine keeps running.")
 
 
 def _log(text: str) -> None:
     with suppress(OSError):  # a full disk must not keep the machine running
         sys.stdout.write(f"{time.strftime('%F %T')} {text}\n")
+
+
+def _get_log_path(request: IdleRequest) -> str:
+    return os.path.abspath(os.path.join(request.folder, RECORDS, "on-idle.log"))
 
 
 def _get_owner_path() -> Path:
