@@ -16,12 +16,21 @@ from tempfile import TemporaryFile
 from typing import Any, Literal, NamedTuple
 
 import psutil
+from packaging.version import Version
 
 from hf_decentral import __version__
 from hf_decentral.bench.launch import reserve_port
 from hf_decentral.errors import DecentralizedError
 
 Status = Literal["ok", "warn", "fail"]
+TESTED_VERSIONS = {
+    "torch": ("2.9", "2.17"),
+    "accelerate": ("1.11", "2"),
+    "transformers": ("5.3", "6"),
+    "datasets": ("3.0", "6"),
+    "tokenizers": ("0.20", "1"),
+}
+"""Each library's first supported version and its first untested one, as in pyproject.toml."""
 
 
 class CheckResult(NamedTuple):
@@ -40,13 +49,24 @@ def _make_check_result(
     return CheckResult(name, failure_status if fix else "ok", finding, fix)
 
 
+def _check_version(name: str, version: str) -> CheckResult:
+    """Fail a library that is too old, and warn of one that is newer than the tested versions."""
+    first, untested = TESTED_VERSIONS[name]
+    release = Version(Version(version).base_version)  # a nightly or a vendor's build counts as its release
+    fix = f"pip install '{name}>={first},<{untested}'"
+    if release < Version(first):
+        return CheckResult(name, "fail", f"{version} is too old", fix)
+    if release >= Version(untested):
+        return CheckResult(name, "warn", f"{version} is untested", fix)
+    return CheckResult(name, "ok", version)
+
+
 def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
     """Check torch's version, its accelerator and its distributed backends."""
     import torch
     import torch.distributed as dist
 
-    old = tuple(int(part) for part in torch.__version__.split("+")[0].split(".")[:2]) < (2, 9)
-    yield _make_check_result("torch", torch.__version__, "pip install 'torch>=2.9'" if old else "")
+    yield _check_version("torch", str(torch.__version__))
     device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
     count = torch.accelerator.device_count()
     yield _make_check_result(
@@ -64,13 +84,17 @@ def check_torch_build(environment: Mapping[str, str]) -> Iterator[CheckResult]:
 
 
 def check_dependencies_installed(environment: Mapping[str, str]) -> Iterator[CheckResult]:
-    """Check that the required libraries are installed, and report their versions."""
+    """Check that the required libraries are installed in tested versions, and report those."""
     versions = [f"hf-decentral {__version__}"]
     for name in ("accelerate", "transformers", "datasets", "tokenizers"):
         try:
-            versions.append(f"{name} {metadata.version(name)}")
+            version = metadata.version(name)
         except metadata.PackageNotFoundError:
             yield _make_check_result(name, "not installed", f"pip install {name}")
+            continue
+        versions.append(f"{name} {version}")
+        if (result := _check_version(name, version)).fix:
+            yield result
     yield _make_check_result("libraries", ", ".join(versions))
 
 

@@ -10,6 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import torch
 
 from hf_decentral.bench import doctor
 from hf_decentral.bench.doctor import CheckResult
@@ -187,3 +188,31 @@ def test_a_check_that_breaks_is_a_finding(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(doctor, "CHECKS", (broken,))
     result = doctor.run_checks({})[0]
     assert result == CheckResult("broken", "fail", "OSError: no such thing", result.fix)
+
+
+@pytest.mark.parametrize(
+    ("version", "status"),
+    [("2.8.0", "fail"), ("2.9.0a0+145a3a7", "ok"), ("2.16.1+cu130", "ok"), ("2.17.0.dev20270101", "warn")],
+)
+def test_torch_is_checked_against_both_ends_of_its_range(version, status, monkeypatch):
+    monkeypatch.setattr(torch, "__version__", version)
+    check = next(doctor.check_torch_build({}))
+    assert check.status == status and version in check.found
+    assert check.fix == ("" if status == "ok" else "pip install 'torch>=2.9,<2.17'")
+
+
+def test_an_old_and_an_untested_library_are_named(monkeypatch):
+    installed = {"accelerate": "1.10.1", "transformers": "6.0.0", "datasets": "5.2.0", "tokenizers": "1.0.1"}
+    monkeypatch.setattr(doctor.metadata, "version", installed.get)
+    *problems, _ = doctor.check_dependencies_installed({})
+    assert [check[:3] for check in problems] == [
+        ("accelerate", "fail", "1.10.1 is too old"),
+        ("transformers", "warn", "6.0.0 is untested"),
+        ("tokenizers", "warn", "1.0.1 is untested"),
+    ]
+
+
+def test_the_tested_versions_are_those_that_pip_installs():
+    project = (Path(__file__).resolve().parents[2] / "pyproject.toml").read_text()
+    for name, (first, untested) in doctor.TESTED_VERSIONS.items():
+        assert f'"{name}>={first},<{untested}"' in project
