@@ -34,7 +34,7 @@ from hf_decentral.allreduce.mean import HostMean, split_by_parameter
 from hf_decentral.codecs.gradients.formats import build_format
 from hf_decentral.codecs.gradients.tiles import Shapes
 from hf_decentral.errors import LaunchError, ParameterError, out_of_range_error
-from hf_decentral.gradients.wrapper import find_synchronizer
+from hf_decentral.gradients.owners import find_synchronizer
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport.collectives import CollectivePipeline
 from hf_decentral.transport.layout import ShardLayout

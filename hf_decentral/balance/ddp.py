@@ -12,7 +12,8 @@ from torch.autograd import Variable
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.balance.heads import unwrap_to_head
-from hf_decentral.gradients.wrapper import TransparentWrapper, find_synchronizer
+from hf_decentral.gradients.owners import find_synchronizer
+from hf_decentral.gradients.wrapper import TransparentWrapper
 
 
 def _find_ddp_wrappers(models: Sequence[nn.Module]) -> list[DistributedDataParallel]:

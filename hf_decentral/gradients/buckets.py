@@ -18,7 +18,7 @@ from hf_decentral.workers.parameters import is_non_overlapping_and_dense
 class Bucket:
     """A buffer for the gradients of some parameters, with the methods of ``torch.distributed.GradBucket``.
 
-    Args:
+    Attributes:
         shares_memory: whether the gradients become views of the buffer, as by ``gradient_as_bucket_view``.
     """
 
@@ -26,7 +26,7 @@ class Bucket:
         self, params: list[Tensor], device: torch.device, index: int, is_last: bool, shares_memory: bool
     ) -> None:
         self._params, self._index, self._is_last = params, index, is_last
-        self._shares_memory = shares_memory and params[0].device == device
+        self.shares_memory = shares_memory and params[0].device == device
         self._device = device
         self._replaced: Tensor | None = None
 
@@ -41,9 +41,14 @@ class Bucket:
         return torch.view_as_real(self._storage).flatten() if self._storage.is_complex() else self._storage
 
     @cached_property
-    def _view_of(self) -> dict[Tensor, Tensor]:
+    def _view_of(self) -> dict[int, Tensor]:  # by id, since hashing a tensor is a call into Python
         parts = torch.split(self._storage, [p.numel() for p in self._params])
-        return {p: _view_like(part, p) for part, p in zip(parts, self._params, strict=True)}
+        return {id(p): _view_like(part, p) for part, p in zip(parts, self._params, strict=True)}
+
+    def release_memory(self) -> None:
+        """Free the buffer until its next use."""
+        for name in ("_storage", "_flat", "_view_of"):
+            vars(self).pop(name, None)
 
     def index(self) -> int:
         """Return this bucket's place in the order of sending."""
@@ -73,16 +78,17 @@ class Bucket:
         return [part.view(p.shape) for part, p in zip(parts, self._params, strict=True)]
 
     def free_gradient(self, param: Tensor) -> None:
-        """Move a new gradient into the buffer at once, if the two are to share their memory."""
-        if self._shares_memory and param.grad is not None and param.grad is not self._view_of[param]:
-            param.grad = self._view_of[param].copy_(param.grad.detach())
+        """Move a new gradient into the buffer at once, whose memory it is to share."""
+        view = self._view_of[id(param)]
+        if param.grad is not None and param.grad is not view:
+            param.grad = view.copy_(param.grad.detach())
 
     @torch.no_grad()
     def fill(self) -> None:
         """Copy the gradients into the buffer; a parameter without one counts as zeros."""
         self._replaced = None
         views, gradients = [], []
-        for param, view in self._view_of.items():
+        for param, view in zip(self._params, self._view_of.values(), strict=True):
             if (gradient := param.grad) is None:
                 view.zero_()
             elif gradient is not view:
@@ -92,23 +98,23 @@ class Bucket:
             torch._foreach_copy_(views, gradients)
 
     @torch.no_grad()
-    def write_means(self, mean: Tensor, unused: Container[Tensor], late: Container[Tensor]) -> None:
+    def write_means(self, mean: Tensor, unused: Container[int], late: Container[int]) -> None:
         """Replace the gradients by a hook's result.
 
         Args:
-            unused: the parameters for which no worker has a gradient. They get none, so optimizers skip them.
-            late: the parameters whose gradient is a further part, which arrived after the bucket was sent.
+            unused: the ids of the parameters without a gradient on any worker. Optimizers must skip them.
+            late: the ids of those whose gradient is a further part, which arrived after the bucket was sent.
         """
         if mean.data_ptr() != self._flat.data_ptr():
             self._flat.copy_(mean)
         self._replaced = None
         views, gradients = [], []
-        for param, view in self._view_of.items():
-            if param in unused:
+        for param, view in zip(self._params, self._view_of.values(), strict=True):
+            if id(param) in unused:
                 continue
-            if param in late and param.grad is not None:
+            if id(param) in late and param.grad is not None:
                 view.add_(param.grad.to(view.device))
-            if self._shares_memory:
+            if self.shares_memory:
                 param.grad = view
                 continue
             if param.grad is None:

@@ -8,6 +8,7 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 
 class Run(Protocol):
@@ -16,6 +17,13 @@ class Run(Protocol):
     @property
     def timeout(self) -> timedelta | None:
         """How long a worker waits for another; None for as long as the process group does."""
+
+    @property
+    def has_optimizers(self) -> bool:
+        """Whether the script has ever given this run an optimizer."""
+
+    def has_optimizer(self, optimizer: Optimizer) -> bool:
+        """Return whether the script has given this run an optimizer, so that all workers step it."""
 
     def gather(self, value: Any) -> list[Any]:
         """Return a value of each worker. Collective."""

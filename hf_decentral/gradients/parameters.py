@@ -24,6 +24,7 @@ class AveragedParameters:
         self.candidates = self._list_model_parameters()
         self.agreed = {name: p for name, p in self.candidates.items() if p.requires_grad}
         self._optimized: list[Tensor] = []
+        self._outside: dict[str, Tensor] = {}
 
     def list_trainable(self) -> list[Tensor]:
         """Return the parameters that this worker trains now, agreed or not."""
@@ -55,8 +56,9 @@ class AveragedParameters:
         self._run.set_averaged_parameters(self._module, self.agreed)
 
     def _find_candidates(self) -> None:
+        self._outside.update(self._run.find_outside_weights(self._module))  # they outlast free_memory()
         # The first are sent last, which suits weights of which we do not know when their gradient arrives.
-        self.candidates = {**self._run.find_outside_weights(self._module), **self._list_model_parameters()}
+        self.candidates = {**self._outside, **self._list_model_parameters()}
 
     def _list_model_parameters(self) -> dict[str, Tensor]:
         return {name: p for name, p in self._module.named_parameters() if name not in self._ignored}

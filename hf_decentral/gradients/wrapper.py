@@ -18,11 +18,12 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.gradients.interface import Run
+from hf_decentral.gradients.owners import find_synchronizer, remove_owner, retire_owners, set_owner
 from hf_decentral.gradients.synchronizer import GradientSynchronizer
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 _Method = Callable[..., Any]
-_SYNCHRONIZER, _FORWARDS = "_gradient_synchronizer", "_forwards_attributes"
+_FORWARDS = "_forwards_attributes"
 # Libraries look for these to learn what they have done to this very object.
 _NOT_FORWARDED = frozenset({
     "_orig_mod", "_is_accelerate_prepared", "_original_forward", "_old_forward", "_hf_hook",
@@ -35,18 +36,15 @@ _NEED_TORCH_REDUCER = (
 )  # fmt: skip
 
 
-def find_synchronizer(model: nn.Module) -> GradientSynchronizer | None:
-    """Return the synchronizer of a wrapper, compiled or not; None if it has torch's reducer."""
-    return vars(unwrap_compiled(model)).get(_SYNCHRONIZER) or None
-
-
 def attach_synchronizer(model: DistributedDataParallel, run: Run) -> None:
     """Take over a new wrapper's gradients, unless it needs torch's reducer; forward its attributes."""
     _patch_class()
-    if not (model.static_graph or name_feature_of_torch_reducer(model.module)):
+    if model.static_graph or name_feature_of_torch_reducer(model.module):
+        retire_owners(model.module)
+    else:
         # DDP's other code needs a reducer. One for a single number frees the buckets, and never runs.
         _replace_reducer(model, [torch.zeros(1, device=model.device, requires_grad=True)])
-        vars(model)[_SYNCHRONIZER] = GradientSynchronizer(model, run)
+        set_owner(model, GradientSynchronizer(model, run))
     if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
         del model.dim
     vars(model)[_FORWARDS] = True
@@ -86,7 +84,8 @@ class TransparentWrapper(DistributedDataParallel):
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        return type(self.module)
+        # Not torch.compile's class: whoever unwraps that would skip this wrapper.
+        return type(unwrap_compiled(self.module))
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         return getitem, ([self.module], 0)
@@ -97,7 +96,7 @@ class TransparentWrapper(DistributedDataParallel):
 
     def broadcast_buffers_of_step(self) -> None:
         """Broadcast the buffers before a step's passes, which call the model unequally often. Collective."""
-        self.require_forward_param_sync = True
+        vars(self)["require_forward_param_sync"] = True
         if super().will_sync_module_buffers():  # type: ignore[no-untyped-call]
             self._sync_buffers()  # type: ignore[no-untyped-call]
 
@@ -121,9 +120,7 @@ def _replace_reducer(model: Any, params: Sequence[Tensor]) -> None:
 
 
 def _restore_torch_reducer(original: _Method, model: Any, *args: Any, **kwargs: Any) -> Any:
-    if synchronizer := vars(model).pop(_SYNCHRONIZER, None):
-        synchronizer.is_enabled = False
-        synchronizer.forget_forward()
+    if remove_owner(model):
         _replace_reducer(model, [p for p in model._module_parameters if p.requires_grad])
     return original(model, *args, **kwargs)
 
@@ -132,7 +129,7 @@ def _restore_torch_reducer(original: _Method, model: Any, *args: Any, **kwargs: 
 def _post_forward(original: _Method, model: Any, output: Any) -> Any:
     if not (synchronizer := find_synchronizer(model)):
         return original(model, output)
-    model.require_forward_param_sync = torch.is_grad_enabled() and model.require_backward_grad_sync
+    vars(model)["require_forward_param_sync"] = torch.is_grad_enabled() and model.require_backward_grad_sync
     if torch.is_grad_enabled():
         synchronizer.record_forward()
     return output
@@ -153,6 +150,10 @@ def _get_attribute(original: _Method, model: Any, name: str) -> Any:
 def _set_attribute(original: _Method, model: Any, name: str, value: Any) -> None:
     if name == "require_backward_grad_sync" and (synchronizer := find_synchronizer(model)):
         synchronizer.is_enabled = value
+    # So Accelerate's trigger_sync_in_backward() says that the last forward pass was not local after all.
+    is_triggered = name == "require_forward_param_sync" and value and not model.require_forward_param_sync
+    if is_triggered and (synchronizer := find_synchronizer(model)) and synchronizer.is_enabled:
+        synchronizer.expect_all_workers()
     is_wrappers = name in vars(model) or name in _NOT_FORWARDED or hasattr(type(model), name)
     is_models = hasattr(model.module, name) or (type(model) is TransparentWrapper and name[0] != "_")
     if is_models and not is_wrappers:

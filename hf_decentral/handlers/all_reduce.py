@@ -22,7 +22,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.gradients.guard import ReducerGuard
-from hf_decentral.gradients.wrapper import find_synchronizer
+from hf_decentral.gradients.owners import find_synchronizer
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.handlers.tally import TrafficCounters
 from hf_decentral.topology.base import Hosts
@@ -42,7 +42,7 @@ from hf_decentral.workers.ddp import (
     wrap_ddp_pre_forward,
 )
 from hf_decentral.workers.handshake import broadcast_from_first_worker
-from hf_decentral.workers.parameters import find_trained_models, get_trainable_params, to_local
+from hf_decentral.workers.parameters import find_trained_models, get_trainable_params, get_trainable_shards
 
 if TYPE_CHECKING:
     from hf_decentral.allreduce.hooks import QuantizedAllReduce
@@ -312,10 +312,8 @@ class AllReduceHandler(SyncHandler):
         self._warn_if_step_in_no_sync(optimizer)
         if self.quantized_all_reduces:
             return  # it counts its own bytes
-        for p in get_trainable_params(optimizer):
-            self._gradient_bytes += to_local(p).numel() * min(
-                p.itemsize, (self._wire_dtype or p.dtype).itemsize
-            )
+        for p in get_trainable_shards(optimizer):
+            self._gradient_bytes += p.numel() * min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
 
     def release_models_and_optimizers(self) -> None:
         """Drop the references to the prepared models and optimizers, and stop counting their gradient

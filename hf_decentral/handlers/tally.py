@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from hf_decentral.handlers.token_totals import TokenTotals
 from hf_decentral.transport.script_totals import script_collectives
-from hf_decentral.workers.parameters import get_trainable_params, to_local
+from hf_decentral.workers.parameters import get_trainable_shards
 from hf_decentral.workers.progress import transfer_totals
 
 if TYPE_CHECKING:
@@ -147,9 +147,8 @@ class StepStatistics:
                 if counters.waited_seconds is not None:
                     waited = counters.waited_seconds + script_collectives.seconds
                     counters = counters._replace(waited_seconds=waited)
-                self._ddp_bytes += counters.ddp_share * sum(
-                    to_local(p).nbytes for p in get_trainable_params(optimizer)
-                )
+                sizes = [shard.nbytes for shard in get_trainable_shards(optimizer)]
+                self._ddp_bytes += counters.ddp_share * sum(sizes)
                 self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
                 if self._first_optimizer_id == id(optimizer):
                     self._record_step_statistics(time.perf_counter(), counters)

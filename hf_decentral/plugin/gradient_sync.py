@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
 from datetime import timedelta
-from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from accelerate import Accelerator
 from accelerate.utils import DistributedDataParallelKwargs, DynamoBackend
@@ -17,12 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from hf_decentral.config.settings import Settings
-from hf_decentral.gradients.averager import make_update_in_backward_error
+from hf_decentral.gradients.owners import find_synchronizer, keep_with_model, retire_owners, stop_keeping
 from hf_decentral.gradients.sharded import ShardedUsageCheck
 from hf_decentral.gradients.synchronizer import GradientSynchronizer
-from hf_decentral.gradients.wrapper import TransparentWrapper, attach_synchronizer, find_synchronizer
+from hf_decentral.gradients.wrapper import TransparentWrapper, attach_synchronizer
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.outside_weights import (
     OutsideWeights,
     make_outside_weights_error,
@@ -30,83 +30,144 @@ from hf_decentral.plugin.outside_weights import (
 )
 from hf_decentral.transport import messages
 from hf_decentral.transport.groups import create_ring_group
-from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
+from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers.parameters import get_params
 from hf_decentral.workers.step_listeners import add_step_listener
 
-_Method = Callable[..., Any]
-_WRAPPED = ("prepare", "prepare_model", "backward", "unscale_gradients", "free_memory")
+_T = TypeVar("_T")
+_LAYER = AcceleratorLayer.GRADIENT_SYNC
+_WrapperRef = weakref.ref[DistributedDataParallel]
 
 
 class GradientSyncPatches:
     """Gives each model that an Accelerator wraps in DDP a synchronizer, and is its ``Run``.
 
-    Each wrapper is named after the method that it wraps, and takes that method as its first argument.
+    ``free_memory()`` ends no averaging. It only makes the next prepared model the first of a new training.
+    Nothing that is collective may depend on whether the model of an earlier training still exists.
     """
 
     def __init__(self, accelerator: Accelerator, handler: SyncHandler, settings: Settings) -> None:
         # Weak, since a wrapper that the script keeps must not keep the Accelerator's other objects alive.
-        self._accelerator = weakref.proxy(accelerator)
+        self._find_accelerator = weakref.ref(accelerator)
         self._handler, self._settings = handler, settings
         self._shares_batch = settings.same_batch and not settings.has_one_worker(accelerator.num_processes)
-        self._forget_models()
-        for name in _WRAPPED:
-            setattr(accelerator, name, partial(getattr(self, f"_{name}"), getattr(accelerator, name)))
+        self._wrappers: list[_WrapperRef] = []  # of the latest training
+        self._earlier_wrappers: list[_WrapperRef] = []
+        self._freed_optimizers: list[weakref.ref[Optimizer]] = []
+        self._resumed: list[DistributedDataParallel] = []  # held until free_memory(), as prepared ones are
+        self._is_freed = False
+        self._outside = OutsideWeights(handler, self._shares_batch)
+        self._sharded_usage = ShardedUsageCheck()
+        install_wrappers(
+            accelerator,
+            self._prepare,
+            self._prepare_model,
+            self._backward,
+            self._unscale_gradients,
+            self._free_memory,
+        )
         add_step_listener(self)
 
-    def _forget_models(self) -> None:
-        self._wrappers: list[weakref.ref[DistributedDataParallel]] = []
-        self._outside = OutsideWeights(self._handler, self._shares_batch)
-        self._sharded_usage = ShardedUsageCheck()
+    @property
+    def _accelerator(self) -> Any:
+        return self._find_accelerator()
 
-    def _list_synchronizers(self) -> list[GradientSynchronizer]:
-        wrappers = [ref() for ref in self._wrappers] if self._handler.config.workers > 1 else []
-        return [found for model in wrappers if model is not None and (found := find_synchronizer(model))]
+    def _list_synchronizers(self, refs: list[_WrapperRef]) -> list[GradientSynchronizer]:
+        wrappers = _list_alive(refs) if self._handler.config.workers > 1 else []
+        return list(dict.fromkeys(filter(None, map(find_synchronizer, wrappers))))
+
+    def _add_wrapper(self, wrapper: DistributedDataParallel) -> None:
+        """Add a wrapper to the training, and drop those that it has replaced."""
+        if self._is_freed:
+            self._earlier_wrappers += self._wrappers
+            self._wrappers = []
+            self._is_freed = False
+        owner = find_synchronizer(wrapper)
+        for refs in (self._wrappers, self._earlier_wrappers):
+            for known in _list_alive(refs):
+                known_owner = find_synchronizer(known)
+                if known_owner is None or known_owner is owner or known_owner.is_retired:
+                    stop_keeping(known)
+                    refs.remove(weakref.ref(known))
+        if owner:
+            owner.runs.add(self)
+            self._wrappers.append(weakref.ref(wrapper))
+
+    def _resume_freed_wrappers(self, optimized: list[Tensor]) -> None:
+        """Give the handler the wrappers that train on without ``prepare``, as in a second ``train()``."""
+        registered = list(map(unwrap_compiled, [*self._handler.models, *self._accelerator._models]))
+        for wrapper in _list_alive(self._wrappers):
+            if wrapper not in registered and not set(optimized).isdisjoint(wrapper.parameters()):
+                self._handler.prepare_model(wrapper)
+                self._resumed.append(wrapper)
+                stop_keeping(wrapper)
 
     # ---- the Accelerator's methods ----
 
-    def _prepare(self, original: _Method, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(_LAYER, "prepare")
+    def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         models = [item for item in (*args, *self._accelerator._models) if isinstance(item, nn.Module)]
         optimized = [p for item in args if isinstance(item, Optimizer) for p in get_params(item)]
         outside = select_outside_weights(optimized, models) if self._shares_batch else {}
         if outside and self._accelerator.is_fsdp2:
             raise make_outside_weights_error(outside)
+        if not self._handler.reduces_gradients or get_sharding_backend_name(self._accelerator):
+            for model in models:  # they will get no wrapper that could replace an earlier one
+                retire_owners(model)
         prepared = original(*args, **kwargs)
+        if optimized and type(self._handler) is AllReduceHandler:
+            self._resume_freed_wrappers(optimized)
         if outside and self._can_average_outside_weights():
             self._outside.broadcast(outside)
         return prepared
 
-    def _prepare_model(self, original: _Method, *args: Any, **kwargs: Any) -> Any:
+    @wraps_method(_LAYER, "prepare_model")
+    def _prepare_model(
+        self,
+        original: Method,
+        model: nn.Module,
+        device_placement: bool | None = None,
+        evaluation_mode: bool = False,
+    ) -> Any:
         accelerator = self._accelerator
         options = accelerator.ddp_handler or DistributedDataParallelKwargs()
         is_compiled = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
 
-        def set_up(model: DistributedDataParallel) -> None:
-            attach_synchronizer(model, self)
-            if self._list_synchronizers() and (synchronizer := find_synchronizer(model)):
+        def set_up(wrapper: DistributedDataParallel) -> None:
+            attach_synchronizer(wrapper, self)
+            self._add_wrapper(wrapper)
+            synchronizer = find_synchronizer(wrapper)
+            if synchronizer and len(self._wrappers) > 1 and self._handler.config.workers > 1:
                 # Workers that use different parameters may send two models' buckets in different orders.
-                synchronizer.averager.group = create_ring_group(model, self._handler.config.comm_timeout)
-            options.register_comm_hook(model)
-            self._wrappers.append(weakref.ref(model))
+                synchronizer.averager.group = create_ring_group(wrapper, self._handler.config.comm_timeout)
+            options.register_comm_hook(wrapper)
             # Alone, a compiled model is wrapped too.
-            if self._settings.same_batch and find_synchronizer(model) and not is_compiled:
-                model.__class__ = TransparentWrapper
+            if self._settings.same_batch and synchronizer and not is_compiled:
+                wrapper.__class__ = TransparentWrapper
 
+        given = unwrap_compiled(model)
+        if isinstance(given, DistributedDataParallel) and not evaluation_mode:  # from an earlier prepare()
+            self._add_wrapper(given)
         # Accelerate makes this call between wrapping a model and compiling it.
         with temporarily_set_attributes(accelerator, ddp_handler=Overlay(options, register_comm_hook=set_up)):
-            return original(*args, **kwargs)
+            return original(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
 
+    @wraps_method(_LAYER, "backward")
     @_disable_dynamo
-    def _backward(self, original: _Method, loss: Tensor, **kwargs: Any) -> None:
-        synchronizers = self._list_synchronizers()
+    def _backward(self, original: Method, loss: Tensor, **kwargs: Any) -> None:
         ends_step = self._accelerator.sync_gradients
         if self._shares_batch and self._accelerator.is_fsdp2:
             models = self._accelerator._models
             self._sharded_usage.check_pass(models, loss, ends_step, self._gather_from_sharing_processes)
+        latest = self._list_synchronizers(self._wrappers)
+        for synchronizer in latest:
+            synchronizer.is_retired = False  # the script may return to this Accelerator after gossip
         with self._outside.watch_training_pass(loss), ExitStack() as stack:
-            for synchronizer in synchronizers:
-                stack.enter_context(synchronizer.declare_backward(ends_step, len(synchronizers) == 1))
+            for synchronizer in self._list_synchronizers(self._wrappers + self._earlier_wrappers):
+                is_only_model = len(self._wrappers) == 1 and synchronizer in latest
+                stack.enter_context(synchronizer.declare_backward(ends_step, is_only_model))
             original(loss, **kwargs)
 
     def _gather_from_sharing_processes(self, value: Any) -> list[Any]:
@@ -115,39 +176,45 @@ class GradientSyncPatches:
             return self.gather(value)
         return messages.gather(value, self._accelerator.torch_device_mesh["dp_shard_cp"].get_group())
 
+    @wraps_method(_LAYER, "unscale_gradients")
     @_disable_dynamo
-    def _unscale_gradients(self, original: _Method, *args: Any, **kwargs: Any) -> None:
+    def _unscale_gradients(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Average what is still local. Accelerate calls this before it clips."""
-        for synchronizer in self._list_synchronizers():
+        for synchronizer in self._list_synchronizers(self._wrappers):
             synchronizer.average_local_gradients()
         original(*args, **kwargs)
 
-    def _free_memory(self, original: _Method, *objects: Any) -> Any:
-        for synchronizer in self._list_synchronizers():
-            synchronizer.bypasses_wrapper = False  # the model may get another wrapper
-        self._forget_models()
+    @wraps_method(_LAYER, "free_memory")
+    def _free_memory(self, original: Method, *objects: Any) -> Any:
+        prepared = [held.optimizer for held in self._accelerator._optimizers]
+        self._freed_optimizers += map(weakref.ref, prepared)
+        for wrapper in _list_alive(self._wrappers):
+            keep_with_model(wrapper, [self._accelerator, *_list_alive(self._freed_optimizers)])
+        for synchronizer in self._list_synchronizers(self._wrappers):
+            synchronizer.averager.release_memory()
+        self._resumed = []
+        self._is_freed = True
+        self._outside = OutsideWeights(self._handler, self._shares_batch)
+        self._sharded_usage = ShardedUsageCheck()
         return original(*objects)
 
     # ---- optimizers ----
 
     def before_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Average the gradients that an optimizer is about to apply, if they are still local."""
-        synchronizers = self._list_synchronizers()
+        """Begin to average the weights outside the model that a second optimizer is about to update."""
         if adopted := self._outside.adopt_if_in_loss(optimizer):
             if not self._can_average_outside_weights():
                 raise make_outside_weights_error(adopted)
             self._outside.broadcast(adopted)
-            synchronizers[0].has_local_gradients = True
-            synchronizers[0].average_local_gradients()
-        known = self._outside.list_optimizers()
-        for synchronizer in synchronizers:
-            if synchronizer.may_have_local_gradients or synchronizer.is_in_backward:
-                # Beside the run's optimizers, one worker may have another, as for test-time training.
-                _average_before_step(synchronizer, optimizer, optimizer in known or not known)
-            synchronizer.record_step()
+            first = self._list_synchronizers(self._wrappers)[0]
+            first.has_local_gradients = True
+            first.average_local_gradients()
 
     def _can_average_outside_weights(self) -> bool:
-        return type(self._handler) is AllReduceHandler and bool(self._list_synchronizers())
+        return type(self._handler) is AllReduceHandler and bool(self._list_synchronizers(self._wrappers))
+
+    def _list_optimizers(self) -> list[Optimizer]:
+        return list(dict.fromkeys([*self._outside.list_optimizers(), *_list_alive(self._freed_optimizers)]))
 
     # ---- what synchronizers ask of their run ----
 
@@ -156,6 +223,15 @@ class GradientSyncPatches:
         """How long a worker waits for another; plain All-Reduce keeps the deadline of torch."""
         handler = self._handler
         return None if handler.uses_stock_all_reduce else timedelta(seconds=handler.config.comm_timeout)
+
+    @property
+    def has_optimizers(self) -> bool:
+        """Whether the script has ever given this run an optimizer."""
+        return bool(self._freed_optimizers or self._outside.list_optimizers())
+
+    def has_optimizer(self, optimizer: Optimizer) -> bool:
+        """Return whether the script has given this run an optimizer, so that all workers step it."""
+        return optimizer in self._list_optimizers()
 
     def gather(self, value: Any) -> list[Any]:
         """Return a value of each worker. Collective."""
@@ -175,11 +251,11 @@ class GradientSyncPatches:
 
     def list_optimized(self) -> list[Tensor]:
         """Return the parameters of the run's optimizers."""
-        return self._outside.list_optimized()
+        return [p for optimizer in self._list_optimizers() for p in get_params(optimizer)]
 
     def find_outside_weights(self, module: nn.Module) -> dict[str, Tensor]:
         """Return the optimized weights that no wrapper has, if this is the model that averages them."""
-        is_first = [synchronizer.module for synchronizer in self._list_synchronizers()[:1]] == [module]
+        is_first = [first.module for first in self._list_synchronizers(self._wrappers[:1])] == [module]
         return self._outside.find_averaged() if is_first else {}
 
     def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
@@ -187,15 +263,5 @@ class GradientSyncPatches:
         self._handler.set_averaged_parameters(module, params)
 
 
-def _average_before_step(
-    synchronizer: GradientSynchronizer, optimizer: Optimizer, is_on_all_workers: bool
-) -> None:
-    if set(get_params(optimizer)).isdisjoint(synchronizer.averager.parameters.list_trainable()):
-        return
-    if synchronizer.is_in_backward:
-        raise make_update_in_backward_error()
-    if is_on_all_workers and synchronizer.average_local_gradients():
-        warn_once(
-            "Some gradients were averaged only in optimizer.step(), so what read or clipped them before saw "
-            "one worker's. Use accelerator.backward(), or clip with accelerator.clip_grad_norm_()."
-        )
+def _list_alive(refs: list[weakref.ref[_T]]) -> list[_T]:
+    return [alive for ref in refs if (alive := ref()) is not None]

@@ -21,6 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
+from hf_decentral.gradients.owners import retire_owners
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
@@ -107,6 +108,7 @@ class DDPPatches:
             call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])
         with replace_ddp_broadcast():
             original(*call.args, **call.kwargs)
+        retire_owners(model.module)  # Accelerate may have wrapped it before
         report.start(model, model.device)
         report.warn_of_large_buffers(model)
         if not handler.uses_stock_all_reduce:

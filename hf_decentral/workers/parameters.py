@@ -75,6 +75,12 @@ def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
     return [p for p in get_params(optimizer) if p.requires_grad and not is_worker_local(p)]
 
 
+def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
+    """Return this process's part of each of those parameters."""
+    # Every step counts them, so a plain parameter must cost no call.
+    return [p if type(p) is nn.Parameter else to_local(p) for p in get_trainable_params(optimizer)]
+
+
 def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
     """Return the models that have parameters of this optimizer."""
     own = {id(p) for p in get_params(optimizer)}

@@ -1,12 +1,13 @@
-"""Tell objects of every optimizer's step, without keeping them alive."""
+"""Tell objects of every optimizer's step and a GradScaler's check before it, without keeping them alive."""
 
 from __future__ import annotations
 
 import weakref
-from functools import cache
+from functools import cache, wraps
 from typing import Any, Protocol
 
 from torch._compile import _disable_dynamo
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -18,6 +19,14 @@ class StepListener(Protocol):
         """Act before an optimizer's step and its hooks."""
 
 
+class UnscaleListener(Protocol):
+    """An object that must act even if a GradScaler then skips the step."""
+
+    def before_unscale(self, optimizer: Optimizer) -> None:
+        """Act before a GradScaler looks for overflows in an optimizer's gradients."""
+
+
+_unscale_listeners: weakref.WeakKeyDictionary[UnscaleListener, None] = weakref.WeakKeyDictionary()
 _listeners: weakref.WeakKeyDictionary[StepListener, None] = weakref.WeakKeyDictionary()
 
 
@@ -25,6 +34,25 @@ def add_step_listener(listener: StepListener) -> None:
     """Have a listener see every step, for as long as it exists."""
     _register_hook()
     _listeners[listener] = None
+
+
+def add_unscale_listener(listener: UnscaleListener) -> None:
+    """Have a listener see every GradScaler's check, for as long as it exists."""
+    _wrap_unscale()
+    _unscale_listeners[listener] = None
+
+
+@cache
+def _wrap_unscale() -> None:
+    original = GradScaler._unscale_grads_  # unlike unscale_(), it also runs for fused optimizers
+
+    @wraps(original)
+    def unscale(scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        for listener in list(_unscale_listeners):
+            listener.before_unscale(getattr(optimizer, "optimizer", optimizer))  # inside Accelerate's
+        return original(scaler, optimizer, *args, **kwargs)
+
+    GradScaler._unscale_grads_ = _disable_dynamo(unscale)  # type: ignore[assignment, method-assign]
 
 
 @cache
