@@ -1,7 +1,7 @@
 """Give each parameter one owner, the synchronizer that averages it, and decide how long that lives.
 
 A new wrapper takes over from those whose parameters it has, which then lead to its synchronizer. So it does
-not matter whether a process has collected an old wrapper yet, nor which wrapper the script goes on to use.
+not matter whether a process has collected an old wrapper yet, nor which wrapper the script uses later.
 Models that share only some of their parameters keep an owner each, as they would have a reducer each.
 
 A wrapper keeps its synchronizer alive. Its Accelerator and the prepared optimizers keep the wrapper alive.

@@ -63,6 +63,7 @@ PATCHES = {
         Patch("gradients.wrapper", "_update_process_group", _ANY_GRADIENT),
         Patch("run.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
+    "torch.amp:GradScaler": [Patch("workers.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
     "torch.autograd": [Patch("workers.backward", "backward", "torch has a hook for the outermost pass")],
     "torch.nn:Module": [
         Patch("run.patches", "eval state_dict __getstate__", _SCRIPTS),
@@ -76,7 +77,6 @@ PATCHES = {
     "accelerate:Accelerator": [
         Patch("run", "prepare prepare_model prepare_optimizer", _SCRIPTS),
         Patch("checkpoint.model_saves", "save", _DISKS),
-        Patch("plugin.gradient_sync", "unscale_gradients", _ANY_GRADIENT),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
         Patch("balance.balancer", "_do_sync", _UNEVEN),
         Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),

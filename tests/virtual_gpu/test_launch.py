@@ -128,6 +128,11 @@ def test_gradients_from_two_threads_leave_whole_and_in_order(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_a_step_of_plain_all_reduce_has_one_host_wait_and_one_nccl_call(python):
+    ended = run_on_two_gpus(python, "plain_step.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_a_bf16_adapter_uses_the_idle_link_with_solver_handles_from_before_step_1(python):
     ended = run_on_two_gpus(python, "adapter.py")
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
