@@ -6,6 +6,7 @@ returns the results of all workers, so that nothing is left to gather.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -114,13 +115,18 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
         return None
     trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
     own = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
-    report = get_machine(), tuple(own), describe_replica(trainer) if own.freedom is Freedom.ANYWHERE else None
+    replica = describe_replica(trainer) if own.freedom is Freedom.ANYWHERE else None
+    report = get_machine(), tuple(own), replica, _describe_unchecked_samples(trainer, loader)
     reports = (
         gather(report)
         if trainer._is_plain_ddp
         else data.gather_and_compare_eval_data(trainer, loader, report)
     )
-    machines, limits, replicas = zip(*reports, strict=True)
+    machines, limits, replicas, samples = zip(*reports, strict=True)
+    if all(samples):
+        from hf_decentral.trainer.evaluation.stored_data import warn_of_mixed_samples
+
+        warn_of_mixed_samples(samples, machines)
     hosts = trainer.plugin.handler.config.hosts or machines
     if len(set(hosts)) == 1:
         return None
@@ -134,6 +140,17 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
     rounds.trl_metrics = trl_metrics if limit.freedom is Freedom.ANYWHERE else None
     rounds.host_share = hosts.count(hosts[trainer.accelerator.process_index]) / len(hosts)
     return rounds
+
+
+def _describe_unchecked_samples(trainer: PluginTrainer, loader: object) -> object:
+    """Return the data's fingerprint; None on one machine, or inside ``train()``, which has compared it."""
+    processes, hosts = trainer.plugin.processes, trainer.plugin.handler.config.hosts or ()
+    spans_machines = len(set(hosts)) > 1 or int(os.environ.get("LOCAL_WORLD_SIZE", processes)) < processes
+    if trainer.is_in_train or not spans_machines:
+        return None
+    from hf_decentral.trainer.evaluation.stored_data import describe_samples
+
+    return describe_samples(loader)
 
 
 class _ReplayingLoader:

@@ -32,6 +32,8 @@ from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.workers.machines import get_machine
 
+_NOT_COMBINING = ("barrier", "monitored_barrier", "broadcast", "scatter")
+
 
 def find_unsharded_loader(
     trainer: PluginTrainer, loader: object, has_stock_gather: bool
@@ -127,21 +129,31 @@ def _hide_other_workers(trainer: PluginTrainer, local: _LocalCollectives) -> Ite
     accelerator = trainer.accelerator
     is_trimmed = trainer.gather_function != accelerator.gather  # Seq2SeqTrainer's is not
     unchanged = dict.fromkeys(("gather", "reduce", "pad_across_processes"), local.gather)
+    step = partial(_predict_as_one_process, trainer, trainer.prediction_step)
     with (
         temporarily_set_attributes(accelerator, gather_for_metrics=local.gather_for_metrics, **unchanged),
         temporarily_set_attributes(trainer.args, average_tokens_across_devices=False),
         temporarily_set_attributes(
             trainer,
             gather_function=local.gather_for_metrics if is_trimmed else local.gather,
-            prediction_step=partial(_predict_as_one_process, trainer, trainer.prediction_step),
+            prediction_step=step,
         ),
         ExitStack() as stack,
     ):
         if trainer._deferred_metrics is not None:
             stack.enter_context(trainer._deferred_metrics.keep_local())
         if not get_sharding_backend_name(accelerator):
-            stack.enter_context(watch_collectives(_warn_of_collective))
+            watch = watch_collectives(_warn_of_collective)
+            if _has_loop_of_sentence_transformers(trainer):
+                watch = temporarily_set_attributes(trainer, prediction_step=watch(step))
+            stack.enter_context(watch)
         yield
+
+
+def _has_loop_of_sentence_transformers(trainer: PluginTrainer) -> bool:
+    """Return whether the loop ends with that library's evaluator, which shares out its samples itself."""
+    is_stock = is_method_defined_in(trainer, "evaluation_loop", ())
+    return not is_stock and is_method_defined_in(trainer, "evaluation_loop", ("sentence_transformers.",))
 
 
 def _predict_as_one_process(
@@ -154,8 +166,9 @@ def _predict_as_one_process(
 
 
 def _warn_of_collective(name: str) -> None:
-    warn_for_all_machines(
-        f"{SAME_BATCH}: an evaluation communicates ({name}), but every worker has all of its samples. A sum "
-        "or a list over the workers then counts each several times. The Accelerator's gather() and reduce() "
-        "avoid that."
-    )
+    if not name.startswith(_NOT_COMBINING):
+        warn_for_all_machines(
+            f"{SAME_BATCH}: an evaluation calls torch.distributed, but every worker has all of its samples. "
+            "If it sums or lists their results over the workers, each counts several times. The "
+            "Accelerator's gather() and reduce() avoid that."
+        )

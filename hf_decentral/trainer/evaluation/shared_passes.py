@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from copy import copy
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import islice
 from typing import Any, NamedTuple, NoReturn
 
@@ -21,7 +22,7 @@ from torch import Tensor
 from hf_decentral.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
 from hf_decentral.balance.fingerprint import compute_rows_checksum
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.trainer.evaluation import rounds
+from hf_decentral.trainer.evaluation import rounds, stored_data
 from hf_decentral.trainer.evaluation.pacing import Pacer
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan
 from hf_decentral.trainer.evaluation.unsharded import UnshardedLoader
@@ -131,8 +132,8 @@ class SharedPasses:
     def _share(self, batches: Sequence[_Batch], plan: Plan | None) -> Plan | None:
         """Give these batches their results. Return the next plan, or None to stop sharing. Collective."""
         began = time.perf_counter()
-        compared = [] if self._loader.is_sequential else [rounds.list_leaves(b.inputs) for b in batches]
-        fingerprint = tuple(batch.is_last for batch in batches), compute_rows_checksum(compared)
+        checksum = compute_rows_checksum([rounds.list_leaves(batch.inputs) for batch in batches])
+        fingerprint = tuple(batch.is_last for batch in batches), checksum
         results = {} if plan is None else self._compute_share(batches, plan)
         with watch_collectives(lambda _: None):  # these are not the script's
             plan = self._exchange(batches, results, fingerprint)
@@ -165,8 +166,12 @@ class SharedPasses:
         sent = {index: tuple(result) for index, result in results.items()}
         gathered = gather((sent, fingerprint, self._obstacle, self._costs, *link))
         shares, fingerprints, obstacles, costs, links, round_trips = zip(*gathered, strict=True)
-        if len(set(fingerprints)) > 1:
-            warn_of_repeated_passes("their loaders yield different batches. The first worker's metrics count")
+        ends, checksums = zip(*fingerprints, strict=True)
+        if len(set(ends)) > 1 or (len(set(checksums)) > 1 and not self._reads_equal_samples):
+            warn_of_repeated_passes(
+                "their loaders yield different batches. The first worker's metrics count, and each worker "
+                "gets the predictions of its own samples"
+            )
             return None
         for share in shares:
             self._shared_batches += len(share)
@@ -182,6 +187,17 @@ class SharedPasses:
         plan = rounds.plan_rounds(trainer, costs, bandwidth, True, max(round_trips))
         is_too_large = sum(each.result_bytes / each.batches for each in costs) > _MAX_ROUND_BYTES
         return None if plan.delivery is Delivery.RECOMPUTED or is_too_large else plan
+
+    @cached_property
+    def _reads_equal_samples(self) -> bool:
+        """Whether the workers' batches differ only by random transforms, as of a masking collator.
+
+        Collective the first time.
+        """
+        gather = self._trainer._make_desync_detecting_gather("an evaluation")
+        return self._loader.is_sequential and stored_data.are_known_equal(
+            gather(stored_data.describe_samples(self._loader))
+        )
 
     def _answer_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the current batch's loss, logits and labels, and log its metrics of TRL."""

@@ -34,7 +34,7 @@ class UnshardedLoader(DataLoaderShard):
 
     @property
     def is_sequential(self) -> bool:
-        """Whether the order of the samples is known to be the same on all workers."""
+        """Whether the samples come in the order of the data set."""
         return isinstance(getattr(self.batch_sampler, "sampler", None), SequentialSampler)
 
 
