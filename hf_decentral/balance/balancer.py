@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
@@ -270,10 +270,17 @@ class BatchBalancer:
 
 
 def _list_counted_inputs(step: GlobalBatch, part: Pass) -> list[Any]:
-    """Return a range itself; for a group, the micro-batches whose first sample it holds."""
+    """Return a range's part of its micro-batch; for a group, those whose first sample it holds."""
     if part.is_padding:
         return []
-    if isinstance(part, RowRange):
-        return [step.loaded[part]]
     wholes = list_whole_ranges(step.micro_batch_sizes)
-    return [step.loaded[wholes[sample.batch]] for sample in part.samples if sample.place == 0]
+    if not isinstance(part, RowRange):
+        return [step.loaded[wholes[sample.batch]] for sample in part.samples if sample.place == 0]
+    whole, size = step.loaded.get(wholes[part.batch]), wholes[part.batch].size
+    if part.size == size or not isinstance(whole, Mapping) or "input_ids" not in whole:
+        return [step.loaded[part]]
+    # A range that is collated alone has other padding. These parts add up to the whole in any layout.
+    columns = {name: x.flatten() for name, x in whole.items() if isinstance(x, Tensor)}
+    return [
+        {name: x[len(x) * part.start // size : len(x) * part.stop // size] for name, x in columns.items()}
+    ]

@@ -20,6 +20,7 @@ from accelerate.data_loader import (
 )
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
+from hf_decentral.balance.lengths.inputs import count_tokens
 from hf_decentral.balance.lengths.plan import SampleGroup
 from hf_decentral.balance.order import (
     CannotBalanceError,
@@ -79,17 +80,23 @@ class _RowRangeCollator(Dataset[GlobalBatch]):
     def __getitem__(self, request: tuple[list[Rows], Sequence[RowRange]]) -> GlobalBatch:
         batches, ranges = request
         before = snapshot_random_state(self._collate)
-        loaded: dict[Pass, Any] = {r: self._collate_range(batches[r.batch], r) for r in ranges}
+        loaded: dict[Pass, Any] = {}
+        for part in ranges:
+            loaded |= self._collate_range(batches[part.batch], part)
         return GlobalBatch(batches, loaded, snapshot_random_state(self._collate) != before)
 
-    def _collate_range(self, rows: Rows, part: RowRange) -> Any:
+    def _collate_range(self, rows: Rows, part: RowRange) -> dict[Pass, Any]:
+        """Return a range's inputs; and its micro-batch's, if only those have the script's token count."""
         inputs = self._collate_rows(rows[part.start : part.stop])
-        if part.size < len(rows) and _is_padded_text(inputs, part.size):
-            # Pad as DDP does: padding on the left shifts positions, and padding may have labels.
-            whole = self._collate_rows(rows)
-            if _is_padded_text(whole, len(rows)):
-                inputs.update({name: x[part.start : part.stop] for name, x in whole.items()})
-        return inputs
+        is_padded = _is_padded_text(inputs, part.size)
+        if part.size == len(rows) or not (is_padded or (count_tokens(inputs) and "input_ids" in inputs)):
+            return {part: inputs}
+        whole = self._collate_rows(rows)
+        if not (is_padded and _is_padded_text(whole, len(rows))):  # such as pairs, or packed samples
+            return {part: inputs, RowRange(part.batch, 0, len(rows)): whole}
+        # Pad as DDP does: padding on the left shifts positions, and padding may have labels.
+        inputs.update({name: x[part.start : part.stop] for name, x in whole.items()})
+        return {part: inputs}
 
     def _collate_rows(self, rows: Rows) -> Any:
         if not isinstance(self._dataset, IterableDataset):

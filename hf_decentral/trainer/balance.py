@@ -41,6 +41,7 @@ from hf_decentral.trainer.same_batch import (
     warn_of_communication,
     warn_of_limits_to_sharing,
 )
+from hf_decentral.trainer.trl.samples import count_missing_tokens
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
@@ -246,7 +247,10 @@ class BalancedTrainerPatches:
         if len(set(batch.rounds)) > 1:
             return metrics.attribute_samples_to(batch.rounds, model)
         labels = count_labels(batch.inputs, skip_first_label=True) or 0.0
-        return metrics.attribute_to(batch.rounds[0], rank=0, keep=bool(batch.weight), labels=labels)
+        missing = count_missing_tokens(batch.inputs, batch.counted)
+        return metrics.attribute_to(
+            batch.rounds[0], rank=0, keep=bool(batch.weight), labels=labels, missing_tokens=missing
+        )
 
     @wraps_method(TrainerLayer.BALANCE, "_finalize_training")
     def _finalize_training(

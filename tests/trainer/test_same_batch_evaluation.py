@@ -1,6 +1,7 @@
 """With ``same_batch``, a run logs and returns the numbers of the stock Trainer in one process."""
 
 import os
+import random
 import time
 from functools import partial
 from unittest.mock import patch
@@ -64,6 +65,34 @@ def stream_in_any_order():
     return stream_files().shuffle(seed=int(os.environ["RANK"]))
 
 
+def list_in_any_order():
+    """Return samples of which two, late in the list, have another place on all but the first worker."""
+    samples = ddp.list_rows()
+    if int(os.environ["RANK"]):
+        samples[9], samples[20] = samples[20], samples[9]
+    return samples
+
+
+def collate_unseeded(samples):
+    """Draw other numbers on each worker, for a column that leaves the results as they are."""
+    batch = ddp.collate(samples)
+    return {**batch, "attention_mask": torch.full_like(batch["labels"], random.Random().randint(1, 2**30))}
+
+
+class CommunicatesInLoop:
+    def evaluation_loop(self, *args, **kwargs):
+        dist.all_reduce(torch.ones(1))
+        dist.all_gather_object([None] * dist.get_world_size(), 1)
+        return super().evaluation_loop(*args, **kwargs)
+
+
+class WaitsInLoop:
+    def evaluation_loop(self, *args, **kwargs):
+        dist.barrier()
+        dist.broadcast_object_list([1])
+        return super().evaluation_loop(*args, **kwargs)
+
+
 def average_over_workers(count):
     if dist.is_initialized():
         dist.all_reduce(count)
@@ -83,6 +112,7 @@ SHARED = {
     "one machine": {"ours": {"hosts": "3"}},
     "slow host": {"condition": "slow host"},
     "random collator": {"collate": ddp.collate_at_random},
+    "unseeded collator": {"collate": collate_unseeded},
 }
 REPEATED = {  # by the cause that the warning names
     "compute_loss()": {"bases": (KeepsState,)},
@@ -91,6 +121,7 @@ REPEATED = {  # by the cause that the warning names
     "generate()": ddp.CASES["sampling"],
     "set_seed()": {"noise": 0.1, "differs": True},
     "different batches": {"data": stream_in_any_order, "differs": True},
+    "yield different": {"data": list_in_any_order, "differs": True},
     "communicates": {
         "change": partial(ddp.add_collective, rounds=(2, 4), all_reduce=average_over_workers),
         "data": ddp.list_rows_by_round,
@@ -98,11 +129,16 @@ REPEATED = {  # by the cause that the warning names
 }
 CASES = SHARED | REPEATED | {name: ddp.CASES[name] for name in ("one row", "drop last")}
 CASES["slow link"] = {"condition": "slow link"}
+COLLECTIVES = {"sums": {"bases": (CommunicatesInLoop,)}, "barrier": {"bases": (WaitsInLoop,)}}
+WITHOUT_SAME_BATCH = {
+    "equal data": {"ours": {"same_batch": False}},
+    "other order": {"ours": {"same_batch": False}, "data": list_in_any_order},
+}
 OURS = {"same_batch": True, "topology": "allreduce", "averaging": "int8", "hosts": "2,1"}
 
 
 def predict(rank, folder, name, is_ours):
-    case = CASES[name]
+    case = (CASES | COLLECTIVES | WITHOUT_SAME_BATCH)[name]
     if not is_ours:
         return ddp._predict(0, ddp._make_trainer(0, folder, case, transformers), case)
     trainer = ddp._make_trainer(rank, folder, case, ours, "Decentralized", **OURS | case.get("ours", {}))
@@ -122,7 +158,7 @@ TRAINING = {
     "eval_steps": 2, "eval_on_start": True, "per_device_eval_batch_size": 3, "optim": "sgd",
     "include_num_input_tokens_seen": "non_padding",
 }  # fmt: skip
-TRAINERS = ("BERT", "BERT on one machine", "SFT", "SFT on one machine", "DPO", "Reward")
+TRAINERS = ("BERT", "BERT on one machine", "SFT", "SFT on one machine", "SFT packed", "DPO", "Reward")
 
 
 def make_classifier(folder, settings, **script):
@@ -138,7 +174,9 @@ def make_classifier(folder, settings, **script):
 
 def train(rank, folder, name, is_ours):
     kind, _, place = name.partition(" ")
-    settings = {"hosts": "3", "averaging": "plain"} if place else {"hosts": "2,1"}
+    settings = {"hosts": "3", "averaging": "plain"} if "one machine" in place else {"hosts": "2,1"}
+    if place == "packed":  # TRL then counts the padding as tokens
+        settings |= {"packing": True, "max_length": 11, "pad_to_multiple_of": 4}
     if kind == "BERT":
         trainer = make_classifier(folder, OURS | settings if is_ours else None)
     else:
@@ -149,11 +187,12 @@ def train(rank, folder, name, is_ours):
 
 
 def run_case(rank, folder, name, is_ours):
-    return (predict if name in CASES else train)(rank, folder, name, is_ours)
+    return (train if name in TRAINERS else predict)(rank, folder, name, is_ours)
 
 
 def run_all_cases(workers, folder):
-    cases = {name: (str(folder), name, workers > 1) for name in (*CASES, *TRAINERS)}
+    names = [*CASES, *TRAINERS, *(COLLECTIVES | WITHOUT_SAME_BATCH if workers > 1 else ())]
+    cases = {name: (str(folder), name, workers > 1) for name in names}
     return processes.run_cases(workers, run_case, cases)
 
 
@@ -167,9 +206,9 @@ def shared(tmp_path_factory):
     return run_all_cases(3, tmp_path_factory.mktemp("shared"))
 
 
-def assert_same_logs(found, expected, skipped=()):
+def assert_same_logs(found, expected):
     for line, wanted in zip(found, expected, strict=True):
-        names = [name for name in wanted if not name.endswith(("time", "per_second", *skipped))]
+        names = [name for name in wanted if not name.endswith(("time", "per_second"))]
         assert {n: line[n] for n in names} == pytest.approx({n: wanted[n] for n in names}, rel=1e-4, abs=1e-5)
 
 
@@ -198,12 +237,22 @@ def test_a_warning_says_why_batches_are_not_shared(shared, cause):
     assert cause in first and len(others) == (cause == "communicates")
 
 
+def test_one_warning_names_collectives_that_could_count_samples_twice(shared):
+    found = {
+        name: [line for line in shared[name][0]["warnings"] if "several" in line] for name in COLLECTIVES
+    }
+    assert (len(found["sums"]), len(found["barrier"])) == (1, 0)
+
+
+def test_without_same_batch_a_warning_says_that_predictions_mix_the_machines_data(shared):
+    (warning,) = shared["other order"][0]["warnings"]
+    assert "another order" in warning and not shared["equal data"][0]["warnings"]
+
+
 @pytest.mark.parametrize("name", TRAINERS)
 def test_every_logged_number_is_that_of_one_process(alone, shared, name):
     for logs in shared[name]:
-        # Three workers split micro-batches, and a part of a batch of pairs has less padding.
-        assert_same_logs(logs, alone[name], ["total_flos"] if name in ("DPO", "Reward") else [])
-        assert logs[-2]["total_flos"] == pytest.approx(alone[name][-2]["total_flos"], rel=0.02)
+        assert_same_logs(logs, alone[name])
 
 
 def keep_best(rank, folder, settings, checkpoint):

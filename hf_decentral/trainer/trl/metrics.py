@@ -40,6 +40,7 @@ class _Place(NamedTuple):
     rank: int
     keep: bool = True
     labels: float | None = None
+    missing_tokens: int = 0
     call: int = 0
 
 
@@ -227,14 +228,17 @@ class DeferredMetrics:
             )
 
     @contextmanager
-    def attribute_to(self, round: int, rank: int, keep: bool, labels: float | None = None) -> Iterator[None]:
+    def attribute_to(
+        self, round: int, rank: int, keep: bool, labels: float | None = None, missing_tokens: int = 0
+    ) -> Iterator[None]:
         """Count the pass inside the context as part of the micro-batch that DDP gives this rank and round.
 
         Args:
             keep: False for a pass whose rows are counted elsewhere.
             labels: those of a balanced training pass; they weight the metrics of an untested SFTTrainer.
+            missing_tokens: the padding that the pass lacks, and that TRL would count in the micro-batch.
         """
-        with temporarily_set_attributes(self, _place=_Place(round, rank, keep, labels)):
+        with temporarily_set_attributes(self, _place=_Place(round, rank, keep, labels, missing_tokens)):
             yield
 
     @contextmanager
@@ -375,6 +379,8 @@ class DeferredMetrics:
             _total_train_tokens=0,
         )
         result = run(alone)
+        if call.logged.get(table.TOKENS) and not place.call:
+            call.logged[table.TOKENS][-1] += place.missing_tokens
         key = trainer.state.global_step, mode, place.round, place.call
         self._passes.append((key, call.collect_values() if place.keep else {}))
         return result

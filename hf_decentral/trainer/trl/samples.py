@@ -6,7 +6,7 @@ TRL logs the mean over micro-batches of each one's mean over its labels, which d
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -29,6 +29,16 @@ def can_separate_metrics(trainer: object) -> bool:
         and table.is_version_tested()
         and is_method_defined_in(trainer, "compute_loss", (table.SFT.module,))
     )
+
+
+def count_missing_tokens(inputs: object, counted: Sequence[Any]) -> int:
+    """Return how many more tokens TRL would count in the script's inputs than in those of a pass.
+
+    Without an attention mask, as for packed samples, it counts the padding too.
+    """
+    if not isinstance(inputs, Mapping) or "attention_mask" in inputs or "position_ids" not in inputs:
+        return 0
+    return int(sum(batch["position_ids"].numel() for batch in counted) - inputs["position_ids"].numel())
 
 
 class MetricSums:
