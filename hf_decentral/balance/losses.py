@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -29,16 +30,38 @@ class SplitRule(NamedTuple):
 
 
 ROUTER_RULE = SplitRule(_WHOLE, "the router's auxiliary loss is not a sum over samples")
+_DECLARE = (
+    "declare a sum or mean with balance_loss if the loss treats each sample separately, which one with "
+    "in-batch negatives does not (docs/balance.md)"
+)
+# sentence-transformers' losses that compare the samples of a batch, or take statistics over it.
+_INTERACTING_LOSSES = re.compile(
+    "MultipleNegatives|InBatchNegatives|GISTEmbed|^Batch.*Triplet|MegaBatch|CoSENT|OnlineContrastive"
+    "|GlobalOrthogonal|Flops|CSRReconstruction"
+)
+
+
+def name_interacting_loss(loss: object) -> str:
+    """Return the first known loss whose samples interact, in a module or a dict of them; or ""."""
+    roots = loss.values() if isinstance(loss, Mapping) else [loss]
+    for module in (module for root in roots if isinstance(root, nn.Module) for module in root.modules()):
+        known = (
+            kind for kind in type(module).__mro__ if kind.__module__.startswith("sentence_transformers.")
+        )
+        if any(_INTERACTING_LOSSES.search(kind.__name__) for kind in known):
+            return type(module).__name__
+    return ""
 
 
 def choose_split_rule(
-    models: Sequence[nn.Module], declared: str | None, known: LossReduction | str
+    models: Sequence[nn.Module], declared: str | None, known: LossReduction | str, interacting: str = ""
 ) -> SplitRule:
     """Return the rule for a run. No declaration splits a model whose rows are known to interact.
 
     Args:
         declared: the setting ``balance_loss``.
         known: the reduction that holds without that setting, or the reason why none is known.
+        interacting: the name of the loss, if its samples are known to interact.
     """
     modules = [module for model in models for module in model.modules()]
     if any(isinstance(module, nn.SyncBatchNorm) for module in modules):
@@ -47,11 +70,13 @@ def choose_split_rule(
         return SplitRule(_WHOLE, "BatchNorm takes statistics over a micro-batch")
     if any(getattr(vars(module).get("config"), "output_router_logits", False) for module in modules):
         return ROUTER_RULE
+    if interacting:
+        return SplitRule(_WHOLE, f"{interacting} compares the samples of a micro-batch with each other")
     if declared == "other":
         return SplitRule(_WHOLE, "balance_loss is other")
     reduction = LossReduction[declared.upper()] if declared else known
     if isinstance(reduction, str):
-        return SplitRule(_WHOLE, reduction, "declare a sum or mean with balance_loss (docs/balance.md)")
+        return SplitRule(_WHOLE, reduction, _DECLARE)
     return SplitRule(MicroBatchSplitLimits(reduction))
 
 

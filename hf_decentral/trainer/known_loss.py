@@ -42,7 +42,9 @@ class TrainerLoss:
         if getattr(trainer, "aux_loss_enabled", False):  # TRL asks for it in each call, not in the config
             self.rule = losses.ROUTER_RULE
         else:
-            self.rule = losses.choose_split_rule([model], declared, self._find_reduction())
+            self.rule = losses.choose_split_rule(
+                [model], declared, self._find_reduction(), self._name_interacting_loss()
+            )
 
     @property
     def is_known(self) -> bool:
@@ -60,6 +62,13 @@ class TrainerLoss:
         if self._own_count is not None:
             return self._own_count(inputs)
         return self._count_model_labels(inputs)
+
+    def _name_interacting_loss(self) -> str:
+        """Return the name of the loss if its samples are known to interact, or an empty string."""
+        row = trl_table.find_known_trainer(self._trainer)
+        if row is not None and row.compares_samples(self._trainer):
+            return "this loss_type"
+        return losses.name_interacting_loss(getattr(self._trainer, "loss", None))
 
     def _find_reduction(self) -> LossReduction | str:
         """Return the reduction of the loss, or why it is not known."""

@@ -85,6 +85,7 @@ def make_trainer(folder, name, balance=None, mixin=None, data=None, family="Llam
         DECENTRAL_BALANCE=balance or "equal",
         DECENTRAL_AVERAGING=averaging,
         DECENTRAL_HOSTS=hosts,
+        **({"DECENTRAL_BALANCE_LOSS": more.pop("declared")} if "declared" in more else {}),
     ):
         return type("Own", tuple(filter(None, bases)), {})(
             model,
@@ -198,6 +199,13 @@ CASES = {
     "DPO": ("DPO", "equal", {"gradient_accumulation_steps": 4, "rows": 45}, None, 1),
     "DPO, balanced": ("DPO", "7,1", ROW_LOSSES, 0.923, 2),
     "DPO, sorted": ("DPO", "7,1", {"loss_type": ["aot", "sft"]}, 0.739, 2),
+    "DPO, sorted and declared": (
+        "DPO",
+        "7,1",
+        {"loss_type": ["aot", "sft"], "declared": "mean_over_rows"},
+        0.739,
+        2,
+    ),
     "DPO, experts": (
         "DPO",
         "equal",

@@ -24,6 +24,7 @@ class KnownTrainer(NamedTuple):
         feeds_gradient: whether a collective must run, given the trainer, its position and its tensor.
         needs_peers: whether a trainer has any such collective, so that all workers need the same passes.
         is_mean_over_rows: whether a trainer's loss is one; None if it is not balanced as a loss of pairs.
+        compares_samples: whether a trainer's loss of one sample depends on the others of its micro-batch.
         differences: the metrics that are one combined metric minus another.
         watched: the deferred attributes that TRL itself uses only in those methods and in ``log``.
     """
@@ -34,6 +35,7 @@ class KnownTrainer(NamedTuple):
     feeds_gradient: Callable[[Any, int, Tensor], bool] = lambda trainer, position, tensor: False
     needs_peers: Callable[[Any], bool] = lambda trainer: False
     is_mean_over_rows: Callable[[Any], bool] | None = None
+    compares_samples: Callable[[Any], bool] = lambda trainer: False
     differences: Mapping[str, tuple[str, str]] = {}
     watched: tuple[str, ...] = ("_metrics", "_total_train_tokens")
 
@@ -90,6 +92,7 @@ DPO = KnownTrainer(
     ("_compute_loss",),
     _PREFERENCE_WEIGHTS | {"mean_token_accuracy": _weigh_by_value(-1)},
     is_mean_over_rows=lambda trainer: DPO_MEANS_OVER_ROWS.issuperset(trainer.loss_types),
+    compares_samples=lambda trainer: bool({"aot", "aot_unpaired"} & {*getattr(trainer, "loss_types", ())}),
 )
 KTO = KnownTrainer(
     "trl.trainer.kto_trainer",
