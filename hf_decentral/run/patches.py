@@ -8,6 +8,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Iterator, MutableMapping
+from functools import partial
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
@@ -138,8 +139,9 @@ class ScriptPatches:
                 self._warn_if_optim_flag_unused(self._flags.applied)
                 self._flags.warn_of_unused_flags()
             elif self._attach_plugin(accelerator):
-                # Attaching has replaced the method on this instance.
-                return getattr(accelerator, original.__name__)(*args, **kwargs)
+                # Attaching has wrapped the method. A script's patch of it is running, and must not run again.
+                rest = partial(self._attach_plugin_and_prepare, original, accelerator)
+                return getattr(accelerator, original.__name__).apply_to(rest)(*args, **kwargs)
         for item in (*args, *kwargs.values()) if accelerator in self._converting else ():
             if isinstance(item, Optimizer) and not isinstance(item, AcceleratedOptimizer):
                 convert_to_accumadam(item, self._converting[accelerator])

@@ -74,6 +74,12 @@ class WrappedMethod(partial[Any]):
     __name__: str
     __wrapped__: Method
 
+    def apply_to(self, method: Method) -> Method:
+        """Return the same wrappers around another method."""
+        for _, wrapper in sorted(self.wrappers.items()):
+            method = partial(wrapper, method)
+        return method
+
 
 def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
     """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
