@@ -39,11 +39,8 @@ T = TypeVar("T")
 _PROTOCOL = "16"  # raise it when messages between hosts change, the quantized ones included
 
 
-class HostDataCheck(Protocol):
-    """Compares the data of the hosts whenever some join."""
-
-    def set_equal_shares(self, began_with_other_data: bool) -> None:
-        """Rule out balancing, or allow it, as the whole run does."""
+class HostComparison(Protocol):
+    """Compares the code, data and arguments of the hosts whenever some join."""
 
     def encode_fingerprints(self) -> str:
         """Return the fingerprints of this host's data, for its status."""
@@ -70,7 +67,7 @@ class ElasticHandler(SyncHandler):
     """
 
     reduces_gradients = True
-    data: HostDataCheck  # set by the run's report
+    comparison: HostComparison  # set by the run's lifecycle
     _membership: HostMembership  # on the first process, between join() and leave()
 
     def __init__(self, config: SyncConfig, elastic: ElasticConfig, topology: str) -> None:
@@ -83,7 +80,7 @@ class ElasticHandler(SyncHandler):
         self._params: dict[str, Tensor] = {}
         self._hooks: list[RemovableHandle] = []
         self.tally.faults = HostFaultCounts()
-        self.state.slots = elastic.slots
+        self.state.has_other_launches = elastic.slots > 1
 
     @cached_property
     def _local_group(self) -> LocalProcessGroup:
@@ -149,8 +146,9 @@ class ElasticHandler(SyncHandler):
             )
             if self._local_group.run_on_first_process(lambda: state.received):
                 self._local_group.broadcast_state(state, lambda: self._membership.reset_stall_deadline())
-        self.data.set_equal_shares(
-            self._run_on_first_process(lambda: self._membership.status.began_with_other_data)
+        # Only a difference at the start counts, since a run cannot change its reader half way.
+        self.state.has_other_data = self._run_on_first_process(
+            lambda: self._membership.status.began_with_other_data
         )
         for held in stateful.values():
             if isinstance(held, GradScaler) and held.is_enabled():
@@ -179,15 +177,15 @@ class ElasticHandler(SyncHandler):
                 **shared_settings,
             }
             texts = {subject: str(value) for subject, value in settings.items()}
-            fingerprints = self.data.encode_fingerprints()  # first, so that others do not wait for it
+            fingerprints = self.comparison.encode_fingerprints()  # first, so that others do not wait for it
             size = sum(p.nbytes for p in self._params.values())
             self._membership = HostMembership(
-                self.elastic, texts, state, self.tally, self.state, size, self.data.compare_joiners
+                self.elastic, texts, state, self, size, self.comparison.compare_joiners
             )
             self._membership.status.data = fingerprints
             # After step 0 these hold the values of a checkpoint, which the donor's replace.
             fresh = [] if step else [*self.optimizers, *stateful.values()]
-            self._membership.status.code = self.data.encode_program(model, fresh)
+            self._membership.status.code = self.comparison.encode_program(model, fresh)
             self._membership.on_lost_majority = self._interrupt_wait_to_save
         self._hooks = [o.register_step_pre_hook(self._on_optimizer_pre_step) for o in self.optimizers]
         self._register_hooks()

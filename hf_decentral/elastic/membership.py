@@ -47,8 +47,7 @@ from hf_decentral.elastic.quorum import (
 )
 from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import DecentralizedError, LaunchError, LeftBehind
-from hf_decentral.handlers.state import RunState
-from hf_decentral.handlers.tally import StepStatistics
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.link_test import LinkBandwidth, measure_link_bandwidth
 from hf_decentral.utils.network import split_host_port
 
@@ -74,8 +73,7 @@ class HostMembership:
 
     Args:
         run: the settings that must be equal on all hosts, by their name in error messages.
-        tally: the statistics in which host failures and other hosts' speeds are recorded.
-        run_state: receives the link, and the format that the group has chosen.
+        handler: its state receives the link and the group's format, and its tally the hosts' failures.
         model_bytes: the size of the trained parameters in bytes.
         compare_data: returns whether the joiners of a group have other data than the donor.
 
@@ -93,14 +91,12 @@ class HostMembership:
         config: ElasticConfig,
         run: dict[str, str],
         state: TrainingState,
-        tally: StepStatistics,
-        run_state: RunState,
+        handler: SyncHandler,
         model_bytes: int,
         compare_data: Callable[[NextGroupPlan], bool],
     ) -> None:
         self.config, self._state, self._compare_data = config, state, compare_data
-        self._tally, self._model_bytes = tally, model_bytes
-        self._run_state = run_state
+        self._handler, self._model_bytes = handler, model_bytes
         name = f"{time.time_ns()}-{secrets.token_hex(4)}"
         self.status = HostStatus(name, config.slot, config.slots, run)
         self._monitor = QuorumMonitor(config, self.status)
@@ -143,8 +139,10 @@ class HostMembership:
         if step != self.status.step:
             self.status.step, self._attempts = step, 0
         self._monitor.active_at = self._waiting_since = time.monotonic()
-        self.status.compute_seconds = float(self._tally.get_totals().compute_seconds)
-        self._tally.others = {h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds}
+        self.status.compute_seconds = float(self._handler.tally.get_totals().compute_seconds)
+        self._handler.tally.others = {
+            h.slot: h.compute_seconds for h in self._monitor.last_seen if h.compute_seconds
+        }
         self._monitor.joins.record_hosts_lost_after_join(step, self.slots)
         newcomers = list_hosts_ready_to_join(self._monitor.hosts)
         if newcomers or self._has_member_left() or not is_majority(self.slots, self.config.slots):
@@ -275,7 +273,7 @@ class HostMembership:
             self.group.close()
             if cause:
                 self._leave_if_join_caused_failures(cause)
-            self.status.chosen_format = "".join(self._run_state.chosen_formats)
+            self.status.chosen_format = "".join(self._handler.state.chosen_formats)
             self._monitor.request_new_group(between_steps, self._waiting_since)
             asked = time.monotonic()
             plan = self._wait_for_group_plan(began)
@@ -298,8 +296,7 @@ class HostMembership:
                 began = time.monotonic()
         before, self.slots = self.slots, [host.slot for host in plan.members]
         seconds = time.monotonic() - paused_at
-        is_balanced = self._run_state.shares.is_balanced
-        notices.report_new_group(plan, before, self.status.step, cause, seconds, self._tally, is_balanced)
+        notices.report_new_group(plan, before, self.status.step, cause, seconds, self._handler)
 
     def _leave_if_join_caused_failures(self, cause: str) -> None:
         """Leave the run with a LaunchError if this host has just joined and exchanges have kept failing
@@ -369,7 +366,7 @@ class HostMembership:
         self.wait_for_jobs([group.start_connecting(plan.donor.store, plan.group_id, address)])
         self._measure_or_reuse_link_speed(plan)
         # Also for survivors, since a failure may have let only some of them finish choosing.
-        self._run_state.chosen_formats = [plan.donor.chosen_format]
+        self._handler.state.chosen_formats = [plan.donor.chosen_format]
         if plan.joiners:
             self._transfer_state(plan, plan.members[rank])
         status.loaded, differs = 0, self._compare_data(plan)
@@ -390,7 +387,7 @@ class HostMembership:
             )
             self._sent_before, self.waited_seconds = self._sent_before - (self.sent_bytes - sent), waited
         self.status.link = self.status.link or plan.donor.link
-        self._run_state.link = (
+        self._handler.state.link = (
             LinkBandwidth(*self.status.link) if len(self.status.link) == len(LinkBandwidth._fields) else None
         )
 

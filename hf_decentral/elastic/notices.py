@@ -11,7 +11,7 @@ from hf_decentral.elastic.config import ElasticConfig
 from hf_decentral.elastic.names import describe_host, describe_hosts, describe_lighthouse
 from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, has_majority
 from hf_decentral.errors import PeerLost
-from hf_decentral.handlers.tally import StepStatistics
+from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import clear_progress_bars
 from hf_decentral.workers.initial_weights import list_base_weights
@@ -28,13 +28,7 @@ def announce(line: str, level: int = logging.WARNING, event: str = "") -> None:
 
 
 def report_new_group(
-    plan: NextGroupPlan,
-    before: Sequence[int],
-    step: int,
-    cause: str,
-    seconds: float,
-    tally: StepStatistics,
-    is_balanced: bool,
+    plan: NextGroupPlan, before: Sequence[int], step: int, cause: str, seconds: float, handler: SyncHandler
 ) -> None:
     """Announce a new group, and count its changes against the slots ``before`` for the final report."""
     slots = {host.slot for host in plan.members}
@@ -48,7 +42,7 @@ def report_new_group(
     if plan.joiners:
         joined = describe_hosts(host.slot for host in plan.joiners)
         news.append(f"{joined} joined with the state of {describe_host(plan.donor.slot)}")
-    if (faults := tally.faults) is not None:
+    if (faults := handler.tally.faults) is not None:
         faults.lost_hosts += len(left)
         faults.joined_hosts += len(plan.joiners)
         faults.reconnections += not news
@@ -57,7 +51,7 @@ def report_new_group(
     line = f"Step {step}: {change}. Training with {describe_hosts(slots)} after a pause of {seconds:.1f} s."
     if missing and before:  # a host that joins has not set up its balancing yet
         unread = f" The data of {describe_hosts(missing)} goes unread, so the batch shrinks."
-        line += " The batch stays whole." if is_balanced else unread
+        line += " The batch stays whole." if handler.state.shares.is_balanced else unread
     announce(line, event="group")
 
 

@@ -32,6 +32,7 @@ from hf_decentral.transport.groups import (
     create_ring_group,
     destroy_unused_groups,
 )
+from hf_decentral.utils.log import format_with_unit
 from hf_decentral.utils.wrappers import unwrap_compiled
 from hf_decentral.workers import replicas
 from hf_decentral.workers.backward import call_after_gradients_are_averaged
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from hf_decentral.engine.handle import Gossip
 
 logger = logging.getLogger(__name__)
+_LARGE_BUFFER_BYTES = 4_000_000
 Hook = Callable[[Any], torch.futures.Future[Tensor]]
 
 
@@ -223,6 +225,8 @@ class AllReduceHandler(SyncHandler):
         wrap_ddp_pre_forward(model, partial(self._wrap_ddp_pre_forward, weakref.ref(unwrap_compiled(model))))
         if isinstance(wrapper := unwrap_compiled(model), DistributedDataParallel):
             self._guards[wrapper] = ReducerGuard(wrapper)
+            if self.state.machines.is_reporter and self.state.machines.num_hosts > 1:
+                _warn_if_ddp_sends_large_buffers(wrapper)
 
     @contextmanager
     def _wrap_ddp_pre_forward(self, held: weakref.ref[nn.Module]) -> Iterator[None]:
@@ -370,6 +374,17 @@ class AllReduceHandler(SyncHandler):
     @_disable_dynamo
     def _record_chosen_formats(self, *_: object) -> None:
         self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
+
+
+def _warn_if_ddp_sends_large_buffers(ddp: DistributedDataParallel) -> None:
+    """Warn if DDP sends large buffers in every step, such as GPTQ's frozen weights."""
+    size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))
+    if size >= _LARGE_BUFFER_BYTES and ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+        logger.warning(
+            "DDP sends the model's buffers, %s, to all machines in every step. If they are constant, "
+            "pass --ddp_broadcast_buffers false to a Trainer, or broadcast_buffers=False to DDP.",
+            format_with_unit(size, "B"),
+        )
 
 
 def _run_torch_hook(group: Any, averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:

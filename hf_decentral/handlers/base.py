@@ -114,7 +114,7 @@ class SyncHandler:
         self.models: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.state = RunState()
-        self.tally, self.stopwatch = StepStatistics(self.state), Stopwatch()
+        self.tally, self.stopwatch = StepStatistics(), Stopwatch()
         self.save_on_signal: Callable[[], object] | None = None
         self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
         self._step_hooks: list[RemovableHandle] = []

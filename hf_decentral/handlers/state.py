@@ -6,12 +6,17 @@ import logging
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from statistics import fmean
 from typing import TYPE_CHECKING
+
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore, Store
 
 from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.workers.machines import name_machines
 
 if TYPE_CHECKING:
     from hf_decentral.allreduce.choice import RunConditions
@@ -34,6 +39,16 @@ class Machines:
     def num_hosts(self) -> int:
         """The number of hosts of this launch."""
         return len(set(self.hosts))
+
+    @cached_property
+    def first_ranks(self) -> dict[int, str]:
+        """Each machine's name by its first rank; empty on one machine."""
+        names = name_machines(self.places)
+        return {names.index(name): name for name in names} if len(set(names)) > 1 else {}
+
+    def open_store(self) -> Store:
+        """Return this run's part of the launcher's store."""
+        return PrefixStore(f"hf_decentral/{self.token}", dist.distributed_c10d._get_default_store())
 
 
 @dataclass
@@ -63,7 +78,7 @@ class RunState:
     """The facts of a run, as ``handler.state``. It keeps no model alive, and the report only reads it.
 
     Attributes:
-        slots: the number of launches that the run has room for; more than one only under a lighthouse.
+        has_other_launches: whether other hosts may join, each as a launch of its own.
         link: the bandwidth between hosts in the slower direction; None on one host.
         round_trip: the seconds of the longest round trip from the first machine; 0 if it is unknown.
         has_low_latency: whether ``auto`` found the hosts as near as on a local network.
@@ -74,7 +89,7 @@ class RunState:
     """
 
     machines: Machines = Machines()
-    slots: int = 1
+    has_other_launches: bool = False
     link: LinkBandwidth | None = None
     round_trip: float = field(default_factory=lambda: read_launch_info().round_trip)
     has_low_latency: bool = False
@@ -89,7 +104,7 @@ class RunState:
     @property
     def spans_machines(self) -> bool:
         """Whether the run has several machines, or room for them."""
-        return self.machines.num_hosts > 1 or self.slots > 1
+        return self.machines.num_hosts > 1 or self.has_other_launches
 
     @property
     def upload(self) -> float:

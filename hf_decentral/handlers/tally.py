@@ -88,8 +88,7 @@ class StepStatistics:
         on_step: a function to call after each step.
     """
 
-    def __init__(self, state: Any = None) -> None:
-        self._state = state
+    def __init__(self) -> None:
         self.clock: JobClock | None = None
         self.on_step: Callable[[], None] = lambda: None
         self.remote: frozenset[int] | None = None
@@ -97,20 +96,6 @@ class StepStatistics:
         self.faults: HostFaultCounts | None = None
         self.others: dict[int, float] = {}
         self.reset()
-
-    def __getattr__(self, name: str) -> Any:
-        if name not in ("link", "is_balanced"):
-            raise AttributeError(name)
-        return getattr(self._state if name == "link" else self._state.shares, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Forward to the run's state what the plugin and the Trainer still write here."""
-        if name in ("link", "planned_steps"):
-            setattr(self._state, name, value)
-        elif name in ("is_balanced", "worker_hosts"):
-            setattr(self._state.shares, name, value)
-        else:
-            super().__setattr__(name, value)
 
     def time_part(self, part: str) -> AbstractContextManager[None]:
         """Return a context whose time counts as this part of the job, such as "checkpoints"."""

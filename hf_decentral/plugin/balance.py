@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import Any, NoReturn, Protocol
@@ -33,7 +32,7 @@ from hf_decentral.balance.losses import (
 )
 from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
 from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
-from hf_decentral.balance.shares import LossReduction, summarize_row_shares_by_host
+from hf_decentral.balance.shares import LossReduction
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
@@ -41,9 +40,8 @@ from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import DecentralizedError, ParameterError
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin import launch
-from hf_decentral.plugin.data_check import DataCheck
-from hf_decentral.plugin.figures import RunSummary
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
+from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import warn_for_all_machines
@@ -56,12 +54,6 @@ _ASSUMED_MEAN = (
     "if there are none. Any other loss gets a wrong gradient. Confirm with balance_loss=mean_over_labels, or "
     "give count_labels= or balance_loss=other (docs/balance.md)."
 )
-
-
-class _Report(Protocol):
-    data: DataCheck
-
-    def warn_of_balancing_fallback(self, reason: str) -> None: ...
 
 
 class Plugin(Protocol):
@@ -78,8 +70,8 @@ class Plugin(Protocol):
         """What synchronizes the workers."""
 
     @property
-    def report(self) -> _Report:
-        """The run's report."""
+    def lifecycle(self) -> RunLifecycle:
+        """What starts and checks the run."""
 
     @property
     def gossips(self) -> bool:
@@ -110,8 +102,8 @@ def create_batch_balancer(
     check_run_can_share_rows(plugin, list(handler.models), settings.same_batch)
     is_sharded = bool(launch.get_sharding_backend_name(accelerator))
     membership = Membership.from_settings(settings)
-    plugin.report.data.compare_loaders(accelerator._dataloaders, gather)
-    if plugin.report.data.differences:
+    plugin.lifecycle.comparison.compare_loaders(accelerator._dataloaders, gather)
+    if handler.state.has_other_data:
         raise CannotBalanceError("the machines have different data")
     processes = accelerator.num_processes
     hosts = membership.find_worker_hosts(handler, plugin.workers)
@@ -129,11 +121,13 @@ def create_batch_balancer(
     if is_sharded:
         script = script._replace(rule=SplitRule(script.rule.limits._replace(lockstep=True)))
         if settings.balance != EQUAL:
-            plugin.report.warn_of_balancing_fallback(FALLS_BACK[BALANCE]["sharding"])
+            plugin.handler.state.warn_of_equal_shares(FALLS_BACK[BALANCE]["sharding"])
     # Under gossip each replica would learn from samples of other lengths.
     if handler.replicas_differ or (settings.same_batch and settings.balance == EQUAL):
         script = script._replace(find_padding_rule=None)
-    handler.tally.is_balanced, handler.tally.worker_hosts = True, list(hosts)
+    shares = handler.state.shares
+    shares.is_balanced, shares.worker_hosts = True, list(hosts)
+    shares.pass_tokens.clear()  # of an earlier training
     return BatchBalancer(accelerator, handler, gather, script, worker, speeds), reader
 
 
@@ -182,7 +176,7 @@ def _announce_split_rule(plugin: Plugin, rule: SplitRule, accumulation: int, mem
     advice = ", or ".join(filter(None, ("give gradient_accumulation_steps of 2 or more", rule.advice)))
     reason = rule.reason if rule.limits.lockstep else f"{rule.reason}. To balance, {advice}"
     fall_back_unless_elastic(membership, reason)
-    plugin.report.warn_of_balancing_fallback(reason)
+    plugin.handler.state.warn_of_equal_shares(reason)
 
 
 def fall_back_unless_elastic(membership: Membership, reason: str) -> None:
@@ -200,8 +194,8 @@ def fall_back_to_equal_batch_sizes(plugin: Plugin, reason: CannotBalanceError) -
     """Record that the run reads its loader as DDP does, and tell the user why; ``same_batch`` cannot."""
     if plugin.settings.same_batch:
         raise make_same_batch_refusal(reason) from None
-    plugin.handler.tally.is_balanced = False
-    plugin.report.warn_of_balancing_fallback(str(reason))
+    plugin.handler.state.shares.is_balanced = False
+    plugin.handler.state.warn_of_equal_shares(str(reason))
 
 
 def make_same_batch_refusal(reason: CannotBalanceError) -> DecentralizedError:
@@ -216,14 +210,6 @@ def _parse_fixed_worker_speeds(balance: str, hosts: Sequence[int]) -> list[float
         return [0.0] * len(hosts)
     advice = "correct it, or give balance=speed to have the speeds measured"
     return assign_speeds_to_workers("balance", parse_speeds("balance", balance), hosts, advice)
-
-
-def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Sequence[int]) -> RunSummary:
-    """Add each host's share of the rows to a summary, and scale its time to that of an equal share."""
-    shares, loads = summarize_row_shares_by_host(rows, units)
-    seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
-    is_ddp = run.is_ddp and set(loads.values()) == {1.0}
-    return replace(run, shares=shares, loads=loads, compute_seconds=seconds, is_ddp=is_ddp)
 
 
 class BalancedLoader:
@@ -321,7 +307,7 @@ class BalancedLoader:
         counted = next(filter(has_causal_lm_loss, models), next(iter(pretrained), nn.Module()))
         counter = self._count or make_label_counter(counted)
         script = TrainingScript(
-            rule, counter, plugin.report.warn_of_balancing_fallback, is_interruptible=False
+            rule, counter, plugin.handler.state.warn_of_equal_shares, is_interruptible=False
         )
         accumulation = plugin.accelerator.gradient_accumulation_steps
         started = create_batch_balancer(plugin, self.loader, plugin.handler.gather, script, accumulation)

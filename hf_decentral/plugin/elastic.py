@@ -1,4 +1,4 @@
-"""Build the handler and the report of a run with a lighthouse. Only such a run imports this module."""
+"""Build the handler, checks and report of a run with a lighthouse. Only such a run imports it."""
 
 from __future__ import annotations
 
@@ -9,12 +9,10 @@ from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.balance.fingerprint import compute_fingerprints, describe_differences
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.config.settings import Settings
 from hf_decentral.elastic.all_reduce import ElasticAllReduce
@@ -27,11 +25,10 @@ from hf_decentral.elastic.notices import announce
 from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.handlers.base import SyncConfig, describe_workers
-from hf_decentral.plugin.code_check import CodeCheck
-from hf_decentral.plugin.data_check import DataCheck
+from hf_decentral.plugin.comparison import Describe, MachineComparison, Topics
 from hf_decentral.plugin.dealing import SeededBatchSampler
 from hf_decentral.plugin.figures import RunSummary
-from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
+from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.report import RunReport
 from hf_decentral.plugin.start_line import describe_strategy, format_start_line
 from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
@@ -85,76 +82,42 @@ def _check_topology_survives_host_loss(name: str, elastic: ElasticConfig) -> Non
             raise make_elastic_refusal("push-sum or above(...)", f"topology={name!r}")
 
 
-class ElasticDataCheck(DataCheck):
-    """Compares the hosts' data when they join, since each host is a launch of its own.
+class ElasticComparison(MachineComparison):
+    """Compares the hosts when they join, since each is a launch of its own."""
 
-    Attributes:
-        found: all differences so far. They are ``differences``, which rule out balancing, only if the run
-            began with one: all hosts must decide alike, and a run cannot change its reader half way.
-        code: the comparison of their local modules.
-        hyperparameters: the comparison of those that are not refused at the join.
-    """
+    _loaders: Sequence[Any] = ()
 
-    def __init__(self, slots: int) -> None:
-        super().__init__()
-        self.found: list[str] = []
-        self.code = CodeCheck(warn=announce)
-        self.hyperparameters = HyperparameterCheck(warn=announce)
-        self._is_alone = slots == 1
-        self._loaders: Sequence[Any] = ()
-
-    def compare_loaders(self, loaders: Sequence[Any], gather: Gather) -> None:
-        """Keep the Accelerator's list of loaders, which may grow until this host joins."""
-        self._loaders = loaders if self.follows_loaders else ()
-
-    def compare(self, datasets: Mapping[str, object], tokenizers: Iterable[object], gather: Gather) -> None:
+    def compare_data(
+        self, datasets: Mapping[str, object], tokenizers: Iterable[object], gather: Gather, describe: Describe
+    ) -> None:
         """Compute the fingerprints with which this host will join."""
-        if not self._is_alone and not (dist.is_initialized() and dist.get_rank()):
-            self._fingerprints = compute_fingerprints(datasets, tokenizers)
+        if self._state.has_other_launches and self._state.machines.rank == 0:
+            self._fingerprint_data(datasets, tokenizers)
+
+    def compare_loaders(self, loaders: Sequence[Any], gather: Gather, describe: Describe = dict) -> None:
+        """Keep the Accelerator's list of loaders, which may grow until this host joins."""
+        self._loaders = () if self._state.has_trainer else loaders
 
     def encode_fingerprints(self) -> str:
         """Return the fingerprints of this host's data, for its status."""
         # Any other loader may hold a host's own share, from plugin.shard(dataset).
-        dealt = [own for own in self._loaders if _is_dealt_to_all_hosts(own)]
-        if dealt:
-            datasets = {f"the data of loader {k}": own.dataset for k, own in enumerate(dealt, 1)}
-            self._fingerprints = compute_fingerprints(datasets, [own.collate_fn for own in dealt])
-        return json.dumps(self._fingerprints)
+        self._fingerprint_loaders([loader for loader in self._loaders if _is_dealt_to_all_hosts(loader)])
+        return self._data
 
     def encode_program(self, model: nn.Module, stateful: Sequence[object]) -> str:
         """Return the checksums of this host's local modules and its hyperparameters, for its status."""
         optimizers = [held for held in stateful if isinstance(held, Optimizer)]
         schedulers = [held for held in stateful if hasattr(held, "get_last_lr")]
         describe = partial(describe_training, [model], optimizers, schedulers)
-        return json.dumps([self.code.encode(), self.hyperparameters.encode(describe)])
+        return json.dumps([self._encode_code(), self.encode_arguments(describe)])
 
     def compare_joiners(self, plan: NextGroupPlan) -> bool:
         """Return whether a joiner has other data than the donor, and warn of all differences."""
-        data, name, info = json.loads(plan.donor.data), describe_host(plan.donor.slot), read_launch_info()
-        for host in plan.joiners:
-            if plan.donor.code and host.code:
-                (code, settings), (other_code, others) = json.loads(plan.donor.code), json.loads(host.code)
-                self.code.compare(code, other_code, name, describe_host(host.slot))
-                self.hyperparameters.compare(settings, others, name, describe_host(host.slot))
-        texts = [
-            text
-            for host in plan.joiners
-            for text in describe_differences(data, json.loads(host.data), name, describe_host(host.slot))
-        ]
-        new = [text for text in texts if text not in self.found]
-        self.found += new
-        if new and "data" not in info.allowed:
-            announce(
-                f"The machines have different data: {'; '.join(new)}. Each reads its share from its own "
-                "copy. Copy the same files to all machines, and seed every shuffle and split. If it is "
-                "intended, `hf-decentral launch --allow-different data` silences this warning."
-            )
-        return bool(texts)
-
-    def set_equal_shares(self, began_with_other_data: bool) -> None:
-        """Rule out balancing, or allow it, as the whole run does."""
-        known = self.found or ["the hosts' data differed when the run began"]
-        self.differences = list(known) if began_with_other_data else []
+        by_host: dict[str, Topics] = {}
+        for host in (plan.donor, *plan.joiners):
+            program = zip(("script", "arguments"), json.loads(host.code or "[]"), strict=False)
+            by_host[describe_host(host.slot)] = dict(program, data=host.data)
+        return self._record(by_host)
 
 
 def _is_dealt_to_all_hosts(loader: Any) -> bool:
@@ -164,20 +127,6 @@ def _is_dealt_to_all_hosts(loader: Any) -> bool:
 
 class ElasticRunReport(RunReport):
     """The start message and final report of one host in a fault-tolerant (lighthouse) run."""
-
-    data: ElasticDataCheck
-
-    def __init__(self, handler: ElasticHandler, settings: Settings, *args: Any, **kwargs: Any) -> None:
-        super().__init__(handler, settings, *args, **kwargs)
-        self.data = handler.data = ElasticDataCheck(settings.slots or 1)
-        self._code, self.hyperparameters = self.data.code, self.data.hyperparameters
-
-    def _print_start_line(self, *args: Any, **kwargs: Any) -> None:
-        if read_launch_info().attached:
-            self._rank = 1  # only rank 0 prints, and the first machine's output is shown beside this one's
-            self._start_traffic_accounting()
-        else:
-            super()._print_start_line(*args, **kwargs)
 
     def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
         run, slots = self._settings, self._settings.slots or 1
@@ -193,13 +142,7 @@ class ElasticRunReport(RunReport):
         return super()._describe_bits(model, slots, slots, device)
 
     def _start_traffic_accounting(self, *_: Any, **__: Any) -> None:
-        # The handler measures the link, once the hosts have met.
         self._units, self._tally.remote = [0], frozenset()
-
-    @property
-    def spans_machines(self) -> bool:
-        """Whether the run has room for several machines."""
-        return (self._settings.slots or 1) > 1
 
     def _count_workers(self, handler: Any) -> tuple[float, int]:
         return handler.config.workers, handler.config.workers * max(1, len(handler.slots))
@@ -220,15 +163,18 @@ class ElasticRunReport(RunReport):
         seconds = tally.others | {slot: own.compute_seconds}
         names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
-        later = [text for text in self.data.found if text not in self.data.differences]
-        return RunSummary(
-            "machine",
-            [[own]],
-            seconds,
-            names,
-            tally.link,
-            tally.faults,
-            note,
-            data_differences=later,
-            own=slot,
-        )
+        return RunSummary("machine", [[own]], seconds, names, self._state.link, tally.faults, note, own=slot)
+
+
+class ElasticRunLifecycle(RunLifecycle):
+    """Starts one host's launch of a fault-tolerant run."""
+
+    report_class = ElasticRunReport
+
+    def __init__(self, handler: ElasticHandler, *args: Any) -> None:
+        super().__init__(handler, *args)
+        self.comparison = handler.comparison = ElasticComparison(handler.state, announce)
+        self._is_attached = read_launch_info().attached
+
+    def _measure_link(self, model_bytes: int, device: torch.device) -> None:
+        """Do nothing, since the handler measures the link once the hosts have met."""

@@ -50,8 +50,7 @@ class RunSummary:
         shares: the part of the last step's rows that each host or worker computed, if they were balanced.
         equal_reason: why they were not, although the settings ask for it.
         loads: the usual rows of each one's workers, as a multiple of an equal share.
-        data_differences: how the machines' data differ.
-        setting_differences: how their hyperparameters differ.
+        differences: how the machines differ, as in the ``RunState``.
         follows_speeds: whether the shares came from measured speeds.
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
@@ -80,9 +79,7 @@ class RunSummary:
     shares: Mapping[int, float] = field(default_factory=dict)
     equal_reason: str = ""
     loads: Mapping[int, float] = field(default_factory=dict)
-    data_differences: Sequence[str] = ()
-    file_differences: Sequence[str] = ()
-    setting_differences: Sequence[str] = ()
+    differences: Mapping[str, Sequence[str]] = field(default_factory=dict)
     follows_speeds: bool = False
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
@@ -104,6 +101,16 @@ class RunSummary:
         timed = {unit: own for unit, own in self.compute_seconds.items() if own > 0}
         speeds = self.speeds or {unit: self.processes.get(unit, 1) / own for unit, own in timed.items()}
         return Baselines(self.names, speeds, self.own, self.pass_share, self.tokens.saved_time_share)
+
+
+def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Sequence[int]) -> RunSummary:
+    """Add each host's share of the rows to a summary, and scale its time to that of an equal share."""
+    from hf_decentral.balance.shares import summarize_row_shares_by_host  # only a balanced run loads it
+
+    shares, loads = summarize_row_shares_by_host(rows, units)
+    seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
+    is_ddp = run.is_ddp and set(loads.values()) == {1.0}
+    return replace(run, shares=shares, loads=loads, compute_seconds=seconds, is_ddp=is_ddp)
 
 
 def add_measured_speeds(summary: RunSummary, shares: Shares, units: Sequence[int]) -> RunSummary:
@@ -257,9 +264,9 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "shares" if shares else "slowest": "; ".join(
             filter(None, (shares, slowest, _explain_batch_shares(summary, known)))
         ),
-        "files": "; ".join(summary.file_differences),
-        "data": "; ".join(summary.data_differences),
-        "settings": "; ".join(summary.setting_differences),
+        "files": "; ".join(summary.differences.get("script", ())),
+        "data": "; ".join(summary.differences.get("data", ())),
+        "settings": "; ".join(summary.differences.get("arguments", ())),
         "faults": _describe_host_failures(summary.faults),
         "advice": advice,
         "faster": _describe_smaller_format(summary),

@@ -1,4 +1,4 @@
-"""State a run's global batch, and refuse ``same_batch`` in a script whose steps no Trainer shares out."""
+"""State a run's global batch, and tell when a script cannot follow ``same_batch`` or ``balance``."""
 
 from __future__ import annotations
 
@@ -10,9 +10,11 @@ from accelerate.data_loader import IterableDatasetShard
 from torch.utils.data import DataLoader
 
 from hf_decentral.config.settings import Settings
+from hf_decentral.config.values import EQUAL
+from hf_decentral.handlers.state import RunState
 from hf_decentral.plugin.launch import get_replica_mesh
 from hf_decentral.plugin.membership import Membership
-from hf_decentral.utils.combinations import SAME_BATCH, make_refusal
+from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 
 
 class BatchFactors(NamedTuple):
@@ -92,6 +94,13 @@ def describe_loop_batch(accelerator: Accelerator, settings: Settings, prepared: 
     factors = BatchFactors(size, accelerator.gradient_accumulation_steps, readers)
     batch = describe_global_batch(settings, factors, workers, can_keep=False)
     return f"Global batch of the first loader: {batch}."
+
+
+def explain_unused_balance(settings: Settings, state: RunState) -> str:
+    """Return why the setting ``balance`` has no effect on several workers' loop, or an empty string."""
+    is_unused = settings.balance != EQUAL and not state.shares.is_balanced
+    is_alone = settings.has_one_worker(len(state.machines.places))
+    return FALLS_BACK[BALANCE]["an unmodified loop"] if is_unused and not is_alone else ""
 
 
 def refuse_same_batch_in_loop(settings: Settings, processes: int) -> None:

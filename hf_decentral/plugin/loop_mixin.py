@@ -85,7 +85,7 @@ class TrainingLoopHelpersMixin:
         if not self.accelerator.sync_gradients:  # an earlier loop ended between the micro-batches of a step
             self.accelerator.step = 0
         objects = collect_stateful_objects(self.accelerator, self.progress.seeds)
-        self.handler.tally.planned_steps = total
+        self.handler.state.planned_steps = total
         steps = self.handler.iterate_steps(start, total, objects, same or {})
         yield from self.progress.iter_and_count_steps(
             steps, [held.optimizer for held in self.accelerator._optimizers]

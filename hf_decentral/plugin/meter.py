@@ -37,12 +37,12 @@ class _NetworkTraffic:
     def add_up(self, counts: Sequence[float]) -> None:
         plugin = self._plugin
         # The traffic of a library that shards one model over all processes is not counted.
-        is_counted = plugin.handler.tally.remote is not None or not plugin.report.spans_machines
+        is_counted = plugin.handler.tally.remote is not None or not plugin.handler.state.spans_machines
         if self._restored is not None and is_counted:
             self.total = self._restored + sum(counts) / plugin.workers
 
     def _read_sent_bytes(self) -> float:
-        if not self._plugin.report.spans_machines:  # the handler then counts the bytes between workers
+        if not self._plugin.handler.state.spans_machines:  # the handler then counts the bytes between workers
             return 0.0
         return self._plugin.handler.read_traffic_counters().sent_bytes
 

@@ -35,13 +35,13 @@ from hf_decentral.config.strategy import AUTO, SyncStrategy
 from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
 from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncHandler, gather_from_all_ranks
+from hf_decentral.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
+from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
-from hf_decentral.plugin.report import RunReport, make_tracker_logger
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
@@ -75,6 +75,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         auto: the chooser for ``topology="auto"``, set by :meth:`attach`; None for other topologies.
         axis: the device mesh dimension across model replicas; None unless FSDP2 shards each replica.
         progress: the counter of steps completed in :meth:`steps`, which is saved in checkpoints.
+        lifecycle: what fills in ``handler.state`` and checks the run, set by :meth:`attach`.
         report: the printer of the run's startup message and final report, set by :meth:`attach`.
 
     Raises:
@@ -130,7 +131,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         check_patched_names()
         launch.check_world_size(accelerator)
         self.axis = launch.get_replica_mesh(accelerator)
-        self._handler, report_class = self._make_handler(accelerator)
+        self.lifecycle = self._make_lifecycle(accelerator)
+        self._handler = self.lifecycle.handler
         if not self._handler.uses_stock_all_reduce:
             launch.check_device_type_supported(accelerator)
         if not self._handler.uses_stock_all_reduce or self.settings.look_ahead:
@@ -138,12 +140,11 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         self._check_fsdp_settings()
         self._accelerator = accelerator
         setattr(accelerator, _PLUGIN, self)
-        self._patch_accelerator(accelerator, report_class)
+        self._patch_accelerator(accelerator)
         return self
 
-    def _patch_accelerator(self, accelerator: Accelerator, report_class: type[RunReport]) -> None:
-        shown = replace(self.settings, topology=self.topology)
-        self.report = report_class(self._handler, shown, make_tracker_logger(accelerator))
+    def _patch_accelerator(self, accelerator: Accelerator) -> None:
+        self.report = self.lifecycle.report
         if self.settings.has_auto_topology:
             from hf_decentral.plugin.auto import TopologyChooser  # only such a run loads the planner
 
@@ -152,7 +153,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         GradientSyncPatches(accelerator, self._handler, self.settings)
         model_saver.attach(accelerator)
         AcceleratorPatches(
-            accelerator, self._handler, self.average_parameters, self.check_agreement, self.auto, self.report
+            accelerator, self.lifecycle, self.average_parameters, self.check_agreement, self.auto
         )
         if self.axis is not None or not launch.get_sharding_backend_name(accelerator):
             install_wrappers(accelerator, self._save_loop_state, self._load_loop_state)
@@ -161,11 +162,11 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")
             launch.warn_of_ineffective_settings(accelerator, self.topology if asked_for else None)
 
-    def _make_handler(self, accelerator: Accelerator) -> tuple[SyncHandler, type[RunReport]]:
-        """Return the handler that synchronizes this run's workers, and the class of its final report."""
-        run, processes, strategy = self.settings, accelerator.num_processes, self._strategy
+    def _make_lifecycle(self, accelerator: Accelerator) -> RunLifecycle:
+        """Return what starts this run, with the handler that synchronizes its workers."""
+        run, processes = replace(self.settings, topology=self.topology), accelerator.num_processes
         workers = processes if self.axis is None else int(self.axis.size())
-        config = build_sync_config(run, processes, workers, self.axis)
+        config = build_sync_config(self.settings, processes, workers, self.axis)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
@@ -173,16 +174,19 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 raise elastic.make_elastic_refusal("sharding", sharding)
             if self._topology_object:
                 raise elastic.make_elastic_refusal("a Topology object")
-            return elastic.make_elastic_handler(run, config), elastic.ElasticRunReport
+            return elastic.ElasticRunLifecycle(elastic.make_elastic_handler(run, config), run, accelerator)
+        return RunLifecycle(self._make_handler(config, self._strategy), run, accelerator)
+
+    def _make_handler(self, config: SyncConfig, strategy: SyncStrategy) -> SyncHandler:
         if not strategy.uses_gossip:
-            return AllReduceHandler(config), RunReport
+            return AllReduceHandler(config)
         if strategy.switch_step is None:
             from hf_decentral.handlers.gossip import GossipHandler
 
-            return GossipHandler(config, self._get_gossip_options), RunReport
+            return GossipHandler(config, self._get_gossip_options)
         from hf_decentral.handlers.switch import GossipThenAllReduceHandler
 
-        return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step), RunReport
+        return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step)
 
     @property
     def _strategy(self) -> SyncStrategy:

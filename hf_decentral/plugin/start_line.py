@@ -1,21 +1,13 @@
-"""Write the sentence with which a run says how its workers synchronize, and warn of costly buffers."""
+"""Write the sentence with which a run says how its workers synchronize."""
 
 from __future__ import annotations
-
-import logging
-
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.handlers.base import describe_workers
-from hf_decentral.utils.log import PREFIX, format_with_unit
-from hf_decentral.utils.wrappers import unwrap_compiled
+from hf_decentral.utils.log import PREFIX
 
-logger = logging.getLogger(__name__)
-_LARGE_BUFFER_BYTES = 4_000_000
 _IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
 
 
@@ -81,16 +73,3 @@ def _list_non_default_settings(settings: Settings) -> list[str]:
             text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
             changes.append(f"{name}={text.removesuffix('.0') if isinstance(value, float) else text}")
     return changes
-
-
-def warn_if_ddp_sends_large_buffers(model: nn.Module) -> None:
-    """Warn if DDP sends large buffers in every step, such as GPTQ's frozen weights."""
-    if not isinstance(ddp := unwrap_compiled(model), DistributedDataParallel):
-        return
-    size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))
-    if size >= _LARGE_BUFFER_BYTES and ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
-        logger.warning(
-            "DDP sends the model's buffers, %s, to all machines in every step. If they are constant, "
-            "pass --ddp_broadcast_buffers false to a Trainer, or broadcast_buffers=False to DDP.",
-            format_with_unit(size, "B"),
-        )

@@ -31,7 +31,7 @@ from hf_decentral.errors import ParameterError
 from hf_decentral.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.plugin.report import RunReport
+from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.utils.combinations import COMPRESSION, GOSSIP, make_refusal
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
@@ -47,63 +47,63 @@ if TYPE_CHECKING:
 class HandlerPatches:
     """Tells the handler and the report of an Accelerator's backward passes, and of the end of training."""
 
-    def __init__(self, accelerator: Accelerator, handler: SyncHandler, report: RunReport) -> None:
+    def __init__(self, accelerator: Accelerator, lifecycle: RunLifecycle) -> None:
         self._accelerator = accelerator
-        self._handler = handler
-        self._report = report
+        self._handler = lifecycle.handler
+        self._lifecycle = lifecycle
         install_wrappers(accelerator, self._backward, self._release_handler, self._finish_report)
 
     @wraps_method(AcceleratorLayer.HANDLER, "backward")
     @_disable_dynamo
     def _backward(self, original: Method, loss: torch.Tensor, **kwargs: Any) -> None:
-        self._report.check_loop(self._accelerator)
+        self._lifecycle.check_loop(self._accelerator)
         self._handler.before_backward(loss, self._accelerator.scaler)
         with self._handler.backward_context(self._accelerator.sync_gradients):
             original(loss, **kwargs)
 
     @wraps_method(AcceleratorLayer.HANDLER, "free_memory")
     def _release_handler(self, original: Method, *objects: Any) -> Any:
-        self._report.finish()
+        self._lifecycle.report.finish()
         self._handler.release_models_and_optimizers()
         return original(*objects)
 
     @wraps_method(AcceleratorLayer.HANDLER, "end_training")
     def _finish_report(self, original: Method) -> None:
         if sys.exc_info()[0] is not None:  # after an error, wait for no other worker
-            self._report.discard_statistics()
-        self._report.finish()
+            self._lifecycle.report.discard_statistics()
+        self._lifecycle.report.finish()
         original()
 
 
 class AcceleratorPatches:
-    """Patches one Accelerator's methods so that they synchronize the workers through ``handler``.
+    """Patches one Accelerator's methods so that they synchronize the workers through the run's handler.
 
     Optimizers are registered with the handler at the end of ``prepare``, when models are on their device. One
     that was not prepared, but trains a prepared model, is registered at its first step.
 
     Args:
+        lifecycle: starts the run at the first prepared model, and checks it.
         average_parameters: a function that replaces each worker's parameters by the mean of all workers.
         check_agreement: a function that raises unless all workers have the same settings.
         auto: the chooser for ``topology="auto"``; None for other topologies.
-        report: the run report, started at the first prepared model and finished when training ends.
     """
 
     def __init__(
         self,
         accelerator: Accelerator,
-        handler: SyncHandler,
+        lifecycle: RunLifecycle,
         average_parameters: Callable[[], None],
         check_agreement: Callable[[], None],
         auto: TopologyChooser | None,
-        report: RunReport,
     ) -> None:
+        handler = lifecycle.handler
         self._accelerator, self._handler = accelerator, handler
         self._average_parameters, self._check_agreement = average_parameters, check_agreement
-        self._auto, self._report = auto, report
+        self._auto, self._lifecycle = auto, lifecycle
         self._depth = 0
         self._new_models: list[nn.Module] = []
         self._average = True
-        HandlerPatches(accelerator, handler, report)
+        HandlerPatches(accelerator, lifecycle)
         install_wrappers(accelerator, self._prepare, self._prepare_model, self._prepare_optimizer)
         install_wrappers(accelerator, self._free_memory, self._end_training)
         if handler.config.mesh is not None or not get_sharding_backend_name(accelerator):
@@ -115,9 +115,9 @@ class AcceleratorPatches:
     @wraps_method(AcceleratorLayer.PLUGIN, "prepare")
     def _prepare(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         has_model = any(isinstance(item, nn.Module) for item in args)
-        self._report.state_loop_batch(self._accelerator, args)
+        self._lifecycle.report.state_loop_batch(self._accelerator, args)
         if has_model:
-            self._check_settings_and_start_report(
+            self._check_settings_and_start_run(
                 nn.ModuleList(item for item in args if isinstance(item, nn.Module))
             )
         self._depth += 1
@@ -132,13 +132,13 @@ class AcceleratorPatches:
             self._depth -= 1
         self._register_prepared_objects()
         if has_model:
-            self._report.compare_prepared(self._accelerator, self._handler)
+            self._lifecycle.check_prepared(self._accelerator)
         return result
 
-    def _check_settings_and_start_report(self, model: nn.Module) -> None:
+    def _check_settings_and_start_run(self, model: nn.Module) -> None:
         self._check_agreement()
         sharding = get_sharding_backend_name(self._accelerator) if self._handler.config.mesh is None else ""
-        self._report.start(model, self._accelerator.device, sharding)
+        self._lifecycle.start(model, self._accelerator.device, sharding)
 
     @contextmanager
     def _shard_fsdp_within_replica(self) -> Iterator[None]:
@@ -174,7 +174,7 @@ class AcceleratorPatches:
     ) -> Any:
         accelerator, handler = self._accelerator, self._handler
         if not evaluation_mode and not self._depth:
-            self._check_settings_and_start_report(model)
+            self._check_settings_and_start_run(model)
         wraps = handler.reduces_gradients and not evaluation_mode
         compiles = accelerator.state.dynamo_plugin.backend != DynamoBackend.NO
         needs_wrapper = (wraps and handler.config.workers > 1) or (compiles and not is_compiled_module(model))
@@ -193,7 +193,6 @@ class AcceleratorPatches:
             accelerator.ddp_handler = own
         if not evaluation_mode:
             self._new_models.append(prepared)
-            self._report.warn_of_large_buffers(prepared)
             # Loops written for DDP call no_sync().
             if not handler.uses_stock_all_reduce and not hasattr(prepared, "no_sync"):
                 prepared.no_sync = nullcontext

@@ -25,7 +25,7 @@ from hf_decentral.gradients.owners import retire_owners
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.handlers.base import gather_from_all_ranks, make_loop_not_fault_tolerant_error
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
-from hf_decentral.plugin.report import RunReport
+from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import choose_ddp_bucket_cap_mb
 from hf_decentral.run.flags import DecentralFlagExtractor
@@ -80,7 +80,7 @@ class DDPPatches:
 
     def __init__(self, flags: DecentralFlagExtractor) -> None:
         self._flags = flags
-        self._run: tuple[AllReduceHandler, RunReport] | None = None
+        self._run: RunLifecycle | None = None
         self._slots: MutableMapping[DistributedDataParallel, _ReplaceableCommHook] = (
             weakref.WeakKeyDictionary()
         )
@@ -102,15 +102,15 @@ class DDPPatches:
             return
         call = inspect.signature(original).bind(model, *args, **kwargs)
         _select_gpu_of(call.arguments["module"])
-        handler, report = self._run = self._run or self._create_handler_and_report()
+        self._run = self._run or self._create_run()
+        handler = self._run.handler
         sized = any(call.arguments.get(name) for name in ("bucket_cap_mb", "bucket_cap_mb_list"))
         if not sized:
             call.arguments["bucket_cap_mb"] = choose_ddp_bucket_cap_mb(handler, call.arguments["module"])
         with replace_ddp_broadcast():
             original(*call.args, **call.kwargs)
         retire_owners(model.module)  # Accelerate may have wrapped it before
-        report.start(model, model.device)
-        report.warn_of_large_buffers(model)
+        self._run.start(model, model.device)
         if not handler.uses_stock_all_reduce:
             slot = _ReplaceableCommHook()
             model.register_comm_hook(slot, comm_hook)
@@ -118,8 +118,8 @@ class DDPPatches:
             handler.prepare_ddp(model)
         handler.prepare_model(model)
 
-    def _create_handler_and_report(self) -> tuple[AllReduceHandler, RunReport]:
-        """Check the settings, and create the gradient handler and run report that all the script's models
+    def _create_run(self) -> RunLifecycle:
+        """Check the settings, and create the gradient handler and lifecycle that all the script's models
         share. Collective.
         """
         self._flags.export_flags()
@@ -133,19 +133,18 @@ class DDPPatches:
         config = build_sync_config(run, workers)
         check_workers_agree(config, run.topology, gather_from_all_ranks)
         _warn_if_no_shared_filesystem()
-        handler = AllReduceHandler(config)
-        return handler, RunReport(handler, run)
+        return RunLifecycle(AllReduceHandler(config), run)
 
     def _register_comm_hook(
         self, original: Method, model: DistributedDataParallel, state: Any, hook: Method
     ) -> None:
         slot = self._slots.get(model)
-        if self._run is not None and model in self._run[0].models:  # the script's own call
-            self._run[1].discard_statistics()  # its traffic is unknown
+        if self._run is not None and model in self._run.handler.models:  # the script's own call
+            self._run.report.discard_statistics()  # its traffic is unknown
             if slot is not None and hook is not comm_hook:
                 warn_once("The averaging is not used: the script registers its own communication hook.")
-                config = self._run[0].config  # nor is the format's default look-ahead
-                self._run[0].config = replace(config, look_ahead=config.look_ahead or 0.0)
+                config = self._run.handler.config  # nor is the format's default look-ahead
+                self._run.handler.config = replace(config, look_ahead=config.look_ahead or 0.0)
         if slot is None:
             original(model, state, hook)
         else:
@@ -155,6 +154,7 @@ class DDPPatches:
     def _register_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self._run is None:
             return
-        handler = self._run[0]
+        handler = self._run.handler
+        self._run.check_training()
         if optimizer not in handler.optimizers and find_trained_models(optimizer, handler.models):
             handler.prepare_optimizer(optimizer, handler.models)

@@ -19,7 +19,7 @@ from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.all_reduce import AllReduceHandler
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
-from hf_decentral.plugin.report import RunReport, make_tracker_logger
+from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.wrapping import HandlerPatches, send_only_differing_weights
 from hf_decentral.run.loop import GRACE_SECONDS
@@ -42,12 +42,12 @@ class PlainDDPLoopPatches:
         processes = accelerator.num_processes
         self._accelerator = accelerator
         self._handler = AllReduceHandler(build_sync_config(settings, processes))
-        self._report = RunReport(self._handler, settings, make_tracker_logger(accelerator))
+        self._lifecycle = RunLifecycle(self._handler, settings, accelerator)
         self._unsharded = not launch.get_sharding_backend_name(accelerator)
         if settings.look_ahead and not self._unsharded:
             warn_once("look_ahead is not used: a sharded model in plain All-Reduce is left to Accelerate.")
         GradientSyncPatches(accelerator, self._handler, settings)
-        HandlerPatches(accelerator, self._handler, self._report)
+        HandlerPatches(accelerator, self._lifecycle)
         self._rendezvous: AllRanksCallDetector | None = None
         if processes > 1 and self._unsharded:
             grace = min(GRACE_SECONDS, settings.comm_timeout / 4)
@@ -62,7 +62,7 @@ class PlainDDPLoopPatches:
         """Prepare as Accelerate does, then register the new models and optimizers for the run report."""
         accelerator, handler = self._accelerator, self._handler
         known = len(handler.models)
-        self._report.state_loop_batch(accelerator, args)
+        self._lifecycle.report.state_loop_batch(accelerator, args)
         with send_only_differing_weights(accelerator):
             prepared = original(*args, **kwargs)
         items = prepared if isinstance(prepared, tuple) else (prepared,)
@@ -72,11 +72,12 @@ class PlainDDPLoopPatches:
             if (
                 wrapped or accelerator.num_processes == 1 or not self._unsharded
             ) and model not in handler.models:
-                self._report.start(model, accelerator.device, launch.get_sharding_backend_name(accelerator))
-                self._report.warn_of_large_buffers(model)
+                self._lifecycle.start(
+                    model, accelerator.device, launch.get_sharding_backend_name(accelerator)
+                )
                 handler.prepare_model(model)
         if len(handler.models) > known:
-            self._report.compare_prepared(accelerator, handler)
+            self._lifecycle.check_prepared(accelerator)
         for held in accelerator._optimizers:
             if held.optimizer not in handler.optimizers and self._unsharded:
                 handler.prepare_optimizer(held.optimizer, handler.models)
@@ -92,7 +93,7 @@ class PlainDDPLoopPatches:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        with self._report.time_part("checkpoints"):
+        with self._lifecycle.report.time_part("checkpoints"):
             if self._rendezvous is None:
                 return original(*args, **kwargs)
             return self._save_on_each_disk(original, *args, **kwargs)
@@ -101,7 +102,7 @@ class PlainDDPLoopPatches:
         """Save a stock Accelerate checkpoint; if the hosts have separate disks, write a copy on each."""
         accelerator, project = self._accelerator, self._accelerator.project_configuration
         automatic = project.automatic_checkpoint_naming
-        if self._report.num_hosts == 1 or not (automatic or output_dir is not None):
+        if self._handler.state.machines.num_hosts == 1 or not (automatic or output_dir is not None):
             return original(output_dir, *args, **kwargs)
         if not self._is_called_on_all_ranks("save"):
             warn_once(
@@ -130,7 +131,7 @@ class PlainDDPLoopPatches:
 
     def _check_hosts_load_same_checkpoint(self, models: list[nn.Module], folder: str) -> None:
         """Raise if hosts are about to load differently numbered checkpoints."""
-        if self._report.num_hosts > 1 and self._is_called_on_all_ranks("load"):
+        if self._handler.state.machines.num_hosts > 1 and self._is_called_on_all_ranks("load"):
             name = Path(folder).name
             numbered_name = (
                 name if re.fullmatch(r"(checkpoint|step|epoch)[-_]?\d+", name) else "another folder"

@@ -127,7 +127,7 @@ class BalancedTrainerPatches:
         return started
 
     def _warn_of_equal_passes(self, reason: str) -> None:
-        self._trainer.plugin.report.warn_of_balancing_fallback(reason)
+        self._trainer.plugin.handler.state.warn_of_equal_shares(reason)
         if self._is_same_batch:
             warn_of_communication(reason)
 

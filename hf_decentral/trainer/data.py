@@ -73,13 +73,13 @@ def compare_data_between_machines(trainer: Trainer) -> None:
         datasets["the evaluation data"] = evaluated
     tokenizers = trainer.processing_class, trainer.data_collator
     plugin = cast(PluginTrainer, trainer).plugin
-    check = plugin.report.hyperparameters
-    check.describe_arguments = partial(
+    comparison = plugin.lifecycle.comparison
+    comparison.describe_arguments = partial(
         describe_arguments, trainer.args, bool(trainer.accelerator._dataloaders)
     )
     model = cast(PluginTrainer, trainer).model
     describe = partial(describe_training, [model], [trainer.optimizer], [trainer.lr_scheduler])
-    plugin.report.data.compare(datasets, tokenizers, check.add_to(plugin.handler.gather, describe))
+    comparison.compare_data(datasets, tokenizers, plugin.handler.gather, describe)
 
 
 def find_global_batch(trainer: PluginTrainer, loader: object) -> BatchFactors | None:

@@ -55,7 +55,8 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
 def _add_to_start_line(trainer: PluginTrainer, description: str) -> None:
     """Put the optimizer's description into the start line, or on a line of its own if that is out."""
     report = trainer.plugin.report
-    has_started = report.num_hosts > 0  # as under FSDP1, which prepares the model first, or in a second run
+    # As under FSDP1, which prepares the model first, or in a second run.
+    has_started = bool(trainer.plugin.handler.state.machines.places)
     if has_started and description != report.optimizer and trainer.args.process_index == 0:
         print_status(f"{PREFIX} Optimizer: {description}.")
     report.optimizer = description

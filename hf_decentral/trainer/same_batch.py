@@ -166,7 +166,7 @@ def warn_of_limits_to_sharing(trainer: PluginTrainer, loader: DataLoader[object]
         warn_of_communication(rule.reason)
     elif rule.reason:
         warn_of_whole_micro_batches(rule)
-    elif accumulation % workers and size > 1 and plugin.publishes and plugin.report.spans_machines:
+    elif accumulation % workers and size > 1 and plugin.publishes and plugin.handler.state.spans_machines:
         print_status(
             f"{PREFIX} {workers} workers do not divide gradient_accumulation_steps={accumulation}, so they "
             "split micro-batches. Half of one may take more than half the time, so the reported speedup "

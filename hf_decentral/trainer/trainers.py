@@ -145,7 +145,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self.plugin = arguments.make_plugin(self.args).attach(self.accelerator)
         if self.plugin.handler.replicas_differ and self.args.n_gpu > 1:
             raise make_refusal(GOSSIP, "DataParallel", f"DataParallel would use {self.args.n_gpu} GPUs")
-        self.plugin.report.data.follows_loaders = False
+        self.plugin.handler.state.has_trainer = True
         self._consensus = WeightAverager(self.plugin)
         arguments.warn_of_all_reduce_or_fsdp_fallback(self.plugin, self.args)
         if self.plugin.handler.replicas_differ and self.plugin.workers > 1:
@@ -227,8 +227,8 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             use_bucket_views_if_safe(self)
         with announce_optimizer(cast(PluginTrainer, self), resumes=resume_from_checkpoint is not None):
             prepared = super()._prepare_for_training(max_steps, train_dataloader, resume_from_checkpoint)
-        self.plugin.handler.tally.planned_steps = max_steps
-        self.plugin.report.start(self.model, self.accelerator.device)  # a second train() prepares nothing
+        self.plugin.handler.state.planned_steps = max_steps
+        self.plugin.lifecycle.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
         self._residuals.restore(self.plugin.handler, self.model)

@@ -2,8 +2,13 @@
 
 from hf_decentral.handlers.state import Shares
 from hf_decentral.handlers.tally import TrainingTotals
-from hf_decentral.plugin.balance import add_row_shares
-from hf_decentral.plugin.figures import RunSummary, add_measured_speeds, compute_run_metrics, format_report
+from hf_decentral.plugin.figures import (
+    RunSummary,
+    add_measured_speeds,
+    add_row_shares,
+    compute_run_metrics,
+    format_report,
+)
 
 
 def test_hosts_are_compared_at_equal_shares():

@@ -19,7 +19,7 @@ from hf_decentral.codecs.gradients.formats import choose_most_exact
 from hf_decentral.codecs.gradients.tiles import split_gradients_into_chunks
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import PeerLost, SettingsError
-from hf_decentral.plugin import report
+from hf_decentral.plugin import lifecycle
 from hf_decentral.transport.link_test import LinkBandwidth
 from tests.elastic import hosts as elastic_hosts
 from tests.elastic.test_two_hosts import as_launched, meet
@@ -142,7 +142,7 @@ def train_and_resume(rank, folder):
     results, how = [], {"topology": "allreduce", "averaging": "auto", "hosts": "1,1"}
     saved = f"{folder}/0/checkpoint-5"  # it holds the residuals of int4
     for checkpoint, is_near in ((None, True), (saved, True), (saved, False)):
-        report._LOW_LATENCY_SECONDS = 1e9 * is_near
+        lifecycle._LOW_LATENCY_SECONDS = 1e9 * is_near
         output_dir = f"{folder}/{len(results)}"
         trainer = runs.trainer(output_dir, save_strategy="steps", save_steps=5, max_steps=7, **how)
         with redirect_stderr(io.StringIO()) as output:
@@ -166,7 +166,7 @@ def test_the_trainer_resumes_exactly_from_the_step_of_the_change(tmp_path):
 
 @takes_the_most_exact
 @patch.object(loops, "model", wide_mlp)
-@patch.object(report, "_LOW_LATENCY_SECONDS", 1e9)
+@patch.object(lifecycle, "_LOW_LATENCY_SECONDS", 1e9)
 def fall_silent_after_the_choice(rank):
     r = loops.Run("allreduce", averaging="auto", hosts="1,1", comm_timeout=4)
     r.train(6)

@@ -10,7 +10,8 @@ from torch import nn
 from torch.optim import SGD, Adam, lr_scheduler
 from transformers import TrainingArguments
 
-from hf_decentral.plugin.hyperparameter_check import HyperparameterCheck
+from hf_decentral.handlers.state import RunState
+from hf_decentral.plugin.comparison import MachineComparison
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.workers.configs import describe_adapter, describe_fields, list_differences
 from hf_decentral.workers.hyperparameters import describe_training
@@ -138,5 +139,5 @@ def test_a_schedules_constants_are_compared(build):
 def test_an_object_that_cannot_be_described_does_not_end_the_run(caplog):
     model = nn.Module()
     model.config = type("Config", (), {"to_dict": lambda self: 1 / 0})()
-    assert HyperparameterCheck().encode(lambda: describe_training([model], [], [])) == "{}"
+    assert MachineComparison(RunState()).encode_arguments(lambda: describe_training([model], [], [])) == "{}"
     assert "ZeroDivisionError" in caplog.text

@@ -10,11 +10,11 @@ from hf_decentral.cli.app import build_app
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.state import Shares
 from hf_decentral.handlers.tally import TrainingTotals
-from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.fastest import compute_pass_share
 from hf_decentral.plugin.figures import (
     RunSummary,
     add_measured_speeds,
+    add_row_shares,
     compute_run_metrics,
     format_early_line,
     format_report,

@@ -12,7 +12,7 @@ from hf_decentral.config.sources import resolve_settings
 from hf_decentral.handlers import job_clock, tally
 from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
-from hf_decentral.plugin.elastic import ElasticRunReport, make_elastic_handler
+from hf_decentral.plugin.elastic import ElasticRunLifecycle, make_elastic_handler
 from hf_decentral.plugin.gossip_advice import find_smaller_format
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step
@@ -156,13 +156,13 @@ def test_the_early_line_waits_until_a_lost_machine_is_back(monkeypatch):
         {"lighthouse": "localhost", "slot": 0, "slots": 2, "topology": "allreduce"}, {}
     )
     handler, model = make_elastic_handler(settings, SyncConfig(1)), torch.nn.Linear(1, 1)
-    report, optimizer = ElasticRunReport(handler, settings), torch.optim.SGD(model.parameters())
+    lifecycle, optimizer = ElasticRunLifecycle(handler, settings), torch.optim.SGD(model.parameters())
     handler.tally.watch_optimizer(optimizer, handler.read_traffic_counters)
-    report.start(model, torch.device("cpu"))
+    lifecycle.start(model, torch.device("cpu"))
     counts = []
     for handler.slots in ([0], [0, 1]):
         for _ in range(20):
             optimizer.step()
         counts.append(sum("a step takes" in line for line in lines))
-    report.discard_statistics()
+    lifecycle.report.discard_statistics()
     assert counts == [0, 1]

@@ -87,7 +87,7 @@ def _right_differences(rank, folder):
         trainer.train()
         trainer.train()
     assert "settings" not in seen.text, seen.text
-    assert "sesame" not in trainer.plugin.report.hyperparameters.encode(dict)
+    assert "sesame" not in trainer.plugin.lifecycle.comparison.encode_arguments(dict)
 
 
 def _loops(rank):
@@ -145,7 +145,7 @@ def _elastic_host(rank, store, folder):
         assert trainer.train().global_step == 2
     store.set(f"done {rank}", "")
     store.wait(["done 0", "done 1"])  # the first host serves the lighthouse
-    return seen.text, trainer.plugin.report.hyperparameters.differences
+    return seen.text, trainer.plugin.handler.state.differences["arguments"]
 
 
 def test_elastic_hosts_warn_of_what_they_do_not_refuse(tmp_path):

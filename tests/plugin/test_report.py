@@ -30,9 +30,8 @@ from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.plugin import report
-from hf_decentral.plugin.balance import add_row_shares
 from hf_decentral.plugin.elastic import ElasticRunReport
-from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_report
+from hf_decentral.plugin.figures import RunSummary, add_row_shares, compute_run_metrics, format_report
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.run import plain_loop
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches

@@ -20,7 +20,7 @@ from transformers import PreTrainedTokenizerFast
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError
-from hf_decentral.plugin import report
+from hf_decentral.plugin import lifecycle, report
 from hf_decentral.run.ddp import DDPPatches
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
@@ -40,7 +40,7 @@ MODES = [PLAIN, PLAIN | {"averaging": "int4"}, GOSSIP, {"topology": "then(ring, 
 def become_machine(number, allowed=()):
     os.environ.update(LaunchInfo(["home", "rented"], [1, 1], number, list(allowed)).to_environment())
     os.environ["GROUP_RANK"] = str(number)
-    report.measure_link_bandwidth = lambda *_: None  # its bytes would hide those of the weights
+    lifecycle.measure_link_bandwidth = lambda *_: None  # its bytes would hide those of the weights
 
 
 @contextmanager

@@ -160,7 +160,7 @@ class SharedRounds:
             self.costs,
             self._obstacle,
             self._is_sendable,
-            handler.tally.link,
+            handler.state.link,
             read_launch_info().round_trip,
         )
         costs, obstacles, sendable, links, round_trips = zip(*self._gather(own), strict=True)
@@ -296,7 +296,7 @@ def find_bandwidth(trainer: PluginTrainer, costs: Sequence[Costs], link: Any, is
     """Return the link's bits per second; measure them if they are unknown and matter. Collective."""
     size = max(each.result_bytes // each.batches for each in costs)
     if link is None and is_movable and size > _SMALL_BYTES:  # before train()
-        link = trainer.plugin.handler.tally.link = measure_link_bandwidth(
+        link = trainer.plugin.handler.state.link = measure_link_bandwidth(
             ring_all_reduce_mean_, len(costs), size, get_comm_device(trainer.args.device)
         )
     return link.bits_per_second if link else _ASSUMED_RATE

@@ -161,7 +161,7 @@ class SharedPasses:
         self, batches: Sequence[_Batch], results: dict[int, _Result], fingerprint: object
     ) -> Plan | None:
         trainer = self._trainer
-        link = trainer.plugin.handler.tally.link, read_launch_info().round_trip
+        link = trainer.plugin.handler.state.link, read_launch_info().round_trip
         gather = trainer._make_desync_detecting_gather("an evaluation")
         sent = {index: tuple(result) for index, result in results.items()}
         gathered = gather((sent, fingerprint, self._obstacle, self._costs, *link))

@@ -1,0 +1,146 @@
+"""Start a run: find its machines, measure their link, and check that they can train together."""
+
+from __future__ import annotations
+
+import time
+import timeit
+import uuid
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from hf_decentral.codecs.gradients.formats import AUTO_FORMAT
+from hf_decentral.config.settings import Settings
+from hf_decentral.errors import MismatchError
+from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.handlers.state import Machines
+from hf_decentral.plugin.comparison import MachineComparison
+from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
+from hf_decentral.plugin.report import RunReport
+from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
+from hf_decentral.transport.places import assign_host_numbers
+from hf_decentral.transport.processes import get_comm_device
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.workers.configs import Description, describe_models
+from hf_decentral.workers.hyperparameters import describe_loop
+from hf_decentral.workers.machines import get_machine
+from hf_decentral.workers.parameters import to_local
+
+_LOW_LATENCY_SECONDS = 0.005  # of a small All-Reduce
+_ROUND_TRIP_SAMPLES = 2
+
+
+class RunLifecycle:
+    """Fills in a handler's ``RunState`` when training starts, runs the checks, and then starts the report.
+
+    Args:
+        accelerator: the one whose experiment trackers receive the report's metrics.
+    """
+
+    report_class = RunReport
+    _is_attached = False  # whether this launch's output is shown beside another's, which prints for the run
+
+    def __init__(
+        self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
+    ) -> None:
+        self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
+        self.comparison = MachineComparison(handler.state)
+        self.handler = handler
+        self._state = handler.state
+        self._settings = settings
+        self._starts = 0
+        self._is_scaling_checked = False
+
+    def start(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
+        """Start a run with a model; the first call also finds the machines and their link. Collective.
+
+        Args:
+            sharding: the name of the library, such as FSDP, that shards one model over all processes.
+        """
+        began = time.perf_counter()
+        self._starts += 1
+        if not self._state.machines.places:
+            model_bytes = self._find_machines(model)
+            self.report.announce(model, device, sharding)
+            # The model's configs are all that a DDP script shows.
+            self.comparison.compare(self.handler.gather, partial(describe_models, [model]))
+            if self._state.machines.num_hosts > 1 and not sharding:
+                with self.handler.translate_errors():
+                    self._measure_link(model_bytes, get_comm_device(device))
+        self.report.start(began, device)
+
+    def _find_machines(self, model: nn.Module) -> int:
+        """Record the machines, and return the bytes of the largest process's trained weights."""
+        size = sum(to_local(p).nbytes for p in model.parameters() if p.requires_grad and not is_lazy(p))
+        gathered = self.handler.gather((get_machine(), size, uuid.uuid4().hex))
+        places, sizes, tokens = zip(*gathered, strict=True)
+        config = self.handler.config
+        hosts = config.hosts or assign_host_numbers(places[:: len(places) // config.workers])
+        rank = dist.get_rank() if len(places) > 1 else 0
+        self._state.machines = Machines(places, hosts, rank, rank == 0 and not self._is_attached, tokens[0])
+        return int(max(sizes))
+
+    def _measure_link(self, model_bytes: int, device: torch.device) -> None:
+        state, times = self._state, []
+
+        def average_(values: Tensor) -> None:
+            began = time.perf_counter()
+            ring_all_reduce_mean_(values)
+            times.append(read_clock_after_device_sync(device) - began)
+
+        state.link = measure_link_bandwidth(average_, len(state.machines.places), model_bytes, device)
+        if times:  # else the launcher has measured a distant link
+            shortest, round_trips = zip(*self.handler.gather((min(times), self._time_store())), strict=True)
+            state.round_trip = state.round_trip or max(round_trips)
+            is_near = sum(shortest) / len(shortest) < _LOW_LATENCY_SECONDS
+            state.has_low_latency = is_near and self._settings.averaging == AUTO_FORMAT
+
+    def _time_store(self) -> float:
+        """Return the seconds of a round trip to the store, which the first machine serves."""
+        store = self._state.machines.open_store()
+        return min(timeit.repeat(lambda: store.check(["round trip"]), number=1, repeat=_ROUND_TRIP_SAMPLES))
+
+    def check_prepared(self, accelerator: Accelerator) -> None:
+        """Compare the machines' precision, data and arguments once a model is prepared. Collective."""
+        if self.handler.reduces_gradients and self.handler.models and not self._is_scaling_checked:
+            self._check_loss_scaling(accelerator.scaler is not None and accelerator.scaler.is_enabled())
+            self._is_scaling_checked = True
+        describe = partial(self._describe_loop, accelerator)
+        self.comparison.compare_loaders(accelerator._dataloaders, self.handler.gather, describe)
+
+    def _check_loss_scaling(self, scales_loss: bool) -> None:
+        """Refuse to average scaled gradients with unscaled ones. Collective."""
+        scales, firsts = self.handler.gather(scales_loss), self._state.machines.first_ranks
+        if any(scales) and not all(scales):
+            ranks = scales.index(True), scales.index(False)
+            scaled, unscaled = (f"worker {k} on {firsts[k]}" if k in firsts else f"worker {k}" for k in ranks)
+            raise MismatchError(
+                f"{scaled} scales its loss for fp16, and {unscaled} does not",
+                "expected one precision on all workers, since a scaled gradient would dominate their mean",
+                "train in fp16 on all of them if one GPU lacks bf16: give fp16=True and bf16=False, or "
+                "mixed_precision='fp16', instead of choosing by is_bf16_supported()",
+            )
+
+    def _describe_loop(self, accelerator: Accelerator) -> Description:
+        return describe_loop(accelerator, list(self.handler.models), self.handler.optimizers)
+
+    def check_loop(self, accelerator: Accelerator) -> None:
+        """Check an Accelerator's loop before a backward pass. It waits for no worker."""
+        state = self._state
+        if not (state.has_trainer and state.shares.is_balanced):  # no Trainer shares out this step
+            refuse_same_batch_in_loop(self._settings, accelerator.num_processes)
+        if not state.has_trainer:  # which has compared everything
+            key = f"prepared/{self._starts},{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
+            describe = partial(self._describe_loop, accelerator)
+            self.comparison.publish_prepared(key, accelerator._dataloaders, describe)
+        self.check_training()
+
+    def check_training(self) -> None:
+        """Warn of unused settings and of new differences, in each pass or step. It waits for no worker."""
+        if reason := explain_unused_balance(self._settings, self._state):
+            self._state.warn_of_equal_shares(reason)
+        self.comparison.poll()

@@ -1,0 +1,57 @@
+"""A run's state holds its machines, link and format, and the report changes nothing in training."""
+
+from unittest.mock import MagicMock, patch
+
+import pytest
+import torch
+
+from hf_decentral.handlers.state import RunState
+from hf_decentral.plugin import lifecycle
+from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.utils.launched import VARIABLE, LaunchInfo
+from tests.processes import run
+from tests.trainer import runs
+
+AUTO = {"topology": "allreduce", "averaging": "auto"}
+SAME_BATCH = {"topology": "allreduce", "same_batch": True, "balance": "3,1", "gradient_accumulation_steps": 4}
+
+
+def train(folder, settings):
+    trainer = runs.shallow_trainer(folder, hosts="1,1", **settings)
+    trainer.train()
+    return runs.weights(trainer.model), trainer.plugin.handler.state
+
+
+def train_with_and_without_report(folder, settings):
+    weights, state = train(folder, settings)
+    stub = MagicMock(**{"finish.return_value": {}, "compute_metrics.return_value": {}})
+    with patch.object(lifecycle.RunLifecycle, "report_class", return_value=stub):
+        stubbed_weights, stubbed_state = train(folder, settings)
+    assert stub.start.called and stub.finish.called
+    assert torch.equal(weights, stubbed_weights)
+    assert state.chosen_formats == stubbed_state.chosen_formats
+    return stubbed_state
+
+
+def _train_on_two_hosts(rank, folder):
+    # On this link the choice is int4. A run that missed it would measure the loopback, and send more bits.
+    with patch.object(lifecycle, "measure_link_bandwidth", return_value=LinkBandwidth(10.0, False)):
+        assert train_with_and_without_report(folder, AUTO).chosen_formats == ["int4"]
+        shares = train_with_and_without_report(folder, SAME_BATCH).shares
+    assert shares.is_balanced and sum(shares.pass_sizes) == pytest.approx((0.75, 0.25)[rank])
+    state = train_with_and_without_report(folder, {"topology": "ring", "max_steps": 2})
+    assert state.machines.num_hosts == 2 and state.machines.rank == rank
+    return state.upload, state.download, state.round_trip
+
+
+@pytest.mark.processes
+def test_runs_train_alike_without_their_report_and_gossip_knows_its_link(tmp_path):
+    first, second = run(2, _train_on_two_hosts, str(tmp_path))
+    assert first == second and min(first) > 0
+
+
+def test_the_launcher_gives_each_direction_and_the_round_trip(monkeypatch):
+    info = LaunchInfo(link=2e7, upload=2e7, download=1e8, round_trip=0.05)
+    monkeypatch.setenv(VARIABLE, info.to_environment()[VARIABLE])
+    state = RunState(link=LinkBandwidth(info.link, False))
+    assert (state.upload, state.download, state.round_trip) == (2e7, 1e8, 0.05)
