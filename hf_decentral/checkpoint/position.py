@@ -31,6 +31,7 @@ class ScriptPosition(NamedTuple):
             this run too, since a stock Trainer or a subclass has saved it later.
         stages: a checksum of the settings of each counted call, up to its own.
         hosts: :func:`hash_hostname` of each machine of that call.
+        random_seed: the launch's seed for Python's ``random``; empty if ``script_seed`` has served.
     """
 
     call: int = 0
@@ -41,6 +42,7 @@ class ScriptPosition(NamedTuple):
     unrecorded_step: int = 0
     stages: Sequence[str] = ()
     hosts: Sequence[str] = ()
+    random_seed: str = ""
 
     def add_to(self, control_state: dict[str, Any]) -> dict[str, Any]:
         """Return the result of ``TrainerControl.state()`` with this record."""

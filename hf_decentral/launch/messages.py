@@ -114,6 +114,7 @@ class RunAnnouncement:
             versions.
         training_port: the port of the workers' store, or with ``--elastic`` of the torchft lighthouse server.
         silence_seconds: the time without heartbeats after which a machine counts as lost.
+        random_seed: see ``workers/random_seed.py``.
     """
 
     sender: str
@@ -123,6 +124,7 @@ class RunAnnouncement:
     allowed: list[str]
     training_port: int
     silence_seconds: float
+    random_seed: str = ""
 
     def joins_by_nccl(self, machine: MachineInfo) -> bool:
         """Return whether NCCL connects a machine to the others; otherwise gloo does."""

@@ -12,6 +12,7 @@ from accelerate.utils import DDPCommunicationHookType, DistributedType
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
+from hf_decentral.utils.launched import GPU_VARIABLE
 from hf_decentral.utils.log import warn_once
 
 if TYPE_CHECKING:
@@ -30,7 +31,7 @@ logger = logging.getLogger(__name__)
 def describe_gpu_oversubscription() -> str:
     """Describe the problem and its fix if this host has more processes than GPUs; else return ``""``."""
     processes, gpus = int(os.environ.get("LOCAL_WORLD_SIZE") or 1), torch.accelerator.device_count()
-    if not 0 < gpus < processes:
+    if not 0 < gpus < processes or os.environ.get(GPU_VARIABLE):
         return ""
     total = gpus * max(int(os.environ.get("WORLD_SIZE") or 1) // processes, 1)
     return (

@@ -132,12 +132,14 @@ def _adapt_to_same_batch(options: Mapping[str, str]) -> Iterator[SingleGpuPatche
         yield None
         return
     from hf_decentral.run.single_gpu.script import SingleGpuPatches
+    from hf_decentral.run.single_gpu.services import explain_missing_token
 
     patches = SingleGpuPatches(seed, options)
     try:
         yield patches
     except Exception as error:
         if not patches.role.excuse(error):
+            explain_missing_token(error)
             raise
 
 

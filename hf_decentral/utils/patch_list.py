@@ -45,6 +45,7 @@ PATCHES = {
         Patch("run.process_groups", "ProcessGroup.barrier", "torch 2.15 is the oldest supported"),
         Patch("run.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL),
         Patch("run.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
+        Patch("run.single_gpu", "distributed_c10d._new_process_group_helper barrier", _SCRIPTS),
         Patch("run", "distributed_c10d._update_default_pg", _SCRIPTS),
     ],
     "torch.distributed.algorithms.join:Join": [Patch("transport.small_collectives", "__enter__", _LATENCY)],
@@ -128,9 +129,13 @@ PATCHES = {
         Patch("run.single_gpu.services", "create_repo create_branch create_tag create_commit", _SCRIPTS),
         Patch("run.single_gpu.services", "upload_file upload_folder", _SCRIPTS),
     ],
+    "transformers.modeling_utils": [
+        Patch("run.single_gpu.gpu_indices", "check_and_set_device_map", _SCRIPTS)
+    ],
     "numpy.random": [Patch("run.single_gpu.seeds", "default_rng", _SCRIPTS)],
     "torch": [
         Patch("run.single_gpu.files", "save", _SCRIPTS),
+        Patch("run.single_gpu.gpu_indices", "cuda.set_device", _SCRIPTS),
         Patch("run.outputs", "save", _OUTPUTS),
     ],
     "safetensors.torch": [Patch("run.outputs", "save_file", _OUTPUTS)],
@@ -162,7 +167,14 @@ PATCHES = {
     "importlib": [Patch("run.deferred", "import_module", _SCRIPTS)],
     "io": [Patch("run.single_gpu.files", "open", _SCRIPTS)],
     "multiprocessing.process:BaseProcess": [Patch("run.patches", "run", _SCRIPTS)],
-    "os": [Patch("run.single_gpu.files", "mkdir remove unlink rename replace", _SCRIPTS)],
+    "os": [
+        Patch(
+            "run.single_gpu.files", "stat listdir scandir mkdir remove unlink rmdir rename replace", _SCRIPTS
+        )
+    ],
+    "fcntl": [Patch("run.single_gpu.files", "flock lockf", _SCRIPTS)],
+    "tempfile": [Patch("run.single_gpu.files", "mkdtemp", _SCRIPTS)],
+    "random": [Patch("run.single_gpu.resuming", "seed", _SCRIPTS)],
     "shutil": [Patch("run.single_gpu.files", "rmtree move", _SCRIPTS)],
 }
 

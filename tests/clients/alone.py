@@ -31,7 +31,9 @@ class Run(NamedTuple):
 
 def finish(started, folder):
     status, path = started.end(), folder / ".probe/results.pt"
-    results = torch.load(path, weights_only=False) if path.exists() else {"trainings": [], "values": []}
+    results = {"trainings": [], "values": []}
+    if path.exists():
+        results = torch.load(path, "cpu", weights_only=False)
     return Run(folder, status, started.output, **results)
 
 
@@ -49,6 +51,29 @@ def run_script(name, flags, downloads, folder, python=warm.PYTHON):
     assert alone.status == 0, f"the script fails alone:\n{alone.output[-3000:]}"
     assert alone.trainings
     return alone, runs
+
+
+def run_script_on_gpus(name, flags, downloads, folder, python):
+    """Return the run alone on a virtual GPU, and that of one machine with two.
+
+    bitsandbytes has no kernels for virtual GPUs, so the script runs without its quantization and optimizers.
+    """
+    source = re.sub(r"BitsAndBytesConfig\(.*?\)", "None", SCRIPTS[name].read_text())
+    source = re.sub(r'optim="\w*adamw_\d+bit"', 'optim="adamw_torch"', source)
+    with Machines(folder, 1, python=python) as machines:
+        (shared,) = machines.folders
+        for disk in (shared, folder / "alone"):
+            shutil.copytree(downloads, disk, dirs_exist_ok=True)
+            (disk / "train.py").write_text(source)
+            (disk / ".probe").mkdir()
+        run = finish(machines.launch(0, f"--machines 1 {flags} train.py", CUDA_VISIBLE_DEVICES="0,1"), shared)
+        with suppress(FileNotFoundError):
+            shutil.copy(shared / ".probe/random.pt", folder / "alone/.probe")
+        command = ["env", "--chdir=../alone", python, "train.py"]
+        alone = finish(machines.start(0, command, CUDA_VISIBLE_DEVICES="0"), folder / "alone")
+    assert alone.status == 0, f"the script fails alone:\n{alone.output[-3000:]}"
+    assert alone.trainings
+    return alone, [run]
 
 
 def flatten(value, path=""):
@@ -107,7 +132,7 @@ def compare_statuses(runs):
 
 
 def compare_replicas(runs):
-    for first, second in zip(*(run.trainings for run in runs), strict=False):
+    for first, second in zip(runs[0].trainings, runs[-1].trainings, strict=False):
         if not are_equal(first["weights"], second["weights"]):
             yield "weights: the machines differ"
 

@@ -1,4 +1,4 @@
-"""Scripts that were written for one GPU train on two machines as they do alone."""
+"""Scripts that were written for one GPU train on two machines, and on two virtual GPUs, as they do alone."""
 
 import os
 from functools import partial
@@ -15,9 +15,13 @@ from tests.clients.alone import (
     compute_move,
     require_none,
     run_script,
+    run_script_on_gpus,
 )
 from tests.clients.downloads import write_downloads
 from tests.launch.rig import needs_namespaces
+from tests.virtual_gpu.build import build_extension
+from tests.virtual_gpu.events import MARK
+from tests.virtual_gpu.marks import needs_virtual_gpus
 
 pytestmark = needs_namespaces
 # What the refusal of --same-batch must name. Without the flag, both need DDP's habits.
@@ -32,6 +36,28 @@ DIRECTIONS = [case for case in product(INEXACT, TRAINERS) if case != ("defaults"
 def run(tmp_path_factory):
     python = warm.write_program(warm.FOLDER / f"habits-{os.getpid()}", "tests.clients.server")
     return partial(run_script, downloads=write_downloads(tmp_path_factory.mktemp("downloads")), python=python)
+
+
+@pytest.fixture(scope="module")
+def run_on_gpus(tmp_path_factory):
+    build_extension()
+    python = warm.write_program(warm.FOLDER / f"habits-gpu-{os.getpid()}", "tests.virtual_gpu.server")
+    downloads = write_downloads(tmp_path_factory.mktemp("downloads"))
+    return partial(run_script_on_gpus, downloads=downloads, python=python)
+
+
+@needs_virtual_gpus
+@pytest.mark.parametrize("name", [name for name in SCRIPTS if not name.startswith("pitfall_")])
+def test_two_gpus(run_on_gpus, name, tmp_path):
+    flags = f"{EXACT} --set balance_loss=mean_over_rows" if name == "book_distillation" else EXACT
+    alone, (machine,) = run_on_gpus(name, flags, folder=tmp_path)
+    if name == "course_loop":
+        assert REFUSED[name] in machine.output.partition("The run has failed")[2]
+        return
+    compare = compare_roughly if name == "alpaca" else compare_exactly
+    require_none(compare(alone, [machine]))
+    assert "shared by 2 workers" in machine.output
+    assert MARK not in machine.output and "ended a worker" not in machine.output, machine.output
 
 
 @pytest.mark.parametrize("name", [name for name in TRAINERS if name != "alpaca"])

@@ -48,12 +48,14 @@ def watch(trained):
 
 def _record_or_replay_random_state(path):
     if path.exists():
-        python_state, numpy_state, torch_state = torch.load(path, weights_only=False)
+        python_state, numpy_state, torch_state, gpu_states = torch.load(path, weights_only=False)
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         torch.set_rng_state(torch_state)
+        torch.cuda.set_rng_state_all(gpu_states)
     else:
-        torch.save((random.getstate(), np.random.get_state(), torch.get_rng_state()), path)
+        gpu_states = torch.cuda.get_rng_state_all()
+        torch.save((random.getstate(), np.random.get_state(), torch.get_rng_state(), gpu_states), path)
 
 
 FOLDER.mkdir(exist_ok=True)

@@ -2,6 +2,7 @@
 
 import json
 import random
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -18,7 +19,9 @@ from tests.scripts.launches import accelerate, environment, torchrun
 from tests.warm import PYTHON
 
 DRAWS = """
-import json, os, pickle, random, shutil
+import json, os, pickle, random, shutil, sys
+if turns := sys.modules.get("hf_decentral.run.single_gpu.turns"):
+    turns.HEAD_START_SECONDS = 1000  # so that a needless wait fails the test
 from pathlib import Path
 rank = int(os.environ.get("RANK", 0))
 drawn = {"random": random.random()}
@@ -62,56 +65,38 @@ repo = create_repo("files").repo_id
 upload_file(path_or_fileobj=b"1", path_in_repo="one", repo_id=repo, run_as_future=True).result()
 HfApi().upload_folder(folder_path="out", repo_id=repo)
 """
-# The barriers force the orders in which unprotected workers do damage.
+# A worker that sleeps forces the order in which unprotected workers do damage.
 WRITES = """
-from torch.distributed import barrier
+import time
 os.makedirs("results/new")
+time.sleep(0.3 * (not rank))
 with open("results/metrics.json", "w") as file:
-    barrier()
-    if rank:
-        barrier()
     json.dump({"text": "short" if rank else "much longer"}, file)
-if not rank:
-    barrier()
 with open("results/all.jsonl", "a") as file:
     file.write('["' + "x" * 30000)
-    barrier()
     file.write('"]\\n')
-for turn in (0, 1):
-    if rank == turn:
-        guarded, left_open = open("results/guarded", "w"), open("results/open", "w")
-        open("results/dropped", "w").write(str(rank))
-        torch.save(model.state_dict(), "results/model.pt")
-        if not rank:
-            guarded.write("first"), guarded.flush()
-            reader = open("results/model.pt", "rb")
-    barrier()
-assert Path("results/guarded").read_text() == "first" and Path("results/dropped").read_text() == "0"
-assert rank or torch.load(reader).keys() == model.state_dict().keys()
-guarded.close(), left_open.write(str(rank))
+left_open = open("results/open", "w")
+left_open.write(str(rank))
+open("results/dropped", "w").write(str(rank))
+assert Path("results/dropped").read_text() == "0"
+torch.save(model.state_dict(), "results/model.pt")
 model.load_state_dict(torch.load("results/model.pt"))
-Path("results/draft").write_text("1")
-barrier()
-os.rename("results/draft", "results/final")
-os.remove("results/final")
 shutil.rmtree("results/new")
-Path("scores").write_text("earlier")
-for turn in (0, 1):
-    barrier()
-    if rank == turn:
-        os.rename("scores", "scores.bak")
-        Path("scores").write_text("new")
-barrier()
-assert (Path("scores.bak").read_text(), Path("scores").read_text()) == ("earlier", "new")
-os.mkdir("twice")
+log = open("results/guarded", "w")
+class Log(hf.TrainerCallback):
+    def on_train_end(self, args, state, control, **_):
+        if state.is_world_process_zero:
+            log.write("first"), log.flush()
+args = hf.TrainingArguments("again", max_steps=1, learning_rate=0, use_cpu=True, disable_tqdm=True)
+hf.Trainer(model, args, train_dataset=data["train"], callbacks=[Log()]).train()
+assert Path("results/guarded").read_text() == "first"
+time.sleep(0.3 * rank)
+if os.path.exists("final"):
+    shutil.rmtree("final")
+model.save_pretrained("final")
+hf.GPT2LMHeadModel.from_pretrained("final")
 with open("shared.lock", "w") as lock:
     assert os.path.samestat(os.fstat(lock.fileno()), os.stat("shared.lock"))
-for fails_alone in (lambda: os.mkdir("twice"), lambda: os.remove("results/final")):
-    try:
-        fails_alone()
-    except (FileExistsError, FileNotFoundError):
-        continue
-    raise SystemExit("no error")
 assert all(pickle.loads(pickle.dumps(f)) is f for f in (open, os.remove, torch.save, np.random.default_rng))
 trainer.evaluate()
 """
@@ -158,9 +143,11 @@ class TestTwoWorkers:
 
     def test_a_later_run_of_one_worker_draws_the_same_unless_the_seed_differs(self, two, tmp_path):
         drawn, launcher = two.seen[0]["drawn"], [*LAUNCH, "--processes=1", "--same-batch"]
-        assert run(tmp_path, launcher, DRAWS).seen[0]["drawn"] == drawn
+        later = run(tmp_path, launcher, DRAWS).seen[0]["drawn"]
+        assert [name for name in drawn if later[name] != drawn[name]] == ["random"]
         other = run(tmp_path, [*launcher, "--set", "script_seed=0"], DRAWS + "print(random.random())")
         assert all(value != drawn[name] for name, value in other.seen[0]["drawn"].items())
+        assert other.seen[0]["drawn"]["random"] == random.Random(0).random()
         assert str(random.Random(5).random()) in other.output  # the script's seed wins
 
     def test_only_the_first_uploads_and_tracks(self, two):
@@ -179,6 +166,7 @@ class TestTwoWorkers:
         assert list(map(json.loads, files["all.jsonl"].splitlines())) == [["x" * 30000]] * 2
         assert (files["guarded"], files["open"]) == (b"first", b"0")
         assert len({path.stat().st_mode for path in (two.folder / "results").iterdir()}) == 1
+        assert (two.folder / "final/model.safetensors").exists()
         assert two.output.count("Several workers append to results/all.jsonl") == 1
 
     def test_a_late_error_of_the_second_is_shown(self, two):
@@ -199,6 +187,56 @@ class TestTwoWorkers:
 def test_an_error_fails_a_launch_unless_the_first_worker_can_finish(rest, status, tmp_path):
     result = run(tmp_path, [*LAUNCH, "--processes=2", "--same-batch"], DRAWS + rest)
     assert result.status == status and "only on the first machine" in result.output, result.output
+
+
+@pytest.mark.processes
+def test_a_worker_without_a_token_is_told_how_to_get_one(tmp_path):
+    with serve_hub() as hub:
+        source = "import os, huggingface_hub\nos.environ.pop('HF_TOKEN', None)\n"
+        source += f"huggingface_hub.HfApi({hub.url!r}).get_full_repo_name('model')"
+        result = run(tmp_path, [*LAUNCH, "--processes=1", "--same-batch"], source)
+    assert result.status == 1 and "LaunchError" in result.output, result.output
+    assert "--secret HF_TOKEN" in result.output
+
+
+NAMES_ITS_FOLDER = """
+import os, random, sys
+name = "run-" + "".join(random.choices("abcdefgh", k=12))
+import datasets, transformers as hf
+samples = [dict.fromkeys(["input_ids", "labels"], [k, 1, 2]) for k in random.sample(range(40), 16)]
+model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=40, n_positions=8, n_embd=8, n_layer=1, n_head=1))
+resumed = os.environ.get("OWN_CHECKPOINT")
+args = hf.TrainingArguments("fixed" if resumed else name, max_steps=2, save_steps=1, use_cpu=True)
+trainer = hf.Trainer(model, args, train_dataset=samples)
+trainer.train(resumed)
+if trainer.is_world_process_zero():
+    print(f"<<{name} {samples}>>")
+"""
+
+
+@pytest.mark.processes
+def test_launches_draw_different_folders_and_a_resume_draws_as_its_first_launch(tmp_path):
+    def launch(workers=1, **variables):
+        result = run(
+            tmp_path, [*LAUNCH, f"--processes={workers}", "--same-batch"], NAMES_ITS_FOLDER, **variables
+        )
+        assert result.status == 0, result.output
+        assert ("starts again" in result.output) == ("OWN_CHECKPOINT" in variables)
+        (drawn,) = re.findall("<<(.*)>>", result.output)
+        return drawn
+
+    first, second = launch(), launch()
+    assert len(list(tmp_path.glob("run-*/checkpoint-2"))) == 2
+    assert launch(HF_DECENTRAL_RESUME="auto") == second
+    checkpoint = f"{first.split()[0]}/checkpoint-1"
+    assert launch(HF_DECENTRAL_RESUME=checkpoint) == first
+    assert launch(2, OWN_CHECKPOINT=checkpoint) == first
+
+    # Release 0.3.0 recorded no seed, and drew from 42.
+    state = tmp_path / checkpoint / "trainer_state.json"
+    state.write_text(state.read_text().replace('"random_seed"', '"no_such_entry"'))
+    expected = "run-" + "".join(random.Random(42).choices("abcdefgh", k=12))
+    assert launch(HF_DECENTRAL_RESUME=checkpoint).startswith(expected)
 
 
 @pytest.mark.processes

@@ -25,7 +25,8 @@ def note(kind: str, what: str) -> None:
     where = f"{'/'.join(frame.f_code.co_filename.split('/')[-3:])}:{frame.f_lineno}" if frame else "autograd"
     if kind == "kernel":
         what, index = what.rsplit(" cuda:")
-        if index != os.environ.get("LOCAL_RANK", index):
+        sees_one_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "").isdigit()
+        if index != os.environ.get("LOCAL_RANK", index) and not sees_one_gpu:
             note("foreign", f"cuda:{index}")
     key = f"{kind}|{what}|{where}"
     steps[-1][key] += 1

@@ -17,14 +17,9 @@ from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
 from tests.launch.test_tutorial import save_base_model
 from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK
+from tests.virtual_gpu.marks import needs_virtual_gpus
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(
-        not torch.__version__.startswith("2.13.") or torch.backends.cuda.is_built(),
-        reason="virtual GPUs need the CPU build of torch 2.13",
-    ),
-]
+pytestmark = [pytest.mark.processes, needs_virtual_gpus]
 HERE = Path(__file__).parent
 TRAIN = "worker.py train --max_steps 6 --learning_rate 1e-2 --per_device_train_batch_size 4 --logging_steps 3"
 
@@ -121,6 +116,24 @@ def test_scripts_for_one_gpu_train_on_two(python, tmp_path):
     torch.save(alone, tmp_path / "alone.pt")
     ended = run_on_two_gpus(python, "one_gpu_scripts.py", tmp_path)
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
+@pytest.mark.parametrize("habit", ["for_one_gpu", "by_rank"])
+def test_under_same_batch_every_name_of_a_gpu_means_the_workers(habit, python, tmp_path):
+    launch = [python, "-m", "hf_decentral.cli", "launch", "--machines=1", "--port=0", "--same-batch"]
+    ended = subprocess.run(
+        [*launch, shutil.copy(HERE / "device_names.py", tmp_path), habit],
+        cwd=tmp_path,
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "3,2"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=240,
+    )
+    output = ended.stdout
+    assert not ended.returncode and MARK not in output and "share a GPU" not in output, output
+    assert "worker 0 has GPU 3" in output and "worker 1 has GPU 2" in output
+    assert ("slows every operation" in output) == (habit == "by_rank")
 
 
 def test_gradients_from_two_threads_leave_whole_and_in_order(python):

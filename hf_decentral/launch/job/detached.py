@@ -26,7 +26,8 @@ from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.launch.ssh.target import ENVIRONMENT_VARIABLE
 from hf_decentral.launch.sync.upload.inputs import find_checkpoint_kept_aside
 from hf_decentral.launch.sync.upload.setup import MachineSetup
-from hf_decentral.utils.launched import DETACHED_VARIABLE
+from hf_decentral.launch.workers.random_seed import choose_random_seed
+from hf_decentral.utils.launched import DETACHED_VARIABLE, RANDOM_SEED_VARIABLE
 
 
 class DetachedTraining:
@@ -41,6 +42,7 @@ class DetachedTraining:
         named = settings.add_hash_seed(settings.merge_settings_sources(options.settings))
         self._words = commands.make_detached_args(options, named)
         _resume_from_checkpoint_kept_aside(options)
+        self._random_seed = choose_random_seed(options, named)
 
     def prepare(self) -> None:
         """Do nothing: such a run needs no local torch."""
@@ -116,6 +118,7 @@ class DetachedTraining:
             if name in os.environ and not self._uses_gpus
         }
         variables |= {**shared, DETACHED_VARIABLE: "1", ENVIRONMENT_VARIABLE: first.environment_key}
+        variables[RANDOM_SEED_VARIABLE] = self._random_seed
         # Its launcher passes these on to the others, as this one does to it.
         passed: list[str] = []
         if self._group.logins.targets[1:]:

@@ -30,6 +30,7 @@ from hf_decentral.launch.signals import StopSignalRecorder
 from hf_decentral.launch.ssh.master import SharedLogins
 from hf_decentral.launch.ssh.target import SshTarget
 from hf_decentral.launch.sync.upload.setup import describe_what_is_missing
+from hf_decentral.launch.workers.random_seed import choose_random_seed
 from hf_decentral.utils.network import COMM_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT, LOOPBACK
 
 _LEAST_SILENCE_SECONDS = 3.0
@@ -86,7 +87,8 @@ class FirstLauncher(MachineLauncher):
         if self._tunnel:
             self._tunnel.serve(port)
         terms = (options.num_machines, options.elastic, self._settings, options.allow_different)
-        offer = RunAnnouncement(self._me.id, *terms, training.getsockname()[1], self._silence)
+        seed = choose_random_seed(options, self._settings)
+        offer = RunAnnouncement(self._me.id, *terms, training.getsockname()[1], self._silence, seed)
         with self._open_session(local, port) as session:
             self._admit_machines(session, offer)
             self._serve_workers(training, session.state.machines[session.me].address)

@@ -22,7 +22,7 @@ from hf_decentral.launch.workers import environment
 from hf_decentral.launch.workers.elastic import ElasticSupervisor
 from hf_decentral.launch.workers.processes import LocalWorkerProcesses
 from hf_decentral.launch.workers.supervisor import WorkerSupervisor, poll_until
-from hf_decentral.utils.launched import LaunchInfo, is_in_detached_run
+from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE, LaunchInfo, is_in_detached_run
 from hf_decentral.utils.network import LOOPBACK, get_local_address_for_host
 
 _SHUTDOWN_SECONDS = 3.0
@@ -83,6 +83,7 @@ class MachineLauncher:
         variables = settings.make_settings_environment(chosen) | info.to_environment()
         variables |= environment.make_network_variables(me, [me] if offer.elastic else [*machines.values()])
         variables |= environment.make_default_variables(me)
+        variables[RANDOM_SEED_VARIABLE] = offer.random_seed
         if offer.machines > 1 and offer.joins_by_nccl(me):
             variables |= environment.make_watchdog_variables(offer.silence_seconds + options.save_timeout)
         if not options.attached:

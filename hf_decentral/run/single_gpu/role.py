@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import traceback
+from collections.abc import Callable
 from typing import Any
 
 from hf_decentral.errors import DecentralizedError
@@ -18,6 +19,7 @@ class WorkerRole:
         self._is_first_launch = slot == 0
         self._running: Any = None  # the Trainer, during train()
         self._has_trained = False
+        self.before_training: list[Callable[[], None]] = []
 
     @property
     def is_first(self) -> bool:
@@ -41,6 +43,8 @@ class WorkerRole:
         wrap_method(DecentralizedTrainerMixin, "train", self._train)
 
     def _train(self, original: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        for callback in self.before_training:
+            callback()
         outer, self._running, self._has_trained = self._running, trainer, False
         try:
             result = original(trainer, *args, **kwargs)

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 
 from hf_decentral.config.settings import parse_setting
 from hf_decentral.run.flags import read_launch_settings
-from hf_decentral.run.single_gpu.files import FilePatches, find_shared_folder
+from hf_decentral.run.single_gpu.files import FilePatches
+from hf_decentral.run.single_gpu.gpus import choose_gpu
+from hf_decentral.run.single_gpu.journal import find_shared_folder
+from hf_decentral.run.single_gpu.resuming import ResumedDraws
 from hf_decentral.run.single_gpu.role import WorkerRole
 from hf_decentral.run.single_gpu.seeds import seed_generators
 from hf_decentral.run.single_gpu.services import HubPatches, disable_wandb
+from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status
 
 
@@ -19,14 +24,20 @@ class SingleGpuPatches:
     def __init__(self, seed: int, options: Mapping[str, str]) -> None:
         self.role = WorkerRole(parse_setting("slot", read_launch_settings(options).get("slot")) or 0)
         seed_generators(seed)
+        self._draws = ResumedDraws()
         if self.role.is_first:
-            print_status(f"{PREFIX} What the script does not seed is drawn from script_seed={seed}.")
+            other = ", except that `random` has this run's seed" * bool(os.environ.get(RANDOM_SEED_VARIABLE))
+            print_status(f"{PREFIX} What the script does not seed is drawn from script_seed={seed}{other}.")
         else:
             disable_wandb()
-        if folder := find_shared_folder():
-            FilePatches(self.role, folder)
+        folder = find_shared_folder()
+        self._files = FilePatches(self.role, folder) if folder else None
+        choose_gpu(self.role)
 
     def patch_libraries(self) -> None:
         """Import and patch transformers and the Hub's client."""
         self.role.watch_trainers()
+        self._draws.watch_resumes()
+        if self._files:
+            self._files.watch_collectives()
         HubPatches(self.role)

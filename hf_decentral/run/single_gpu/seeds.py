@@ -1,6 +1,7 @@
 """Seed everything that a script may draw from, before its first line.
 
-The seed is fixed, since a script splits its data before it says which checkpoint it resumes.
+The seed is fixed, since a script splits its data before it says which checkpoint it resumes. Only ``random``,
+from which scripts draw the names of their folders, gets a new one from the launcher.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from hf_decentral.run.deferred import call_after_import
 from hf_decentral.run.flags import read_launch_settings
 from hf_decentral.run.methods import Method, wrap_function
 from hf_decentral.startup import parse_python_command
+from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once
 
 
@@ -36,7 +38,7 @@ def restart_with_hash_seed(seed: int, words: Sequence[str]) -> None:
 
 def seed_generators(seed: int) -> None:
     """Seed Python, NumPy and torch, each before the script can. So a seed of the script wins."""
-    random.seed(seed)
+    random.seed(int(os.environ.get(RANDOM_SEED_VARIABLE) or seed))
     call_after_import("numpy.random", lambda: _seed_numpy(seed))
     call_after_import("torch", lambda: sys.modules["torch"].manual_seed(seed))
 

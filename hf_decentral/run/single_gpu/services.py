@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from importlib import import_module
 from typing import Any
 
+from hf_decentral.errors import LaunchError
 from hf_decentral.run.deferred import call_after_import
 from hf_decentral.run.methods import Method, wrap_method
 from hf_decentral.run.single_gpu.role import WorkerRole
@@ -17,6 +18,20 @@ from hf_decentral.utils.log import PREFIX, print_status
 
 _HUB_WRITES = ("create_repo", "create_branch", "create_tag", "create_commit", "upload_file", "upload_folder")
 _DATASETS = ("Dataset", "DatasetDict", "IterableDataset", "IterableDatasetDict")
+
+
+def explain_missing_token(error: BaseException) -> None:
+    """Raise an error that says how a worker gets a token, if the Hub's client has found none."""
+    errors = sys.modules.get("huggingface_hub.errors")
+    cause: BaseException | None = error
+    while errors and cause:
+        if isinstance(cause, errors.LocalTokenNotFoundError):
+            raise LaunchError(
+                "the script needs a token for the Hub, as whoami() does, and this worker's machine has none",
+                "only uploads are left to the first worker; all other calls run on every worker",
+                "export HF_TOKEN and give the launcher --secret HF_TOKEN, or run `hf auth login` there",
+            ) from error
+        cause = cause.__cause__
 
 
 def disable_wandb() -> None:

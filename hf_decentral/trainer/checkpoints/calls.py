@@ -27,6 +27,7 @@ from hf_decentral.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.errors import SettingsError
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.trainer.interface import PluginTrainer
+from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
 from hf_decentral.utils.log import warn_once
 
 REPEATED_PREFIX = "repeated-calls-"
@@ -118,6 +119,7 @@ def begin_call(trainer: PluginTrainer, output: Path, follows_records: bool) -> I
         unrecorded_step=max(view.unrecorded_step for view in views),
         stages=(*stages, views[0].stage),
         hosts=sorted({view.host for view in views}),
+        random_seed=os.environ.get(RANDOM_SEED_VARIABLE, ""),
     )
     call = TrainCall(1 + sum(map(len, history.values())), position, str(output))
     call = call._replace(asked=_read_request(gather, views, output, call, saved if follows_records else {}))

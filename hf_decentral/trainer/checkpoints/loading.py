@@ -12,6 +12,7 @@ from typing import Any, cast
 from transformers import Trainer
 
 from hf_decentral.checkpoint import copies, snapshot
+from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
 from hf_decentral.checkpoint.folder import has_rescued_shards, lacks_averaged_weights
 from hf_decentral.checkpoint.position import read_position
@@ -24,6 +25,8 @@ from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_metho
 from hf_decentral.utils.patching import temporarily_set_attributes
 
 logger = logging.getLogger(__name__)
+resume_observers: list[Callable[[calls.TrainCall, Gather], None]] = []
+"""Each is called on all workers before a ``train()`` loads its checkpoint."""
 
 
 class CheckpointLoader:
@@ -66,7 +69,10 @@ class CheckpointLoader:
             if trainer.args.process_index == 0:
                 earlier_runs.warn_of_other_runs(Path(folder), checkpoint, call.position.call)
                 earlier_runs.warn_if_adapter_changed(trainer.model, checkpoint)
-            yield call._replace(checkpoint=checkpoint)
+            resumed = call._replace(checkpoint=checkpoint)
+            for observe in resume_observers if checkpoint else ():
+                observe(resumed, plugin.handler.gather)
+            yield resumed
         if asked and not call.awaited and checkpoints.is_writer:
             for repeated in output.glob(calls.REPEATED_PREFIX + "[0-9a-f]" * 8):
                 shutil.rmtree(repeated, ignore_errors=True)

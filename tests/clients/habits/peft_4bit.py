@@ -42,4 +42,5 @@ with watch(trainer):
     trainer.train()
 
 model.eval()
-record(generated=model.generate(**tokenizer("w5 w6", return_tensors="pt"), max_new_tokens=4))
+prompt = tokenizer("w5 w6", return_tensors="pt").to(model.device)
+record(generated=model.generate(**prompt, max_new_tokens=4))

@@ -51,4 +51,5 @@ with watch(trainer):
 
 trainer.model.save_pretrained("out")
 model = PeftModel.from_pretrained(load_base(), "out")
-record(generated=model.generate(**tokenizer("<ask> w5 <reply>", return_tensors="pt"), max_new_tokens=4))
+prompt = tokenizer("<ask> w5 <reply>", return_tensors="pt").to(model.device)
+record(generated=model.generate(**prompt, max_new_tokens=4))

@@ -63,4 +63,5 @@ with watch(trainer):
 
 model.save_pretrained("prompt")
 model = AutoPeftModelForSeq2SeqLM.from_pretrained("prompt")
-record(generated=model.generate(**tokenizer("w5 w6", return_tensors="pt"), max_new_tokens=4))
+prompt = tokenizer("w5 w6", return_tensors="pt").to(model.device)
+record(generated=model.generate(**prompt, max_new_tokens=4))

@@ -1,0 +1,104 @@
+"""Let the first worker of a machine run ahead of the others wherever the script touches files.
+
+It then finds the disk as the script alone would, and takes the same branches. The others follow when it waits
+for them, and keep what it has written. No wait is endless, since a script may itself wait for another worker.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+
+from hf_decentral.run.single_gpu.journal import Journal
+
+HEAD_START_SECONDS = 60.0
+_POLL_SECONDS = 0.01
+
+
+class FileTurns:
+    """Decides when this worker may touch a path. All paths are absolute."""
+
+    def __init__(self, journal: Journal, workers: int) -> None:
+        self._journal = journal
+        self._others = [rank for rank in range(workers) if rank != journal.local_rank]
+        self._earlier = list(range(journal.local_rank))
+        self._deadlines: dict[tuple[int, int], float] = {}  # by stage and awaited worker
+        self._scratch: set[tuple[int, str]] = set()  # by stage, the paths that earlier workers have vacated
+        self._excused: set[tuple[int, type[OSError], str]] = set()
+
+    @property
+    def _stage(self) -> int:
+        return self._journal.read_progress(self._journal.local_rank).stage
+
+    def wait_for_first(self) -> None:
+        """Wait until the machine's first worker has finished this stage."""
+        for rank in self._earlier[:1]:
+            self._wait_for(rank)
+
+    def wait_to_change(self, path: str) -> None:
+        """Wait for the first worker. If it has used the path and left nothing, the others take turns too."""
+        self.wait_for_first()
+        is_left_by_first = os.path.lexists(path) and not self._was_changed(self._earlier[1:], path)
+        if self.was_changed_earlier(path) and not is_left_by_first:
+            for rank in self._earlier:
+                self._wait_for(rank)
+            if not os.path.lexists(path):
+                self._scratch.add((self._stage, path))
+
+    def wait_to_read(self, path: str) -> None:
+        """Wait for each worker that is ahead and has changed the path, so that its work is complete."""
+        # Another worker is ahead of the first only if it has given up waiting.
+        for rank in self._earlier[:1] or self._others:
+            worker = self._journal.read_progress(rank)
+            if worker.has_affected(path, self._stage) or (rank == 0 and path in worker.writing):
+                self._wait_for(rank)
+                self._wait_until_written(rank, path, since=0.0)
+
+    def wait_until_closed(self, path: str) -> None:
+        """Wait until the earlier workers have closed a file that this one has just closed."""
+        for rank in self._earlier:
+            self._wait_until_written(rank, path, since=time.time())
+
+    def was_changed_earlier(self, path: str) -> bool:
+        """Return whether an earlier worker has changed the path in this stage, or is still writing it."""
+        return self._was_changed(self._earlier, path)
+
+    def _was_changed(self, ranks: list[int], path: str) -> bool:
+        workers = map(self._journal.read_progress, ranks)
+        return any(worker.has_changed(path, self._stage) or path in worker.writing for worker in workers)
+
+    def is_taken(self, path: str) -> bool:
+        """Return whether the path holds an earlier worker's result, which must stay."""
+        is_scratch = (self._stage, path) in self._scratch
+        return self.was_changed_earlier(path) and os.path.lexists(path) and not is_scratch
+
+    def excuse_once(self, error: OSError, path: str) -> bool:
+        """Return whether another worker has caused an error by changing the path first.
+
+        A second such error is the script's, which would get it alone too.
+        """
+        case = (self._stage, type(error), path)
+        stages = (self._journal.read_progress(rank).changed.get(path, -1) for rank in self._others)
+        is_excused = case not in self._excused and max(stages) >= self._stage
+        self._excused.add(case)
+        return is_excused
+
+    def renew_excuses(self) -> None:
+        """Excuse each error once more, since this worker has left something that the script believes gone."""
+        self._excused.clear()
+
+    def _wait_for(self, rank: int) -> None:
+        stage = self._stage
+        deadline = self._deadlines.setdefault((stage, rank), time.monotonic() + HEAD_START_SECONDS)
+        while not self._journal.read_progress(rank).has_finished(stage) and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+
+    def _wait_until_written(self, rank: int, path: str, since: float) -> None:
+        """Wait while a worker writes a file, which may outlast the head start as long as the file grows."""
+        with suppress(OSError):
+            while path in (writer := self._journal.read_progress(rank)).writing:
+                idle_seconds = time.time() - max(since, os.path.getmtime(path))
+                if writer.has_finished(self._stage) or idle_seconds > HEAD_START_SECONDS:
+                    return
+                time.sleep(_POLL_SECONDS)
