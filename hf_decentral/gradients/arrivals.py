@@ -81,7 +81,7 @@ class ArrivalHooks:
             _remove_hooks(hooks)
 
     def _hook_accumulator(self, index: int, param: Tensor) -> None:
-        with torch.enable_grad():  # type: ignore[no-untyped-call]
+        with torch.enable_grad():
             view: Any = param.view_as(param)
         node = view.grad_fn.next_functions[0][0]
         if node is not self._accumulators.get(id(param)):

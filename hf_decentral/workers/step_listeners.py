@@ -47,12 +47,13 @@ def _wrap_unscale() -> None:
     original = GradScaler._unscale_grads_  # unlike unscale_(), it also runs for fused optimizers
 
     @wraps(original)
+    @_disable_dynamo
     def unscale(scaler: GradScaler, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         for listener in list(_unscale_listeners):
             listener.before_unscale(getattr(optimizer, "optimizer", optimizer))  # inside Accelerate's
         return original(scaler, optimizer, *args, **kwargs)
 
-    GradScaler._unscale_grads_ = _disable_dynamo(unscale)  # type: ignore[assignment, method-assign]
+    GradScaler._unscale_grads_ = unscale  # type: ignore[assignment]
 
 
 @cache

@@ -187,14 +187,12 @@ class RandomScript:
 
 
 def check_random_scripts(rank, folder):
-    gc.freeze()  # which makes the collections quick
     gc.disable()
     try:
         for seed in range(8):
             RandomScript(rank, folder, seed).run(length=30)
     finally:
         gc.enable()
-        gc.unfreeze()
 
 
 def check_a_new_trainer_for_each_round_sends_one_gradient(rank, folder):
@@ -388,7 +386,7 @@ def check_a_freed_model_keeps_nothing_alive(rank, folder):
 
 
 def check_a_step_of_600_tensors_makes_few_python_calls(rank, folder):
-    net = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(300)))
+    net = nn.Sequential(nn.Linear(WIDTH, 2), *(nn.Linear(2, 2) for _ in range(299)))
     accelerator, model, optimizer = prepare(net)
     for _ in range(4):
         take_step(accelerator, model, optimizer, rank)
@@ -404,6 +402,8 @@ def check_a_step_of_600_tensors_makes_few_python_calls(rank, folder):
 
 
 def run_check(rank, name, folder):
+    if not gc.get_freeze_count():
+        gc.freeze()  # which makes the many collections quick
     settings(folder)
     globals()[name](rank, folder)
 
