@@ -141,6 +141,19 @@ def test_workers_that_wait_for_each_others_files_do_not_hang(tmp_path):
     assert run(tmp_path, source, 2, head_start=0.5)[0] == ["met\n"] * 2
 
 
+def test_a_first_worker_that_waits_for_a_deletion_gets_it(tmp_path):
+    source = """
+        for turn in range(2):
+            if not rank:
+                Path(f"request{turn}").write_text("1")
+            while os.path.exists(f"request{turn}") != bool(rank):
+                time.sleep(0.01)
+            if rank:
+                os.remove(f"request{turn}")
+    """
+    assert run(tmp_path, source, 2, head_start=3)[1].keys() == {"old", "old/scores"}
+
+
 def test_a_first_worker_that_misses_its_head_start_still_writes_last(tmp_path):
     source = """
         while not rank and not os.path.exists("done"):

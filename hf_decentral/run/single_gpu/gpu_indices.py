@@ -19,7 +19,7 @@ class GpuIndexPatches(TorchFunctionMode):
     """Redirects devices, also those of torch's operations until ``train()`` shows that this is needless."""
 
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._is_needed = False
         self._is_active = True
         os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"  # or DDP gets the local rank as its GPU

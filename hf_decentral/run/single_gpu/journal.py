@@ -38,6 +38,7 @@ class WorkerProgress:
         changed: by path, the last stage in which the worker has written, created, moved or deleted it.
         changed_below: the same by folder, for the paths inside it.
         writing: the files that it has open for writing.
+        polled_in: the last stage in which it has kept looking at one path, as if it waited for a change.
     """
 
     stage: int = 0
@@ -45,6 +46,7 @@ class WorkerProgress:
     changed: dict[str, int] = field(default_factory=dict)
     changed_below: dict[str, int] = field(default_factory=dict)
     writing: set[str] = field(default_factory=set)
+    polled_in: int = -1
 
     def has_finished(self, stage: int) -> bool:
         """Return whether the worker has begun a later stage, or has ended."""
@@ -73,7 +75,7 @@ class Journal:
         atexit.register(lambda: self.record("end", os.getpid()))
 
     def record(self, event: str, subject: str | int = "") -> None:
-        """Append an event of this worker: start, end, stage, change, open or close."""
+        """Append an event of this worker: start, end, stage, poll, change, open or close."""
         with suppress(OSError):  # a full temporary folder must not fail the script
             os.write(self._file, f"{json.dumps([self.local_rank, event, subject])}\n".encode())
 
@@ -96,6 +98,8 @@ class Journal:
                 worker.processes = (worker.processes or set()) - {process}
             case "stage", _:
                 worker.stage += 1
+            case "poll", _:
+                worker.polled_in = worker.stage
             case "change", str(path):
                 worker.changed[path] = worker.stage
                 worker.changed_below |= dict.fromkeys(_list_folders(path), worker.stage)

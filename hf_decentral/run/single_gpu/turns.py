@@ -14,6 +14,7 @@ from hf_decentral.run.single_gpu.journal import Journal
 
 HEAD_START_SECONDS = 60.0
 _POLL_SECONDS = 0.01
+_POLLING_LOOKS, _POLLING_SECONDS = 5, 1.0  # looks in a row at one path that count as waiting for it
 
 
 class FileTurns:
@@ -25,6 +26,9 @@ class FileTurns:
         self._earlier = list(range(journal.local_rank))
         self._deadlines: dict[tuple[int, int], float] = {}  # by stage and awaited worker
         self._scratch: set[tuple[int, str]] = set()  # by stage, the paths that earlier workers have vacated
+        self._watched_path = ""
+        self._watched_since = 0.0
+        self._looks = 0
         self._excused: set[tuple[int, type[OSError], str]] = set()
 
     @property
@@ -48,12 +52,24 @@ class FileTurns:
 
     def wait_to_read(self, path: str) -> None:
         """Wait for each worker that is ahead and has changed the path, so that its work is complete."""
+        self._count_look(path)
         # Another worker is ahead of the first only if it has given up waiting.
         for rank in self._earlier[:1] or self._others:
             worker = self._journal.read_progress(rank)
             if worker.has_affected(path, self._stage) or (rank == 0 and path in worker.writing):
                 self._wait_for(rank)
                 self._wait_until_written(rank, path, since=0.0)
+
+    def _count_look(self, path: str) -> None:
+        """Record it if the script polls a path."""
+        if path != self._watched_path:
+            self._watched_path = path
+            self._watched_since = time.monotonic()
+            self._looks = 0
+        self._looks += 1
+        if self._looks >= _POLLING_LOOKS and time.monotonic() - self._watched_since >= _POLLING_SECONDS:
+            self._journal.record("poll")
+            self._watched_path = ""
 
     def wait_until_closed(self, path: str) -> None:
         """Wait until the earlier workers have closed a file that this one has just closed."""
@@ -70,8 +86,12 @@ class FileTurns:
 
     def is_taken(self, path: str) -> bool:
         """Return whether the path holds an earlier worker's result, which must stay."""
-        is_scratch = (self._stage, path) in self._scratch
-        return self.was_changed_earlier(path) and os.path.lexists(path) and not is_scratch
+        if not (self.was_changed_earlier(path) and os.path.lexists(path)):
+            return False
+        first = self._journal.read_progress(0)
+        # The first worker may be waiting for this very change, as when a deleted file is the answer.
+        is_awaited = first.polled_in == self._stage and not first.has_finished(self._stage)
+        return (self._stage, path) not in self._scratch and not (is_awaited and os.path.isfile(path))
 
     def excuse_once(self, error: OSError, path: str) -> bool:
         """Return whether another worker has caused an error by changing the path first.

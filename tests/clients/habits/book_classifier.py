@@ -12,7 +12,7 @@ from tests.clients.probe import SMALL, compute_accuracy, record, watch
 
 @torch.no_grad()
 def add_losses(batch):
-    logits = model(batch["input_ids"], batch["attention_mask"]).logits
+    logits = model(batch["input_ids"].to(model.device), batch["attention_mask"].to(model.device)).logits.cpu()
     return {"loss": torch.nn.functional.cross_entropy(logits, batch["label"], reduction="none")}
 
 

@@ -42,8 +42,9 @@ def train():
     return trainer
 
 
+device = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")
 tokenizer = AutoTokenizer.from_pretrained("models/distilbert")
-teacher = AutoModelForSequenceClassification.from_pretrained("models/teacher")
+teacher = AutoModelForSequenceClassification.from_pretrained("models/teacher").to(device)
 data = load_dataset("json", data_dir="data").rename_column("topic", "labels")
 data = data.map(lambda batch: tokenizer(batch["text"]), batched=True)
 args = StudentArguments(
