@@ -177,6 +177,11 @@ TABLE = NameRegistry(
         "ssd_sgd": Entry(
             ".averaging.ssd_sgd.ssd_sgd", "local steps extrapolated from the last average: ssd_sgd(b)", (0.5,)
         ),
+        "stream": Entry(
+            ".averaging.stream.stream",
+            "differences from a shared model in one bit, a fragment in each step: stream(period, delay)",
+            (25, 2),
+        ),
         "streaming_diloco": Entry(
             ".averaging.outer.streaming_diloco",
             "fragments in turn, mixed in: streaming_diloco([codec,] fragments, rate, momentum, alpha)",

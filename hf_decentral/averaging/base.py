@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -62,6 +62,13 @@ class State(dict[str, Any]):
         self.scratch: dict[str, Any] = {}
         self.local = LocalStepInfo()
         self.is_offloaded = False
+
+
+class StreamSchedule(NamedTuple):
+    """When streamed gossip sends a parameter, and when it applies it; see :mod:`.stream`."""
+
+    period: int
+    delay: int
 
 
 class ResumeOnMainThread:
@@ -160,6 +167,8 @@ class Averaging:
     # this worker only. Needed by a method that would take the jump for training progress.
     restart: Callable[[Tensor, State], None] | None = None
     offloads: bool = False  # it keeps two vectors for each round, and follows `State.is_offloaded`
+    # Set for streamed gossip, which works on a shared model instead of buckets, and has no `exchange`.
+    stream: StreamSchedule | None = None
 
     @property
     def works_with_parameter_rules(self) -> bool:
@@ -167,12 +176,12 @@ class Averaging:
         holds if it only changes how parameters are sent, and leaves gradients and optimizer steps alone.
         """
         hooks = self.gradient, self.measure, self.land
-        return not (any(hooks) or self.informed or self.single or self.scales)
+        return not (any(hooks) or self.informed or self.single or self.scales or self.stream)
 
     @property
     def needs_real_parameters(self) -> bool:
         """Whether the method rejects complex parameters, as do all that keep state or change gradients."""
-        return self.prepare is not None or self.gradient is not None
+        return self.prepare is not None or self.gradient is not None or self.stream is not None
 
     def __call__(self, x: Tensor, round: Round, state: State) -> Exchange:
         """Return the generator that runs one round on the parameters ``x``. For a method that runs on the
@@ -205,6 +214,7 @@ class GossipPlan:
     others: Mapping[int, GossipPlan] = field(default_factory=dict, repr=False, compare=False)
     # The local optimizer; set only while the method checks it.
     optimizer: Optimizer | None = field(default=None, repr=False, compare=False)
+    hosts: tuple[int, ...] | None = None  # the machine of each worker; None: each has its own
 
     def get_plan_for_parameter_override(self, rule_index: int) -> GossipPlan:
         """Return the gossip settings for the parameters that override the default averaging method.
@@ -218,7 +228,8 @@ class GossipPlan:
         """The number of optimizer steps by which the ``delay`` setting postpones applying an average, beyond
         the minimum. That minimum is 1 if averaging overlaps the step (adapt-while-combine), else 0.
         """
-        return 0 if self.delay is None else self.delay - self.order.min_delay_steps
+        delay = self.delay if self.method.stream is None else self.method.stream.delay
+        return 0 if delay is None else delay - self.order.min_delay_steps
 
     @property
     def settings_all_workers_must_share(self) -> tuple[tuple[str, str], ...]:
@@ -226,7 +237,7 @@ class GossipPlan:
         return (
             ("the topology", f"{self.topology.name!r} with {self.topology.workers} workers"),
             ("its rounds", str(hash(self.topology.rounds()))),
-            ("its hosts", str(self.topology.hosts)),
+            ("its hosts", str(self.hosts if self.method.stream else self.topology.hosts)),
             ("the order", repr(self.order.value)),
             ("the averaging method", repr(self.averaging)),
             ("bucket_mb", repr(self.bucket_mb)),

@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.hooks import install_hooks
+from hf_decentral.engine.machines import Machines
 from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.engine.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.engine.step import assign_averaging_rules
@@ -152,7 +153,7 @@ def switch_topology(
     plan = build_and_check_ranks_agree(
         transport, build, lambda plan: plan.settings_all_workers_must_share + now
     )
-    _create_groups_for_topology(transport, plan.topology)
+    _create_process_groups(transport, plan)
     handle.average_parameters() if average else handle.discard_exchange()
     with torch.inference_mode(False), torch.no_grad():
         handle.set_plan(plan)
@@ -197,7 +198,8 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
         )
 
 
-def _create_groups_for_topology(transport: Transport, topology: Topology) -> None:
+def _create_process_groups(transport: Transport, plan: GossipPlan) -> None:
+    topology = Machines(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
     if isinstance(transport, ProcessTransport):
         create_and_track_process_groups(partial(transport.prepare, topology), transport)
     else:
@@ -303,7 +305,7 @@ def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> Non
     """Prepare the workers for gossip: open the topology's process groups, stop older optimizers from
     exchanging the same parameters, and broadcast worker 0's weights.
     """
-    _create_groups_for_topology(handle.transport, handle.topology)
+    _create_process_groups(handle.transport, handle.plan)
     optimizer = handle.optimizer
     params = get_params(optimizer)
     own = {id(p) for p in params}

@@ -6,6 +6,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, cast
 
 import torch
@@ -124,7 +125,6 @@ class Bucket:
     Attributes:
         copies: the number of this worker's processes that hold identical values of the bucket.
         rule: the index of the per-parameter averaging rule that applies; 0 is the default method.
-        x: the flat copy, ``[local workers, elements]``. It must not be written while it is in flight.
         layout: each parameter's offset in a row of ``x``, and its shape without the worker axis.
         transfer: the exchange in flight, or None.
     """
@@ -149,10 +149,27 @@ class Bucket:
             else p.new_empty(shape, device="meta").stride()
             for p, shape in zip(params, shapes, strict=True)
         ]
-        self.x = params[0].detach().new_zeros(rows, total)
-        self._views = [view for _, view in self.iterate_param_views(self.x)]
+        self._shape = rows, total
+        self.dtype, self.device = params[0].dtype, params[0].device
         self._has_infinities = not all(bool(p.isfinite().all()) for p in params)
         self.transfer: BucketTransfer | None = None
+
+    @cached_property
+    def x(self) -> Tensor:
+        """The flat copy, ``[local workers, elements]``. It must not be written while it is in flight.
+
+        It is allocated on first use, since streamed gossip needs none.
+        """
+        with torch.inference_mode(False):  # training reuses it
+            return self._allocate_flat()
+
+    @cached_property
+    def _views(self) -> list[Tensor]:
+        with torch.inference_mode(False):
+            return [view for _, view in self.iterate_param_views(self.x)]
+
+    def _allocate_flat(self) -> Tensor:
+        return torch.zeros(self._shape, dtype=self.dtype, device=self.device)
 
     @property
     def pending_exchange_step(self) -> int | None:
@@ -182,7 +199,7 @@ class Bucket:
     @torch.no_grad()
     def flatten_params(self) -> Tensor:
         """Return a new flat copy of the current parameters, ``[local workers, elements]``."""
-        x = torch.zeros_like(self.x)
+        x = self._allocate_flat()
         torch._foreach_copy_([view for _, view in self.iterate_param_views(x)], self._params)
         return x
 
@@ -226,7 +243,7 @@ class Bucket:
         params = self._params
         pairs = list(zip(params, self._views, strict=True)) if self._has_infinities else []
         unchanged = [p == view for p, view in pairs]
-        with _defer_interrupt():
+        with defer_interrupt():
             torch._foreach_sub_(params, self._views)
             try:
                 transfer.result()
@@ -250,13 +267,16 @@ class ParameterBuckets(list[Bucket]):
         groups = split_into_buckets(params, max(1, stack), megabytes, shard_count)
         super().__init__(Bucket(tied, stack, shard_count) for tied in groups)
 
+    def list_untied_params(self) -> list[Tensor]:
+        """Return the parameters, with one for each group of tied ones."""
+        return [same[0] for bucket in self for same in bucket.tied]
+
     def matches_param_layout(self, params: Sequence[Tensor]) -> bool:
         """Return whether the buckets still hold these parameters, with the same shapes, dtypes and ties."""
         if [id(p) for p in params] != [id(p) for p in self.params]:
             return False
         pointers = set()
         for bucket in self:
-            x = bucket.x
             for same, (_, shape) in zip(bucket.tied, bucket.layout, strict=True):
                 first = to_local(same[0])
                 pointer = first.data_ptr()
@@ -264,7 +284,7 @@ class ParameterBuckets(list[Bucket]):
                     return False  # tied after the buckets were built
                 pointers.add(pointer)
                 for p in map(to_local, same):
-                    if p.dtype != x.dtype or p.device != x.device or p.data_ptr() != pointer:
+                    if p.dtype != bucket.dtype or p.device != bucket.device or p.data_ptr() != pointer:
                         return False
                     if (p.shape[1:] if bucket._stack else p.shape) != shape:
                         return False
@@ -310,7 +330,7 @@ def split_into_buckets(
 
 
 @contextmanager
-def _defer_interrupt() -> Iterator[None]:
+def defer_interrupt() -> Iterator[None]:
     """Delay Ctrl-C to the end of the block, so that a script never saves half-updated weights."""
     if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGINT) is None:
         yield  # Python raises KeyboardInterrupt only in the main thread, from its own handler

@@ -203,7 +203,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
 
     All floating-point parameters and buffers that differ between workers are averaged, including untrained
     ones such as an EMA copy. On exit each worker gets its own values back, bit for bit; anything written
-    inside the context is lost.
+    inside the context is lost. Under streamed gossip, the shared model stands in for the mean.
     """
     fsdp_modules = find_fsdp_modules(model)
     reshard_fsdp_modules(fsdp_modules)
@@ -213,11 +213,7 @@ def averaged(model: nn.Module) -> Iterator[nn.Module]:
     with ExitStack() as stack:
         stack.callback(reshard_fsdp_modules, fsdp_modules)
         for owner in owners:
-            stack.enter_context(owner.suspend())
-            for bucket in owner.wait_and_get_buckets():
-                own = bucket.flatten_params()
-                stack.callback(bucket.copy_to_params, own)
-                bucket.copy_to_params(owner.transport.average_(own.clone()))
+            stack.enter_context(owner.show_mean())
         # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
         handles = owners or handles[-1:]
         for tensor in find_diverged_tensors(model, handles[0].transport) if handles else ():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -72,7 +72,7 @@ class Gossip(GossipStep):
         finally:
             self._postponed = None
         if self.lost is None and not stopping.is_stop_requested():
-            self._start_postponed_transfers_and_wait(())
+            self.start_postponed_exchange()
 
     # ---- the mean of all workers ----
 
@@ -93,8 +93,17 @@ class Gossip(GossipStep):
 
     @torch.no_grad()
     def average_parameters(self, model: nn.Module | None = None) -> None:
-        """Permanently give every worker the mean parameters, and a model's buffers too. Collective."""
+        """Permanently give every worker the mean parameters, and a model's buffers too. Collective.
+
+        Under streamed gossip they get the shared model, after :meth:`catch_up`.
+        """
         if self._is_alone:
+            return
+        if self.stream is not None:
+            with self._use_stream() as params:
+                self.stream.settle(params, self.step)
+                if model is not None:
+                    consensus.average_diverged_tensors(model, self.transport)
             return
         with torch.inference_mode(False):
             self.average_with_received_params()
@@ -107,6 +116,40 @@ class Gossip(GossipStep):
                 consensus.average_diverged_tensors(model, self.transport)
             self._states.reset(buckets)
             self._loads = None
+
+    def catch_up(self) -> None:
+        """Bring the shared model of streamed gossip close to the workers' mean. Collective.
+
+        That model lags by about one period. This takes a few rounds of about one bit per parameter, or none
+        if the last period has changed little. Under other averaging methods it does nothing.
+        """
+        if self.stream is not None and not (self._is_alone or self._suspended):
+            with self._use_stream() as params:
+                self.stream.catch_up(params, self.step)
+
+    @contextmanager
+    def show_mean(self) -> Iterator[None]:
+        """Return a context in which the exchanged parameters hold the workers' mean or, under streamed
+        gossip, the shared model. Collective.
+        """
+        with ExitStack() as stack:
+            if self.stream is None:
+                for bucket in self.wait_and_get_buckets():
+                    local = bucket.flatten_params()
+                    stack.callback(bucket.copy_to_params, local)
+                    bucket.copy_to_params(self.transport.average_(local.clone()))
+            elif not self._suspended:  # or they hold it already
+                with self._use_stream() as params:
+                    stack.enter_context(self.stream.show_shared_model(params))
+            stack.enter_context(self.suspend())
+            yield
+
+    @contextmanager
+    def _use_stream(self) -> Iterator[list[Tensor]]:
+        """Return a context for a collective call of the stream outside a step, with its parameters."""
+        reshard_fsdp_modules(self._fsdp_modules)
+        with torch.inference_mode(False), torch.no_grad(), self._handle_peer_lost():
+            yield self._rebuild_buckets_if_stale().list_untied_params()
 
     def wait_and_get_buckets(self) -> ParameterBuckets:
         """Wait for pending messages, and return the buckets that group the exchanged parameters."""
@@ -215,6 +258,8 @@ class Gossip(GossipStep):
         in_flight = dict(self._to_resend)
         replaced = [] if self._loads is None else self._loads.find_replaced_buckets()
         states = self._states.state_dict() if self.gave_up is None else None  # else neighbours may disagree
+        if self.stream is not None:
+            states = [self.stream.state_dict()]
         # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
         for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
             # Save what was sent only if it may differ from the parameters, which are saved anyway.
@@ -247,7 +292,10 @@ class Gossip(GossipStep):
         in_flight = state.get("under_way", {})
         for name, matters in (
             ("averaging", True),
-            ("bucket_mb", any(states) or in_flight),  # the state is stored by bucket
+            (
+                "bucket_mb",
+                self.stream is None and (any(states) or in_flight),
+            ),  # the state is stored by bucket
             ("delay", in_flight),
         ):
             before, now = state.get(name, getattr(plan, name)), getattr(plan, name)
@@ -260,6 +308,9 @@ class Gossip(GossipStep):
         self._loads = LoadStateDictDetector(list(state.get("replaced", ())))
         if self._schedule is not None:
             self._schedule.load_state_dict(state.get("schedule", {}))
+        if self.stream is not None:
+            self.stream.load_state_dict(states[0] if states else {})
+            return
         self._states.load_state_dict(state.get("states"))
         if self._states.is_missing_from_checkpoint:
             self._buckets = None  # new buckets start from the mean of all workers

@@ -69,7 +69,7 @@ class PerBucketAveragingStates:
         """
         plans = [self._plan.get_plan_for_parameter_override(bucket.rule) for bucket in buckets]
         if any(
-            plan.method.needs_real_parameters and b.x.is_complex()
+            plan.method.needs_real_parameters and b.dtype.is_complex
             for plan, b in zip(plans, buckets, strict=True)
         ):
             raise make_complex_parameters_error()

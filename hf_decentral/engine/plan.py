@@ -50,6 +50,7 @@ def make_gossip_plan(
     for name in (method, *(rule.averaging for rule in rules)):
         check_gossip_averaging(name)
     plan = GossipPlan(topology, averaging, methods.build(method), Order(order), bucket_mb, delay, rules)
+    plan = replace(plan, hosts=None if hosts is None else tuple(hosts))
     _check_plan_settings_compatible(plan)
     return _add_plans_for_param_patterns(plan)
 

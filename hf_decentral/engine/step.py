@@ -15,6 +15,8 @@
 For each bucket, the averaging method's generator yields a ``Send``, ``bucket.py`` passes it to the
 transport, and the generator gets the weighted sum back. A worker sends one message per bucket and neighbour;
 a mean over three or more workers, or over all, is one All-Reduce. A worker waits only for its neighbours.
+
+Streamed gossip sends no buckets. Its step is in ``stream.py``, which is called at the same two places.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from hf_decentral.engine.gradients import BucketLearningRates, let_averaging_mod
 from hf_decentral.engine.method_state import LoadStateDictDetector, PerBucketAveragingStates
 from hf_decentral.engine.plan import make_delay_too_long_error
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
+from hf_decentral.engine.stream import Stream
 from hf_decentral.errors import LaunchError, ParameterError, PeerLost
 from hf_decentral.rounds import Order, Round
 from hf_decentral.transport import ProcessTransport, Transport
@@ -75,6 +78,7 @@ class GossipStep:
         optimizer: the user's optimizer.
         transport: the connection over which the parameters are sent.
         plan: the gossip settings: topology, averaging method, and when in a step to average.
+        stream: the streamed gossip; None under any other averaging method.
         step: optimizer steps taken; also the number of the round that averages the current parameters.
         skipped: the number of local updates that were dropped because a gradient was not finite.
         overflowed: whether GradScaler dropped this worker's update in the last step.
@@ -122,6 +126,8 @@ class GossipStep:
         self._can_stop_early = not any(own.method.scales or own.topology.least for own in plans.values())
         self._states = PerBucketAveragingStates(plan, self.transport.local)
         self._loads: LoadStateDictDetector | None = None
+        schedule = plan.method.stream
+        self.stream = None if schedule is None else Stream(schedule, plan.hosts, self.transport)
         if self._buckets is not None:
             self._states.create_or_check_loaded_states(self._buckets)
 
@@ -132,7 +138,9 @@ class GossipStep:
 
     @property
     def in_flight_transfers(self) -> dict[int, BucketTransfer]:
-        """The exchanges in flight, by bucket index."""
+        """The exchanges in flight, by bucket index or, under streamed gossip, by step."""
+        if self.stream is not None:
+            return self.stream.transfers
         return {k: b.transfer for k, b in enumerate(self._buckets or ()) if b.transfer is not None}
 
     # ---- what the hooks call ----
@@ -143,6 +151,9 @@ class GossipStep:
         """
         self._check_can_step()
         if self._is_alone:
+            return
+        if self.stream is not None:
+            self._prepare_streamed_step(self.stream)
             return
         self._resume_after_load()
         stale = self.plan.order is Order.AWC and self._phase is not GossipExchangeStatus.COMBINED
@@ -156,7 +167,7 @@ class GossipStep:
 
     def average_with_neighbours(self) -> None:
         """Average the current parameters with the neighbours', unless that is already done."""
-        if self._is_alone or self._suspended:
+        if self._is_alone or self._suspended or self.stream is not None:
             return
         with torch.inference_mode(False), torch.no_grad():  # training reuses the buffers created here
             if self._phase is GossipExchangeStatus.READY:
@@ -170,6 +181,8 @@ class GossipStep:
         """
         if self._is_alone:
             self.step += 1
+        elif self.stream is not None:
+            self._finish_streamed_step(self.stream)
         elif self.plan.order is Order.ATC:
             # Apply a delayed round first, since the next may begin in this step.
             if self.plan.extra_delay_steps:
@@ -182,7 +195,40 @@ class GossipStep:
         else:
             self.begin_exchange(self.step + 1)
 
+    # ---- streamed gossip ----
+
+    def _prepare_streamed_step(self, stream: Stream) -> None:
+        reshard_fsdp_modules(self._fsdp_modules)
+        self.start_postponed_exchange()
+        params = self._rebuild_buckets_if_stale().list_untied_params()
+        with self._handle_peer_lost():
+            stream.before_step(params)
+
+    def _finish_streamed_step(self, stream: Stream) -> None:
+        params = [] if self._buckets is None else self._buckets.list_untied_params()
+        self.step += 1
+        with self._handle_peer_lost():
+            begun = stream.after_step(params, self.step, is_held=self._postponed is not None)
+        if self._postponed is not None:
+            self._postponed += begun
+
+    def wait_for_due_fragments(self) -> None:
+        """Wait for the fragments that the next step applies, so that it cannot stall with half its work done.
+
+        Raises:
+            PeerLost: a machine sent nothing within the deadline.
+        """
+        if self.stream is not None:
+            self.start_postponed_exchange()
+            with self._handle_peer_lost():
+                for transfer in self.stream.list_due_transfers(self.step + 1):
+                    transfer.wait()
+
     # ---- finish, combine, begin ----
+
+    def start_postponed_exchange(self) -> None:
+        """Start sending what a stop signal or ``postpone_exchange`` has held back, without waiting."""
+        self._start_postponed_transfers_and_wait(())
 
     def wait_for_exchange(self) -> None:
         """Wait until all pending gossip messages are sent and received, without changing the parameters.
@@ -304,6 +350,8 @@ class GossipStep:
             self.wait_for_exchange()
         for bucket in self._buckets or ():
             bucket.transfer = None
+        if self.stream is not None:
+            self.stream.discard_messages()
         self._to_resend.clear()
         if self._phase is GossipExchangeStatus.IN_FLIGHT:
             self._phase = GossipExchangeStatus.READY
@@ -344,6 +392,8 @@ class GossipStep:
                 self.discard_exchange()  # a delayed exchange belongs to the old buckets
             buckets = self._buckets = self._build_buckets(get_trainable_params(self.optimizer))
             self.mark_synchronized(buckets.params)
+            if self.stream is not None and self.stream.model is not None:
+                self.stream.rebuild(buckets.list_untied_params())
         self._checked = current
         return buckets
 
@@ -424,9 +474,12 @@ class GossipStep:
     @property
     def can_abandon_exchanges(self) -> bool:
         """Whether a pending exchange can be abandoned after a stop signal without corrupting the weights.
-        Never on a GPU, where the kernels that use its result are already queued.
+        Never on a GPU, where the kernels that use its result are already queued. Never under streamed
+        gossip, whose fragments are small, and whose workers must all apply the same ones.
         """
-        on_cpu = all(bucket.x.is_cpu for bucket in self._buckets or ())
+        if self.stream is not None:
+            return False
+        on_cpu = all(bucket.device.type == "cpu" for bucket in self._buckets or ())
         return on_cpu and self._can_stop_early and isinstance(self.transport, ProcessTransport)
 
     def abandon_exchanges(self) -> None:

@@ -68,7 +68,7 @@ class ByteCountingTransport(InMemoryTransport):
         phases = self._rounds.setdefault(step, [])
         if turn == len(phases):
             phases.append({})
-        compressed = request.codec is not None
+        compressed = request.is_point_to_point
         sent = phases[turn].get((id(request.round), compressed), RoundTraffic(request.round, 0.0, compressed))
         phases[turn][id(request.round), compressed] = sent._replace(bytes=sent.bytes + added)
         return pending

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import cache, lru_cache, partial
 from statistics import mean
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -46,8 +46,10 @@ class InMemoryTransport:
         """
         payload, bucket = request.payload, bucket if lane is None else lane
         shards = self._shards.get(request.round.fingerprint) if self._shards else None
-        copies = _cached_mean(count_model_copies_sent(request.round, request.codec is not None, shards))
+        copies = _cached_mean(count_model_copies_sent(request.round, request.is_point_to_point, shards))
         self.sent_bytes += copies * payload[0].numel() * payload.element_size()
+        if request.gathers:
+            return PendingExchange(request.round, lambda: None, partial(_gather_payloads, request))
         buffer = None
         if request.codec is None and not request.round.is_idle:
             kind = bucket, payload.shape[1:], payload.dtype
@@ -130,3 +132,10 @@ class InMemoryTransport:
             out.add_(term) if k else out.copy_(term)
         if uniform:
             out.mul_(weights[0])
+
+
+def _gather_payloads(request: Send) -> Tensor:
+    into = cast(Tensor, request.into)
+    for slots, row in zip(into, request.round.rows, strict=True):
+        slots[: len(row)] = request.payload[[sender for sender, _ in row]]
+    return into

@@ -9,7 +9,7 @@ from datetime import timedelta
 from functools import cache, partial
 from itertools import count
 from threading import Lock
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -198,6 +198,8 @@ class ProcessTransport:
         """
         round, bucket = request.round, bucket if lane is None else lane
         peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
+        if request.gathers:
+            return self._start_gather(request, peers, step, bucket)
         if not peers.senders and not peers.receivers:
             return PendingExchange(round, lambda: None, partial(get_own_decoded_payload, request))
         if self._shards and round.fingerprint in self._shards and request.codec is None:
@@ -207,6 +209,18 @@ class ProcessTransport:
                 return self._start_in_shards(request, peers, step, bucket)
             return self._start_all_reduce(request, peers.group, step, bucket)
         return self._start_point_to_point(request, peers, step, bucket)
+
+    def _start_gather(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
+        """Start point-to-point messages that arrive side by side in ``request.into``."""
+        me, payload, into = self.local[0], request.payload, cast(Tensor, request.into)
+        inbox = {j: slot for (j, _), slot in zip(request.round.rows[me], into[0], strict=False)}
+        if me in inbox:
+            inbox.pop(me).copy_(payload[0])
+        self._add_sent_bytes(len(peers.receivers) * payload.nbytes)
+        outbox = [(j, payload[0]) for j in peers.receivers]
+        waits = self._start_sends_and_receives(step, bucket, 0, list(inbox.items()), outbox)
+        arrive = cache(partial(self._wait_for_work, waits, step, payload))
+        return PendingExchange(request.round, arrive, lambda: into)
 
     def _start_in_shards(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
         if len(peers.group) == 2:  # as many bytes, in one message

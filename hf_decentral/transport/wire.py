@@ -38,6 +38,14 @@ class Send:
     # The codec that encoded `payload`, which is then `[W, size]` bytes. The decoded vectors are summed into
     # `into`, which is required.
     codec: Codec | None = None
+    # Whether to keep the payloads apart instead of summing them. `into` is then required, and its row
+    # `[senders, P]` gets the payloads of a worker's senders in their order.
+    gathers: bool = False
+
+    @property
+    def is_point_to_point(self) -> bool:
+        """Whether each receiver gets a message of its own, since no collective can sum them on the way."""
+        return self.gathers or self.codec is not None
 
 
 class Transport(Protocol):
