@@ -158,7 +158,7 @@ OTHER_ROWS = {
     (GOSSIP, "--auto_find_batch_size"): ((TRAINER,), {"auto_find_batch_size": True}),
     (GOSSIP, "DataParallel"): ((TRAINER,), {"gpus": 2}),
     (GOSSIP, "join_uneven_inputs()"): ((LOOP,), {"after": lambda own: own.join_uneven_inputs([])}),
-    (FSDP2, "a changing topology"): ((LOOP, GOSSIP), {"TOPOLOGY": "auto"}),
+    (FSDP2, "a changing topology"): ((LOOP, GOSSIP), {"TOPOLOGY": "then(ring, 1, allreduce)"}),
     (FSDP2, "All-Reduce in bf16"): ((LOOP,), {"AVERAGING": "bf16"}),
     (NOT_STOCK, "sharding across all processes"): ((LOOP, FSDP2), {"replicas": 1}),
     (NOT_STOCK, "distributed_config"): ((TRAINER,), {"is_distributed": True}),

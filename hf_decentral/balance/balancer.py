@@ -125,6 +125,9 @@ class BatchBalancer:
             self.labels_by_worker = [sum(report.labels) for report in reports]
             with self._handler.translate_errors(), self._handler.time_communication_wait():
                 broadcast_buffers(models)
+            for gossip in self._handler.handles:
+                if gossip.stream is not None:  # inside a pass it would count as the script's communication
+                    gossip.start_postponed_exchange()
             self._begin_passes(sizes)
             with self._agreement.measure_passes(step, models):
                 for batch in self._iterate_weighted_batches(reader, step, reports):

@@ -16,10 +16,13 @@ from hf_decentral.codecs.gradients.formats import check_all_reduce_averaging
 from hf_decentral.config.launch_file import PREFIX, read_settings_from_file
 from hf_decentral.config.reconcile import drop_gossip_settings, resolve_interdependent_settings
 from hf_decentral.config.settings import NAMES, Settings, parse_setting
-from hf_decentral.config.strategy import ALLREDUCE
+from hf_decentral.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.errors import unknown_name_error
 from hf_decentral.startup import find_launcher_config
+from hf_decentral.utils.launched import read_launch_info
 
+LAUNCHER = "hf-decentral launch"
+"""The source of a topology that :func:`default_to_auto_topology` has set."""
 # Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
 _DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
 has_resolved_settings = False  # the start-up hook asks this of a script that it left as written
@@ -81,6 +84,17 @@ def default_to_all_reduce(settings: Settings) -> Settings:
     values["topology"] = ALLREDUCE
     drop_gossip_settings(values, sources)
     return Settings(**values, sources=tuple(sources.items()))
+
+
+def default_to_auto_topology(settings: Settings) -> Settings:
+    """Return the settings with ``topology="auto"``, if ``hf-decentral launch`` has started several machines
+    and the user has said nothing of how they gossip.
+    """
+    said = ("topology", "averaging", "order", "delay", "algorithm", "lighthouse")
+    if len(read_launch_info().workers) < 2 or any(map(settings.is_explicitly_set, said)):
+        return settings
+    sources = dict(settings.sources) | {"topology": LAUNCHER}
+    return replace(settings, topology=AUTO, sources=tuple(sources.items()))
 
 
 def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.hooks import install_hooks
-from hf_decentral.engine.machines import Machines
+from hf_decentral.engine.machines import MachineGroups
 from hf_decentral.engine.plan import GossipPlan, Order, make_gossip_plan
 from hf_decentral.engine.registry import HANDLE, find_gossip_handle, list_gossip_handles
 from hf_decentral.engine.step import assign_averaging_rules
@@ -199,7 +199,7 @@ def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None
 
 
 def _create_process_groups(transport: Transport, plan: GossipPlan) -> None:
-    topology = Machines(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
+    topology = MachineGroups(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
     if isinstance(transport, ProcessTransport):
         create_and_track_process_groups(partial(transport.prepare, topology), transport)
     else:

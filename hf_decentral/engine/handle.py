@@ -15,6 +15,7 @@ from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import ParameterBuckets
 from hf_decentral.engine.method_state import LoadStateDictDetector
+from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.engine.step import GossipExchangeStatus, GossipStep
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.rounds import Round
@@ -116,6 +117,23 @@ class Gossip(GossipStep):
                 consensus.average_diverged_tensors(model, self.transport)
             self._states.reset(buckets)
             self._loads = None
+
+    def continue_from(self, shared: SharedModel) -> None:
+        """Let streamed gossip continue from a model that all workers hold, so that it needs no exact mean to
+        start from. Collective.
+        """
+        if self.stream is not None:
+            with self._use_stream() as params:
+                self.stream.adopt(shared)
+                self.stream.rebuild(params)
+
+    def release_shared_model(self) -> SharedModel | None:
+        """Apply what is in flight, and return the shared model for :meth:`continue_from`. Collective."""
+        if self.stream is None:
+            return None
+        with self._use_stream() as params:
+            self.stream.apply_all_messages(params)
+        return self.stream.model
 
     def catch_up(self) -> None:
         """Bring the shared model of streamed gossip close to the workers' mean. Collective.

@@ -19,7 +19,7 @@ _AVERAGE_BUCKET = 1  # keeps these messages apart from those between machines, w
 _AVERAGE_ELEMENTS = 1 << 22  # at once, so that a GPU needs no flat copy of the model
 
 
-class Machines:
+class MachineGroups:
     """The workers of a run by machine. A machine's first worker communicates for all of them.
 
     Attributes:
@@ -39,6 +39,10 @@ class Machines:
 
     def __len__(self) -> int:
         return len(self._groups)
+
+    def is_first_worker(self, worker: int) -> bool:
+        """Return whether a worker is the one that communicates for its machine."""
+        return self._groups[self._machine_of[worker]][0] == worker
 
     def list_local_machines(self, transport: Transport) -> list[int]:
         """Return the machine of each worker of this process."""

@@ -221,8 +221,7 @@ class GossipStep:
         if self.stream is not None:
             self.start_postponed_exchange()
             with self._handle_peer_lost():
-                for transfer in self.stream.list_due_transfers(self.step + 1):
-                    transfer.wait()
+                self.stream.wait_for_due_messages(self.step + 1)
 
     # ---- finish, combine, begin ----
 

@@ -21,10 +21,11 @@ from hf_decentral.averaging.base import StreamSchedule
 from hf_decentral.averaging.stream import Fragment
 from hf_decentral.engine import consensus
 from hf_decentral.engine.bucket import BucketTransfer, defer_interrupt
-from hf_decentral.engine.machines import Machines
+from hf_decentral.engine.machines import MachineGroups
 from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.topology.base import Hosts
 from hf_decentral.transport import Transport
+from hf_decentral.transport.stopwatch import Stopwatch
 from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.checksums import compute_tensor_checksum
 from hf_decentral.workers.parameters import to_local, view_with_worker_axis
@@ -48,13 +49,15 @@ class Stream:
     Attributes:
         schedule: the period and the delay.
         machines: the workers by machine.
+        stopwatch: the time that steps have waited for other machines' fragments.
         model: the shared model; None before the first step, after :meth:`settle`, and on one machine.
     """
 
     def __init__(self, schedule: StreamSchedule, hosts: Hosts, transport: Transport) -> None:
         self.schedule = schedule
-        self.machines = Machines(transport.workers, hosts)
+        self.machines = MachineGroups(transport.workers, hosts)
         self.model: SharedModel | None = None
+        self.stopwatch = Stopwatch()
         self._transport = transport
         self._fragments: list[Fragment] = []
         self._in_flight: dict[int, _Message] = {}  # by the step after which each was encoded
@@ -66,13 +69,18 @@ class Stream:
         """The transfers in flight, by the step after which each began."""
         return {step: message.transfer for step, message in self._in_flight.items()}
 
-    def list_due_transfers(self, step: int) -> list[BucketTransfer]:
-        """Return the transfers that are applied once so many steps are taken."""
-        return [transfer for sent, transfer in self.transfers.items() if sent + self.schedule.delay <= step]
+    def wait_for_due_messages(self, step: int) -> list[int]:
+        """Wait for the messages that are applied once so many steps are taken, and return their steps."""
+        due = [sent for sent in self._in_flight if sent + self.schedule.delay <= step]
+        for sent in due:
+            with self.stopwatch.time_block():
+                self._in_flight[sent].transfer.wait()
+        return due
 
     def adopt(self, model: SharedModel) -> None:
         """Continue from a shared model that all workers hold."""
         self.model = model
+        self.stopwatch.on_gpu = model.device.type == "cuda"
         self._fragments = model.split_into_fragments(self.schedule.period)
 
     # ---- a step ----
@@ -98,8 +106,8 @@ class Stream:
         if self.model is None:
             return []
         self._has_caught_up = False
-        for transfer in self.list_due_transfers(step):
-            self._apply(self._in_flight.pop(transfer.step))
+        for sent in self.wait_for_due_messages(step):
+            self._apply(self._in_flight.pop(sent))
         self.model.record_weights()
         if not (fragment := self._fragments[step % self.schedule.period]):
             return []

@@ -1,5 +1,7 @@
 """Local optimizers that torch does not have."""
 
+ACCUMADAM_NAMES = ("accumadam", "accumadamw")
+"""The values of ``--optim`` that turn a script's Adam or AdamW into AccumAdam."""
 HORIZONS = ("windows", "steps")
 """What the betas of AccumAdam may count."""
 LONG_RUN_STEPS = 10_000

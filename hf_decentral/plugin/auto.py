@@ -1,6 +1,7 @@
 """``topology="auto"``: choose the topology and averaging method from measurements of the first steps.
 
-Worker 0 chooses for all. Checkpoints store the choice, so a resumed run keeps it.
+If plain gossip would wait for the link, the run takes streamed gossip (``stream_choice.py``). Otherwise
+worker 0 asks the planner for a topology. Checkpoints store the choice, so a resumed run keeps it.
 """
 
 from __future__ import annotations
@@ -11,19 +12,25 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from torch import nn
 from torch.optim import Optimizer
 
+from hf_decentral import averaging as methods
 from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
+from hf_decentral.config.sources import LAUNCHER
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
 from hf_decentral.engine.attach import restore_plan, switch_topology
 from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.engine.registry import list_gossip_handles
+from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
+from hf_decentral.handlers.state import RunState
+from hf_decentral.plugin import stream_choice
+from hf_decentral.plugin.stream_choice import StreamChoice, StreamReview
 from hf_decentral.plugin.trial import (
     MIN_RESUMED_STEPS,
     TRIAL_STEPS,
@@ -33,7 +40,7 @@ from hf_decentral.plugin.trial import (
     build_profile_from_trial,
     measure_cluster_after_trial,
 )
-from hf_decentral.timing import recommend_strategy
+from hf_decentral.timing import recommend_strategy, stream
 from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
@@ -63,8 +70,10 @@ class TopologyChooser:
     ``chosen`` is None until then. Only the worker that passes ``first=True`` logs the choice.
     """
 
-    def __init__(self, settings: Settings, workers: int, first: bool) -> None:
+    def __init__(self, settings: Settings, workers: int, first: bool, state: RunState | None = None) -> None:
         self._settings = settings
+        self._state = state or RunState()
+        self._reviews: weakref.WeakKeyDictionary[StepTimingTrial, StreamReview] = weakref.WeakKeyDictionary()
         self._workers = workers
         self._first = first
         self._trials: list[StepTimingTrial] = []
@@ -108,7 +117,7 @@ class TopologyChooser:
         self._largest = max_param_bytes
         # Drop the trials of optimizers that were replaced.
         self._trials = [trial for trial in self._trials if trial.handle in list_gossip_handles()]
-        trial = StepTimingTrial(optimizer, model, self._switch_topology_when_ready)
+        trial = StepTimingTrial(optimizer, model, self._follow_step, self._keep_initial_weights)
         self._trials.append(trial)
         if not trial.is_active:
             return
@@ -190,6 +199,38 @@ class TopologyChooser:
         elif self.chosen is None:
             trial.start_timing(steps)
 
+    def _keep_initial_weights(self, trial: StepTimingTrial) -> None:
+        """Copy the weights while they are equal: on a slow link their mean could take minutes. Collective."""
+        if stream_choice.allows_stream(self._settings, self._state, trial):
+            trial.initial_weights = stream_choice.copy_initial_weights(trial.handle)
+
+    def _follow_step(self, trial: StepTimingTrial) -> None:
+        """Choose or review the topology after an optimizer's step. Collective at some steps."""
+        if trial.is_active:
+            self._switch_topology_when_ready(trial)
+        elif trial.handle.stream is not None and trial.handle in list_gossip_handles():
+            self._review_stream(trial)
+
+    def _review_stream(self, trial: StepTimingTrial) -> None:
+        if self._settings.is_explicitly_set("averaging") or self.chosen is None:
+            return
+        if trial.handle.plan.averaging == self.chosen.averaging:  # else another optimizer has changed it
+            review = self._reviews.setdefault(trial, StreamReview())
+            if (choice := review.record_step(trial.handle)) is not None:
+                self._set_chosen_topology(_describe_stream(choice))
+        if trial.handle.plan.averaging != self.chosen.averaging:
+            self._switch_to_choice(trial, self.chosen, trial.handle.release_shared_model())
+
+    def _switch_to_choice(
+        self, trial: StepTimingTrial, choice: AutoTopologyChoice, shared: SharedModel | None
+    ) -> None:
+        """Switch an optimizer to a choice; a stream continues from ``shared`` without an exact mean."""
+        continues = shared is not None and methods.build(choice.averaging).stream is not None
+        hosts = self._get_host_of_each_worker(trial)
+        switch_topology(trial.handle, choice.topology, choice.averaging, hosts=hosts, average=not continues)
+        if shared is not None and continues:
+            trial.handle.continue_from(shared)
+
     def _switch_topology_when_ready(self, trial: StepTimingTrial) -> None:
         """Choose the topology once enough steps are timed (collective), and switch this optimizer to it.
 
@@ -200,26 +241,51 @@ class TopologyChooser:
         if self.chosen is None and trial.steps_since_trial_end >= patience:
             self._measure_and_choose_topology()
         if self.chosen is not None:
-            switch_topology(
-                trial.handle,
-                self.chosen.topology,
-                self.chosen.averaging,
-                hosts=self._get_host_of_each_worker(trial),
-            )
+            shared, trial.initial_weights = trial.initial_weights, None
+            self._switch_to_choice(trial, self.chosen, shared)
 
     def _measure_and_choose_topology(self) -> None:
-        """Measure the network, and adopt the topology and averaging that worker 0 picks. Collective."""
+        """Choose the topology and the averaging from the timed steps and the link. Collective."""
         trial = max(
             (trial for trial in self._trials if trial.steps_since_trial_end >= 0),
             key=lambda trial: trial.parameter_bytes,
         )
+        choice = self._choose_without_planner(trial)
+        if choice is None or self._settings.write_cluster is not None:
+            planned = self._measure_and_ask_planner(trial)
+            choice = choice or planned
+        self._set_chosen_topology(choice)
+
+    def _choose_without_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice | None:
+        """Return streamed gossip on a slow link, or the paper's where the planner has no say. Collective."""
+        why = "the weights are sent while a step computes"
+        if stream_choice.allows_stream(self._settings, self._state, trial):
+            machines = len(set(self._get_host_of_each_worker(trial)))
+            conditions = stream_choice.measure_conditions(trial, self._trials, self._state, machines)
+            if conditions is None:
+                why = "no step without an evaluation could be timed. On a slow link, evaluate later"
+            elif not conditions.hides_plain_gossip:
+                return _describe_stream(stream_choice.choose_stream(conditions))
+        # The planner knows only whole models, and a user who asks only for AccumAdam gets the paper's rounds.
+        is_sharded = len(trial.handle.transport.shard_group) > 1
+        if is_sharded or dict(self._settings.sources).get("topology") == LAUNCHER:
+            return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
+        return None
+
+    def _find_usual_topology(self, trial: StepTimingTrial) -> str:
+        names = self._get_candidate_topologies(trial)[0]
+        usual = self._replace_auto_in_topology(_FALLBACK_TOPOLOGY)
+        return usual if usual in names else names[0]
+
+    def _measure_and_ask_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice:
+        """Measure the network, and return the topology and averaging that worker 0 picks. Collective."""
         transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
-        methods = self._get_candidate_topologies(trial)[1] or AVERAGINGS
+        names = self._get_candidate_topologies(trial)[1] or AVERAGINGS
         writes = self._settings.write_cluster is not None
         if writes:
-            methods = METHODS  # whoever plans from the file may use any of them
+            names = METHODS  # whoever plans from the file may use any of them
         measurements = measure_cluster_after_trial(
-            trial, hosts, [name for name in methods if name in METHODS], time_all_reduce_codecs=writes
+            trial, hosts, [name for name in names if name in METHODS], time_all_reduce_codecs=writes
         )
 
         def make() -> AutoTopologyChoice | None:
@@ -230,18 +296,11 @@ class TopologyChooser:
                 self._write_cluster_file(measured)
                 return self._pick_best_topology(measured, trial)
             except DecentralizedError as error:
-                names, usual = (
-                    self._get_candidate_topologies(trial)[0],
-                    self._replace_auto_in_topology(_FALLBACK_TOPOLOGY),
-                )
                 why = f"nothing could be measured ({' '.join(str(error).split())})"
-                return AutoTopologyChoice(
-                    usual if usual in names else names[0], self._settings.averaging, why
-                )
+                return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
 
-        self._set_chosen_topology(
-            transport.gather(build_and_check_ranks_agree(transport, make, lambda choice: ()))[0]
-        )
+        choices = transport.gather(build_and_check_ranks_agree(transport, make, lambda choice: ()))
+        return cast(AutoTopologyChoice, choices[0])
 
     def _write_cluster_file(self, measurements: ClusterProfile) -> None:
         """Write the measurements to the ``write_cluster`` path, if set. A failure is only logged."""
@@ -358,6 +417,10 @@ class TopologyChooser:
             trial.stop_timing()
         if self._first:
             print_status(f"topology auto: {choice.topology}, {choice.averaging} averaging: {choice.why}")
+
+
+def _describe_stream(choice: StreamChoice) -> AutoTopologyChoice:
+    return AutoTopologyChoice(stream.TOPOLOGY, stream.format_stream(choice.schedule), choice.why)
 
 
 def _describe_workers_per_host(hosts: Sequence[int]) -> str:

@@ -139,8 +139,8 @@ def check_run_can_share_rows(plugin: Plugin, models: Sequence[nn.Module], same_b
         raise CannotBalanceError(FALLS_BACK[BALANCE]["sharding"])
     if Membership.from_settings(settings).can_change and plugin.gossips:
         raise CannotBalanceError(FALLS_BACK[BALANCE]["elastic gossip"])
-    if settings.strategy.has_auto_topology:
-        raise CannotBalanceError(FALLS_BACK[BALANCE]["topology=auto"])
+    if settings.write_cluster is not None:
+        raise CannotBalanceError(FALLS_BACK[BALANCE]["write_cluster"])
     modules = (module for model in models for module in model.modules())
     wrappers = [module for module in modules if isinstance(module, DistributedDataParallel)]
     # The Accelerator's options tell it before a model is wrapped.

@@ -142,7 +142,7 @@ class ThroughputMeter:
 def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
     """Estimate the RMS distance of the workers' weights from their mean by random projection. Collective.
 
-    The exact value would take an All-Reduce of the whole model. The estimate reduces only 2 kB, and does not
+    The exact value would take an All-Reduce of the whole model. The estimate sends only 2 kB, and does not
     disturb gossip in progress. Its standard error is under 5 % if the workers' differences are spread over
     many parameters.
     """
@@ -164,5 +164,6 @@ def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
                 sketch,
                 count_ranks_holding_same_shard(p, len(transport.shard_group)) ** -0.5,
             )
-    squared = (sketch - transport.average_(sketch.clone())).square().sum(1, keepdim=True)
-    return float(sum(transport.gather_in_shard_group(float(transport.average_(squared)))) ** 0.5)
+    sketches = torch.cat(transport.gather(sketch.cpu()))  # one message, where two means take many round trips
+    squared = float((sketches - sketches.mean(0)).square().sum(1).mean())
+    return float(sum(transport.gather_in_shard_group(squared)) ** 0.5)

@@ -148,7 +148,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if self.settings.has_auto_topology:
             from hf_decentral.plugin.auto import TopologyChooser  # only such a run loads the planner
 
-            self.auto = TopologyChooser(self.settings, self.workers, accelerator.is_main_process)
+            self.auto = TopologyChooser(
+                self.settings, self.workers, accelerator.is_main_process, self._handler.state
+            )
             self.auto.on_choice = self._handler.tally.reset  # the first steps only measure
         GradientSyncPatches(accelerator, self._handler, self.settings)
         model_saver.attach(accelerator)
@@ -216,7 +218,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         """Refuse settings that workers sharded by FSDP2 do not support."""
         if self.axis is None:
             return
-        if self.settings.has_auto_topology or self._strategy.switch_step is not None:
+        measures_cluster = self.settings.cluster is not None or self.settings.write_cluster is not None
+        if measures_cluster or self._strategy.switch_step is not None:
             raise make_refusal(FSDP2, "a changing topology", f"FSDP2 was given topology={self.topology!r}")
         if self._handler.reduces_gradients and self.averaging != PLAIN and not is_quantized(self.averaging):
             raise make_refusal(FSDP2, "All-Reduce in bf16", f"FSDP2 was given averaging={self.averaging!r}")

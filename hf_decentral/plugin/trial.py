@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.config.strategy import is_auto_topology
 from hf_decentral.engine import Gossip, gossip
+from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
 from hf_decentral.timing.calibration import RawClusterMeasurements, measure_cluster
@@ -20,6 +21,7 @@ from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.topology.base import Topology
 from hf_decentral.workers.parameters import count_trained_bytes
+from hf_decentral.workers.steps import is_dummy_step
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
 # clamped to a range of seconds, since steps of milliseconds would leave too little time to measure.
@@ -45,18 +47,29 @@ def build_no_communication_topology(name: str, workers: int) -> Topology:
 class StepTimingTrial:
     """Times the first steps of one optimizer, so that ``topology="auto"`` can choose from the step times.
 
-    ``after`` is a callback that all workers run after each of these steps. ``choices`` caches the topologies
-    and averaging methods that this optimizer supports.
+    Args:
+        before: a callback that all workers run before the first of these steps.
+        after: a callback that all workers run after every step, also once the topology is chosen.
+
+    Attributes:
+        choices: the topologies and averaging methods that this optimizer supports, once they are known.
+        initial_weights: the weights before the first step, if streamed gossip may continue from them.
     """
 
     def __init__(
-        self, optimizer: Optimizer, model: nn.Module | None, after: Callable[[StepTimingTrial], None]
+        self,
+        optimizer: Optimizer,
+        model: nn.Module | None,
+        after: Callable[[StepTimingTrial], None],
+        before: Callable[[StepTimingTrial], None] = lambda trial: None,
     ) -> None:
         self.optimizer = optimizer
         self.handle: Gossip = gossip(optimizer)
         self.timer: StepPhaseTimer | None = None
         self.choices: Choices | None = None
         self.model = model
+        self.initial_weights: SharedModel | None = None
+        self._before_first_step = before
         self._on_step = after
         self._step = 0
         self._first_step: int | None = None
@@ -91,6 +104,7 @@ class StepTimingTrial:
         """Start timing the optimizer's next ``steps`` steps."""
         self.stop_timing()
         self._first_step, self._length = None, steps
+        self.initial_weights = None
         self.timer = StepPhaseTimer(self.optimizer, self.model)
 
     def summarize_steps(self) -> StepTimeSummary:
@@ -112,17 +126,18 @@ class StepTimingTrial:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         self._step = self.handle.step
+        if self.is_active and self._first_step is None and (optimizer.state or not is_dummy_step()):
+            self._first_step = self._step
+            self._before_first_step(self)
 
     @_disable_dynamo
     def _advance_trial_after_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
         step = self.handle.step
-        if not self.is_active or step == self._step:
-            return  # the trial is over, or this is a nested super().step()
-        if self._first_step is None:
-            self._first_step = self._step
-        if self.timer is not None and step == self._first_step + _WARM_UP:
+        if step == self._step:
+            return  # this is a nested super().step()
+        if self.timer is not None and step - _WARM_UP == self._first_step:
             self.timer.clear()
         self._on_step(self)
 

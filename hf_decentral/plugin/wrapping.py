@@ -287,6 +287,8 @@ class AcceleratorPatches:
         plain = self._accelerator.unwrap_model(model, keep_torch_compile=False) if unwrap else model
         if not (average and self._handler.exchanges_parameters(model)):
             return get_full_state_dict(plain, self._accelerator.is_local_main_process)
+        for handle in self._handler.handles:
+            handle.catch_up()  # this may be the result of the run, which must not lack its last steps
         with self._handler.averaged(model):
             return clone_state_dict(get_full_state_dict(plain, self._accelerator.is_local_main_process))
 

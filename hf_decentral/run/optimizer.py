@@ -20,7 +20,6 @@ from hf_decentral.optimizers.accum_adam import (
 )
 from hf_decentral.utils.log import warn_once
 
-CONVERTIBLE = ("accumadam", "accumadamw")
 _UNSUPPORTED = ("amsgrad", "maximize", "capturable", "differentiable")
 
 

@@ -27,12 +27,14 @@ from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config import settings
 from hf_decentral.config.sources import (
     default_to_all_reduce,
+    default_to_auto_topology,
     read_raw_settings_with_sources,
     resolve_settings,
 )
 from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.errors import CheckpointError, LaunchError
 from hf_decentral.handlers.base import make_loop_not_fault_tolerant_error
+from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
@@ -42,7 +44,7 @@ from hf_decentral.run.ddp import DDPPatches
 from hf_decentral.run.flags import DecentralFlagExtractor
 from hf_decentral.run.loop import UnmodifiedScriptPlugin
 from hf_decentral.run.methods import Method, wrap_method
-from hf_decentral.run.optimizer import CONVERTIBLE, convert_to_accumadam
+from hf_decentral.run.optimizer import convert_to_accumadam
 from hf_decentral.run.plain_loop import PlainDDPLoopPatches
 from hf_decentral.startup import mark_as_training_process
 from hf_decentral.trainer.arguments import DecentralizedArguments
@@ -154,7 +156,8 @@ class ScriptPatches:
             self._checked = False  # the script has called decentralize() itself
             return False
         plugin = UnmodifiedScriptPlugin()
-        if converts := flags.get("optim", "").lower() in CONVERTIBLE:
+        if converts := flags.get("optim", "").lower() in ACCUMADAM_NAMES:
+            plugin.settings = default_to_auto_topology(plugin.settings)
             self._converting[accelerator] = plugin.settings
         else:
             self._warn_if_optim_flag_unused(flags)

@@ -16,9 +16,9 @@ from transformers.training_args import OptimizerNames
 
 from hf_decentral.config.options import option
 from hf_decentral.config.settings import SettingFlags, Settings, get_settings_from_flags
-from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
+from hf_decentral.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name_error
-from hf_decentral.optimizers import DECOUPLED, choose_horizon, table
+from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
@@ -219,6 +219,8 @@ def _parse_optim_args(text: str | None) -> dict[str, Any]:
 def resolve_training_settings(args: TrainingArguments) -> Settings:
     """Return the hf_decentral settings for a ``TrainingArguments`` object, with where each was set."""
     run = resolve_settings(get_settings_from_flags(args))
+    if _get_optimizer_name(args.optim) in ACCUMADAM_NAMES:
+        return default_to_auto_topology(run)
     return run if is_our_optimizer(args.optim) else default_to_all_reduce(run)
 
 

@@ -76,6 +76,7 @@ class SyncedCallbackHandler(CallbackHandler):
         consensus: returns a context in which the model holds the workers' average weights; None where they
             are equal anyway. ``on_save`` callbacks run in it, so that they see the weights that were saved.
         watch_weights: returns the context of each other event, given its name.
+        prepare_update: is called last before the optimizer's step.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class SyncedCallbackHandler(CallbackHandler):
         gather: Gather,
         consensus: Callable[[], AbstractContextManager[None]] | None,
         watch_weights: Callable[[str], AbstractContextManager[None]],
+        prepare_update: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(
             handler.callbacks,
@@ -93,6 +95,7 @@ class SyncedCallbackHandler(CallbackHandler):
             handler.lr_scheduler,
         )
         self._gather, self._consensus, self._watch_weights = gather, consensus, watch_weights
+        self._prepare_update = prepare_update
         self._events: frozenset[str] = frozenset()
         self._deferred_flags: set[str] = set()
         self._saved_together: int | None = None  # the step, until its on_save
@@ -113,6 +116,8 @@ class SyncedCallbackHandler(CallbackHandler):
             self._deferred_flags = set()
         with self._show_saved_weights(state) if event == "on_save" else self._watch_weights(event):
             control = super().call_event(event, args, state, control, **kwargs)
+        if event == "on_pre_optimizer_step":
+            self._prepare_update()
         if event == "on_epoch_end" and state.global_step >= state.max_steps:
             control.should_training_stop = True  # a finished run was resumed, on a stream: no step is left
         if event == "on_substep_end" and "on_step_end" in self._events:

@@ -33,6 +33,7 @@ from hf_decentral.trainer.console import hide_from_console, silence_if_relayed
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.residuals import QuantizationResidualCache
 from hf_decentral.trainer.step_end import StepEnd
+from hf_decentral.trainer.stream import StreamedSteps
 from hf_decentral.trainer.stream_position import keep_stream_position
 from hf_decentral.utils.combinations import GOSSIP, make_refusal
 from hf_decentral.utils.launched import declare_checkpoint_folder, declare_output_folder
@@ -106,6 +107,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
             self._make_desync_detecting_gather("a decision of a callback"),
             partial(self._use_averaged_weights, "a checkpoint") if has_mean else None,
             lambda event: self._consensus.warn_if_read(self.model, event),
+            StreamedSteps(cast(PluginTrainer, self)).prepare_update if has_mean else lambda: None,
         )
         install_wrappers(self, self._evaluate_consensus, self._save_consensus, self._set_optimizer_eval_mode)
         if has_mean:  # an override must see it, wherever it is called

@@ -71,7 +71,10 @@ REFUSED = {
         ),
     },
     FSDP2: {
-        "a changing topology": Conflict("auto and a switch need whole models", "name one, such as 'aer'"),
+        "a changing topology": Conflict(
+            "a switch to All-Reduce, and auto with a cluster file, need whole models",
+            "name one, such as 'aer', or give auto no file",
+        ),
         "All-Reduce in bf16": Conflict(
             "FSDP itself sends gradients in bf16 with mixed_precision='bf16'",
             "choose 'plain', or a quantized format such as 'int8'",
@@ -111,7 +114,7 @@ FALLS_BACK = {
     BALANCE: {
         "sharding": "FSDP and other sharding need the same passes on all processes",
         "elastic gossip": "with a lighthouse, gossiping machines do not take their steps together",
-        "topology=auto": "the topology auto measures and plans with equal batches",
+        "write_cluster": "write_cluster measures the machines with equal batches",
         "--auto_find_batch_size": "auto_find_batch_size needs all workers to run out of memory together",
         "static_graph": "DDP's static_graph needs the same passes in every step",
         "CUDA graphs": "CUDA graphs cannot accumulate gradients over several passes",

@@ -21,6 +21,7 @@ class TrainerLayer(IntEnum):
 
     CALIBRATION = auto()
     TRL_METHODS = auto()  # these call the class's function with a stand-in for the Trainer
+    STREAM_START = auto()  # after BALANCE has agreed on a step's shares
     LOCKSTEP = auto()
     CHECKPOINTS = auto()
     AVERAGED_WEIGHTS = auto()
@@ -29,6 +30,7 @@ class TrainerLayer(IntEnum):
     BALANCE = auto()
     ELASTIC = auto()  # it chooses the position in the data that balancing reads from
     SAME_BATCH = auto()  # it takes back how the loader was dealt
+    STREAM_END = auto()
     TIMING = auto()
 
 

@@ -1,0 +1,175 @@
+"""The part of ``topology="auto"`` that takes streamed gossip where plain gossip would wait for the link."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+from statistics import harmonic_mean, median
+from typing import NamedTuple
+
+import torch
+
+from hf_decentral.averaging.base import StreamSchedule
+from hf_decentral.averaging.stream import count_message_bytes, split_into_fragments
+from hf_decentral.config.settings import Settings
+from hf_decentral.config.strategy import AUTO
+from hf_decentral.engine.handle import Gossip
+from hf_decentral.engine.shared_model import SharedModel
+from hf_decentral.engine.stream import Stream, find_differing
+from hf_decentral.handlers.state import RunState
+from hf_decentral.plugin.trial import StepTimingTrial
+from hf_decentral.timing.stream import StreamConditions, estimate_step_ratio, fit_stream, lengthen_stream
+from hf_decentral.transport.processes import gather_from_all_processes
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import format_seconds, format_with_unit
+from hf_decentral.workers.parameters import to_local
+
+_TIMED_FRAGMENTS = 16  # one of so many is quantized to time it
+_EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
+_MIN_REVIEWED_STEPS = 16
+_TOO_MUCH_WAITING = 0.1  # of a step
+_CLEARLY_LESS = 2 / 3
+
+
+class StreamChoice(NamedTuple):
+    """A schedule of streamed gossip, and the reason for it in words."""
+
+    schedule: StreamSchedule
+    why: str
+
+
+def allows_stream(settings: Settings, state: RunState, trial: StepTimingTrial) -> bool:
+    """Return whether a run may take streamed gossip: it spans machines, and leaves all to ``auto``."""
+    is_free = settings.topology == AUTO and (settings.order, settings.delay) == (Settings.order, None)
+    params = trial.handle.exchanged_params
+    can_quantize = bool(params) and not any(p.is_complex() for p in params)
+    return is_free and not settings.is_explicitly_set("averaging") and can_quantize and state.spans_machines
+
+
+def copy_initial_weights(handle: Gossip) -> SharedModel | None:
+    """Return the present weights as a shared model, or None if the workers' differ. Collective."""
+    params = handle.wait_and_get_buckets().list_untied_params()
+    differs = gather_from_all_processes(handle.transport, bool(find_differing(params, handle.transport)))
+    return None if any(differs) else SharedModel(params, handle.transport)
+
+
+class _Measurement(NamedTuple):
+    """What one process contributes to the choice."""
+
+    step_seconds: float  # 0 if no step could be timed
+    model_bytes: int
+    payload_bytes: int
+    quantizing_seconds: float
+
+
+def measure_conditions(
+    trial: StepTimingTrial, trials: Sequence[StepTimingTrial], state: RunState, machines: int
+) -> StreamConditions | None:
+    """Return the same conditions on all processes, or None if they could not be measured. Collective.
+
+    Args:
+        trial: the optimizer whose steps were timed.
+        trials: all optimizers, which share the link.
+    """
+    transport, times = trial.handle.transport, trial.summarize_steps()
+    local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
+    (everything,) = split_into_fragments([p.shape for p in local], 1)
+    step = median(times.compute_seconds) + median(times.local_seconds) if times.compute_seconds else 0.0
+    sizes = sum(p.nbytes for p in local), count_message_bytes(everything)
+    measurement = (step, *sizes, _time_quantizing(trial, machines))
+    # A lower bound on the bandwidth already includes the latency.
+    round_trip = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip
+    gathered = gather_from_all_processes(transport, (measurement, state.get_link_rate(), round_trip))
+    every = [_Measurement(*values) for values, _, _ in gathered]
+    _, link, round_trip = gathered[0]
+    steps = [each.step_seconds for each in every if each.step_seconds]
+    if not (link and steps):
+        return None
+    first_worker = every[: len(transport.shard_group)]
+    return StreamConditions(
+        machines,
+        sum(each.model_bytes for each in first_worker),
+        sum(each.payload_bytes for each in first_worker),
+        link,
+        round_trip,
+        harmonic_mean(steps) if state.shares.is_balanced else max(steps),
+        max(each.quantizing_seconds for each in every),
+        is_relayed=bool(read_launch_info().tunnel_port),
+    )
+
+
+@torch.no_grad()
+def _time_quantizing(trial: StepTimingTrial, machines: int) -> float:
+    """Estimate a period's quantizing from one fragment. Decoding takes about half as long as encoding."""
+    handle = trial.handle
+    model = trial.initial_weights or SharedModel(handle.exchanged_params, handle.transport)
+    fragment = max(model.split_into_fragments(_TIMED_FRAGMENTS), key=count_message_bytes)
+    seconds = []
+    for _ in range(3 if fragment else 0):
+        began = read_clock_after_device_sync(model.device)
+        model.encode(fragment)
+        seconds.append(read_clock_after_device_sync(model.device) - began)
+    return min(seconds, default=0.0) * _TIMED_FRAGMENTS * (1 + machines / 2)
+
+
+def choose_stream(conditions: StreamConditions) -> StreamChoice:
+    """Return the stream for these conditions, and say what it sends and what it costs."""
+    schedule = fit_stream(conditions)
+    transfer = 8 * conditions.model_bytes / conditions.bandwidth
+    sent = (conditions.machines - 1) * conditions.payload_bytes / schedule.period
+    why = (
+        f"the weights would need {format_seconds(transfer)} at "
+        f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
+        f"{format_seconds(conditions.step_seconds)}. So each machine sends {format_with_unit(sent, 'B')} a "
+        f"step, overlapped with compute, and each weight has its turn every {schedule.period} steps. Expect "
+        f"about {estimate_step_ratio(conditions.machines):.2f} times the steps for All-Reduce's loss"
+    )
+    return StreamChoice(schedule, why)
+
+
+class StreamReview:
+    """Lengthens the period of one optimizer's stream if all machines wait for it, at a few fixed steps."""
+
+    def __init__(self) -> None:
+        self._schedule: StreamSchedule | None = None
+        self._durations: list[float] = []
+        self._step_ended = time.perf_counter()
+        self._waited_before = 0.0
+        self._tolerated_share = _TOO_MUCH_WAITING
+        self._share_at_change = math.inf
+
+    def record_step(self, handle: Gossip) -> StreamChoice | None:
+        """Note the end of a step, and return a new choice if one is due. Collective at some steps."""
+        if (stream := handle.stream) is None:
+            return None
+        now = time.perf_counter()
+        self._durations.append(now - self._step_ended)
+        self._step_ended = now
+        if stream.schedule != self._schedule:
+            self._schedule = stream.schedule
+            self._restart(stream)
+        is_due = handle.step in _EARLY_REVIEWS or handle.step % _REVIEW_EVERY == 0
+        if not is_due or len(self._durations) < _MIN_REVIEWED_STEPS:
+            return None
+        waited = (stream.stopwatch.seconds - self._waited_before) / len(self._durations)
+        # The slowest machine waits only for the link, and only a machine's first worker receives from it.
+        receives = stream.machines.is_first_worker(handle.worker)
+        gathered = gather_from_all_processes(handle.transport, (receives, waited, median(self._durations)))
+        self._restart(stream)
+        return self._judge(stream.schedule, *min(times for receives, *times in gathered if receives))
+
+    def _restart(self, stream: Stream) -> None:
+        self._durations = []
+        self._waited_before = stream.stopwatch.seconds
+
+    def _judge(self, schedule: StreamSchedule, waited: float, step: float) -> StreamChoice | None:
+        share, before, self._share_at_change = waited / step, self._share_at_change, math.inf
+        if share > _CLEARLY_LESS * before:  # sending less did not help, so the link is not the cause
+            self._tolerated_share = share / _CLEARLY_LESS
+        if share <= self._tolerated_share:
+            return None
+        self._share_at_change = share
+        why = f"all machines waited for the link for {share:.0%} of a step"
+        return StreamChoice(lengthen_stream(schedule, step, waited), why)
