@@ -63,11 +63,13 @@ def load_causal_task(
     scratch: bool = False,
     held_out: int = HELD_OUT,
     vocabulary: int = VOCABULARY,
+    width: int = 128,
 ) -> Task:
     """Return a language model and a text file as blocks of tokens. All rare tokens become the last one.
 
     Args:
         scratch: take a tiny untrained GPT-2 instead of the pretrained model.
+        width: that GPT-2's.
     """
     tokenizer = transformers.AutoTokenizer.from_pretrained(name)
     ids = torch.tensor(tokenizer(path.read_text(encoding="utf-8-sig"))["input_ids"])
@@ -79,7 +81,7 @@ def load_causal_task(
     if scratch:
         torch.manual_seed(0)
         config = transformers.GPT2Config(
-            vocab_size=vocabulary, n_positions=BLOCK, n_embd=128, n_layer=2, n_head=2, bos_token_id=0,
+            vocab_size=vocabulary, n_positions=BLOCK, n_embd=width, n_layer=2, n_head=2, bos_token_id=0,
             eos_token_id=0, activation_function="gelu_pytorch_tanh",
         )  # fmt: skip
         model = transformers.GPT2LMHeadModel(config)
