@@ -73,6 +73,7 @@ COMBINATIONS = [
     ("int4 top_k random_k low_rank choco", "atc, cta, awc", "that repeat", True, "any"),
     ("powergossip", "atc, cta, awc", "that repeat, both ways", True, "any"),
     ("scalecom", "atc", "of all workers", True, "any"),
+    ("stream", "awc", "of all workers", False, "any"),
     ("push_sum", "atc, awc", "any", False, "any"),
     ("amsgrad ssd_sgd", "awc", "any", False, "SGD without momentum"),
     ("slowmo diloco streaming_diloco sparseloco pullback", "atc", "of all workers", True, "any"),

@@ -165,7 +165,7 @@ OTHER_ROWS = {
     (NOT_STOCK, "other devices"): ((LOOP,), {"before": claim_another_device}),
     (COMPRESSION, "comm_hook"): ((LOOP,), with_ddp(comm_hook=DDPCommunicationHookType.FP16)),
     (SAME_BATCH, "a step of one indivisible micro-batch"): ((TRAINER,), {"BALANCE_LOSS": "other"}),
-    (BALANCE, "topology=auto"): ((LOOP, GOSSIP), {"TOPOLOGY": "auto"}),
+    (BALANCE, "write_cluster"): ((LOOP, GOSSIP), {"TOPOLOGY": "auto", "WRITE_CLUSTER": "cluster.json"}),
     (BALANCE, "--auto_find_batch_size"): ((TRAINER,), {"auto_find_batch_size": True}),
     (BALANCE, "static_graph"): ((LOOP,), with_ddp(static_graph=True)),
     (BALANCE, "CUDA graphs"): ((LOOP,), {"after": claim_cuda_graphs}),

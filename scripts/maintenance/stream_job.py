@@ -3,7 +3,7 @@
     python scripts/maintenance/stream_job.py JOB.json
 
 JOB.json has the folder with the model and its samples, and further training arguments. With `sample_seconds`,
-each pass also sleeps, in place of a GPU's work. The job evaluates and saves twice, and prints one line of results.
+each pass also sleeps, in place of a GPU's work. The job evaluates and saves twice, and prints its result.
 """
 
 from __future__ import annotations

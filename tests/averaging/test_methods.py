@@ -22,7 +22,8 @@ from tests.engine.cases import works
 WORKERS = 6
 # An outer step goes on in the direction in which the workers went: it keeps no mean, but a common point.
 OUTER = {"diloco", "noloco", "palsgd", "pullback", "slowmo", "sparseloco", "streaming_diloco"}
-AVERAGES = [name for name in TABLE if name not in OUTER]
+# Streamed gossip has no generator over a bucket; tests/engine/test_stream.py checks its laws.
+AVERAGES = [name for name in TABLE if name not in {*OUTER, "stream"}]
 FOLDING = {"push_sum"}  # what the local step added is taken into the state when a round begins, once
 # What may remain of the distance: where parameters are rounded themselves, not their differences, they stay
 # apart by the rounding; with differences it is only a matter of time.
@@ -113,7 +114,7 @@ def pairs(*topologies: str) -> list[tuple[str, str]]:
 
 def test_every_method_has_a_topology_here() -> None:
     assert {name for name, _ in pairs("lazy(ring)", "complete")} == set(AVERAGES)
-    everybody = {name: {"ring", "aer"} for name in {"scalecom", *OUTER} - {"noloco"}}
+    everybody = {name: {"ring", "aer"} for name in {"scalecom", "stream", *OUTER} - {"noloco"}}
     refused = {"d2": {"ring", "aer"}, "decentlam": {"aer"}, **everybody}
     for name in TABLE:
         assert {item for item in ("ring", "aer") if not fits(name, item)} == refused.get(name, set())

@@ -28,7 +28,7 @@ HOSTS = (0, 0, 1, 1)
 SHAPES = ((7, 30), (5,), (3, 2, 4), (1, 6))
 # What they send depends on how a bucket is cut. The first ones keep the mean whatever they send.
 CODED = {"choco", "deepsqueeze", "int4", "int8", "low_rank", "powergossip", "random_k", "top_k"}
-BY_PLACE = {"blend", "quantimed", "scalecom", "sparseloco", "streaming_diloco"}
+BY_PLACE = {"blend", "quantimed", "scalecom", "sparseloco", "stream", "streaming_diloco"}
 
 
 def cases() -> Iterator[dict[str, Any]]:
