@@ -30,9 +30,10 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.checksums import compute_tensor_checksum
 from hf_decentral.workers.parameters import to_local, view_with_worker_axis
 
-# The shared model has caught up once no worker is farther from it than a tenth of what training has moved.
-_CLOSE_ENOUGH = 0.1**2
-_MAX_CATCH_UP_ROUNDS = 8  # about 9 bits per parameter in all
+# The shared model has caught up once no worker's squared distance from it exceeds this part of its progress.
+# A round takes as long as a period's steps, and beyond this point it gains less loss than those steps would.
+_CLOSE_ENOUGH = 0.1
+_MAX_CATCH_UP_ROUNDS = 4
 
 
 class _Message(NamedTuple):

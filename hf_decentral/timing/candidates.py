@@ -12,6 +12,7 @@ import torch
 from hf_decentral import averaging as methods
 from hf_decentral import topology as topologies
 from hf_decentral.averaging.base import LocalStepInfo, State
+from hf_decentral.codecs import signs
 from hf_decentral.codecs.gradients.formats import (
     ADAPTER_CHOICES,
     AUTO_CHOICES,
@@ -115,6 +116,8 @@ def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) 
         SettingsError: no method has that name.
     """
     method = methods.build(averaging_name)
+    if method.stream is not None:
+        return _try_stream(method.stream.period, dtype)
     topology, transport, state = complete(2), _CodecDetectingTransport(2), State()
     state.local = LocalStepInfo(workers=(0, 1), loss=torch.ones(2))
     x = torch.zeros(2, _MATRIX_SIDE, _MATRIX_SIDE, dtype=dtype)
@@ -132,6 +135,15 @@ def run_trial_exchange(averaging_name: str, dtype: torch.dtype = torch.float32) 
     return TrialExchangeResult(
         transport.sent_bytes / (x[0].numel() * x.element_size()), transport.saw_codec, after / before
     )
+
+
+def _try_stream(period: int, dtype: torch.dtype) -> TrialExchangeResult:
+    """Return what streamed gossip sends and leaves in a mean step, from one turn of a random matrix."""
+    difference = torch.randn(1, _MATRIX_SIDE, _MATRIX_SIDE, generator=torch.Generator().manual_seed(0))
+    (payload,) = signs.encode(difference)
+    left = (difference - signs.decode(payload, _MATRIX_SIDE, _MATRIX_SIDE, torch.float32)).norm()
+    share = len(payload) / (period * difference.numel() * dtype.itemsize)
+    return TrialExchangeResult(share, True, float(left / difference.norm()) ** (1 / period))
 
 
 def get_parameter_dtype(profile: ClusterProfile) -> torch.dtype:

@@ -19,6 +19,7 @@ from tests.engine.cases import OPTIMIZERS, SHAPES, gradient, parameters
 from tests.processes import run
 
 LR = 0.05
+CLOSE_ENOUGH = math.sqrt(0.1)  # the shared model's distance from the mean, over the distance trained
 
 
 class Training:
@@ -175,7 +176,7 @@ def test_the_end_is_close_to_the_mean_and_is_the_model_last_evaluated(steps):
     training.handle.average_parameters(training.model)
     assert are_equal(training.weights(), evaluated)
     assert all(torch.equal(x[0], x[1]) for x in evaluated)
-    assert distance(means(evaluated), mean) < 0.1 * distance(parameters(torch.float64), mean)
+    assert distance(means(evaluated), mean) < CLOSE_ENOUGH * distance(parameters(torch.float64), mean)
 
 
 @pytest.mark.parametrize("stop", [1, 2, 5])
@@ -225,7 +226,9 @@ def test_parameters_may_be_frozen_and_unfrozen():
     mean = means(training.train(6).weights())
     training.handle.average_parameters()
     assert all(torch.equal(x, frozen) for x in training.weights()[2])
-    assert distance(means(training.weights()), mean) < 0.1 * distance(parameters(torch.float64), mean)
+    assert distance(means(training.weights()), mean) < CLOSE_ENOUGH * distance(
+        parameters(torch.float64), mean
+    )
 
 
 def test_an_infinite_mask_stays_as_it_is():
