@@ -85,5 +85,5 @@ class MachineGroups:
         device = next((view.device for view in views if view.is_cuda), views[0].device)
         flat = torch.cat([view.flatten(1).to(device) for view in views], 1)
         mean = transport.start(Send(self._inside, flat, into=flat), step, _AVERAGE_BUCKET).result()
-        parts = mean.split([chunk.rows * chunk.columns for chunk in chunks], 1)
+        parts = torch.split(mean, [chunk.rows * chunk.columns for chunk in chunks], 1)
         torch._foreach_copy_(views, [part.view(view.shape) for part, view in zip(parts, views, strict=True)])

@@ -70,7 +70,7 @@ class SharedModel:
             machines: the machine of each local worker.
         """
         sizes = [chunk.payload_bytes for chunk in fragment]
-        for chunk, payloads in zip(fragment, messages.split(sizes, 1), strict=True):
+        for chunk, payloads in zip(fragment, torch.split(messages, sizes, 1), strict=True):
             x, stored = self._view_chunk(chunk)
             mean = torch.zeros(x.shape[1:], dtype=stored.dtype, device=x.device)
             sent = {}
@@ -103,7 +103,8 @@ class SharedModel:
 
     def _view_chunk(self, chunk: Chunk) -> tuple[Tensor, Tensor]:
         """Return a chunk's weights, ``[local workers, rows, ...]``, and its shared values."""
-        z = torch.atleast_1d(self.values[chunk.parameter]).narrow(0, chunk.first_row, chunk.rows)
+        values = self.values[chunk.parameter]
+        z = values.narrow(0, chunk.first_row, chunk.rows) if values.dim() else values[None]
         return view_chunk_of_weights(self.params[chunk.parameter], chunk, self._transport), z
 
     def _list_weights(self) -> list[Tensor]:

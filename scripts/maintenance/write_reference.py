@@ -48,7 +48,7 @@ SETTING_GUIDES = {
 # The methods and properties to show. A name without an underscore is not public for that reason alone.
 MEMBERS = {
     "DecentralizedPlugin": (
-        "attach optimizer default_optimizer averaged average_parameters distance gather mean shard batches "
+        "attach optimizer default_optimizer averaged average_parameters catch_up distance gather mean shard batches "
         "steps balance exit_if_preempted workers processes gossips publishes sent_bytes waited_seconds"
     ),
     "DecentralizedTrainer": "train",
