@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import ceil, log2, pow
+from math import ceil, log2
 
 from hf_decentral.averaging.base import StreamSchedule
 
@@ -79,4 +79,4 @@ def format_stream(schedule: StreamSchedule) -> str:
 
 def estimate_step_ratio(machines: int) -> float:
     """Return the steps that streamed gossip with AccumAdam needs for All-Reduce's loss, relative to it."""
-    return 1.0 + 0.1 * pow(log2(machines), 1.5)
+    return 1.0 + 0.1 * float(log2(machines) ** 1.5)

@@ -48,14 +48,14 @@ SETTING_GUIDES = {
 # The methods and properties to show. A name without an underscore is not public for that reason alone.
 MEMBERS = {
     "DecentralizedPlugin": (
-        "attach optimizer default_optimizer averaged average_parameters catch_up distance gather mean shard batches "
+        "attach optimizer default_optimizer averaged average_parameters distance gather mean shard batches "
         "steps balance exit_if_preempted workers processes gossips publishes sent_bytes waited_seconds"
     ),
     "DecentralizedTrainer": "train",
     "QuantizedAllReduce": "attach state_dict load_state_dict close sent_bytes waited_seconds",
     "Gossip": (
-        "averaged average_parameters distance apply_pending_exchange postpone_exchange remove state_dict "
-        "load_state_dict"
+        "averaged average_parameters distance catch_up apply_pending_exchange postpone_exchange remove "
+        "state_dict load_state_dict"
     ),
     "Topology": "rounds",
     "TokenBudgetBatchSampler": "set_epoch",
