@@ -38,7 +38,7 @@ def find_conflict(cell):
     is_unmodified = cell[0] in (UNMODIFIED, DDP)
     holds = {
         "sharding": FSDP2 in cell,
-        "gossip without --elastic": GOSSIP in cell and ELASTIC not in cell,
+        "gossip that is neither streamed nor --elastic": GOSSIP in cell and ELASTIC not in cell,
         "elastic gossip": GOSSIP in cell and ELASTIC in cell,
         "what keeps equal shares, except FSDP2": GOSSIP in cell and ELASTIC in cell,
         "a loop": TRAINER not in cell,

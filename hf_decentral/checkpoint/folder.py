@@ -41,6 +41,7 @@ JIT_MARKER = "checkpoint-is-incomplete.txt"  # left by the stock Trainer's enabl
 WORKER = "decentral_worker_{}.pt"
 REPLICAS = "replicas"  # in the manifest of a checkpoint without the mean: the CRC-32 of every worker's file
 RESCUED = "rescued"  # in the manifest of a checkpoint that one worker saved after another was lost
+SURVIVOR = "survivor"  # beside it under gossip: the worker whose replica that checkpoint holds
 SHARDS = "shards"  # in the manifest of a rescued FSDP2 checkpoint: the files that make up one replica
 LACKS = "lacks"  # in the manifest of a rescue: the files of scheduled saves that it could not write
 SKIPPED = "skipped"  # in that of a rescue before any scheduled save: the script's methods that did not run

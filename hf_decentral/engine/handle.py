@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import ParameterBuckets
+from hf_decentral.engine.mean import MeanCache, rounds_keep_mean
 from hf_decentral.engine.method_state import LoadStateDictDetector
 from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.engine.step import GossipExchangeStatus, GossipStep
@@ -33,12 +34,17 @@ class Gossip(GossipStep):
 
     Attributes:
         process: the PID of the training process, to tell it from its forks.
+        catch_ups: how often streamed gossip has begun to change the weights between two steps.
     """
 
     def __init__(self, optimizer: Optimizer, name: Describe, transport: Transport, plan: GossipPlan) -> None:
         super().__init__(optimizer, name, transport, plan)
         self.process = os.getpid()
+        self.catch_ups = 0
         self._remove_hooks: Callable[[], None] = lambda: None
+        self._means = MeanCache(transport)
+        self._shown_shared_model = ExitStack()
+        self._is_saving_alone = False
         registry.register_gossip_handle(self)
 
     def bind_model(self, model: nn.Module | None, remove_hooks: Callable[[], None]) -> None:
@@ -77,6 +83,11 @@ class Gossip(GossipStep):
 
     # ---- the mean of all workers ----
 
+    def before_step(self) -> None:
+        """Free the kept mean, which the step outdates, and prepare the optimizer's update."""
+        self._means.clear()
+        super().before_step()
+
     @torch.no_grad()
     def distance(self) -> float:
         """Return the consensus distance: the root mean square of the Euclidean distances between each
@@ -101,18 +112,26 @@ class Gossip(GossipStep):
         if self._is_alone:
             return
         if self.stream is not None:
+            self.catch_ups += 1
             with self._use_stream() as params:
                 self.stream.settle(params, self.step)
                 if model is not None:
                     consensus.average_diverged_tensors(model, self.transport)
             return
         with torch.inference_mode(False):
+            reshard_fsdp_modules(self._fsdp_modules)
+            # From before the pending round, as for an evaluation, whether or not there has been one.
+            means = (
+                self._means.compute_means(self.wait_and_get_buckets()) if rounds_keep_mean(self.plan) else {}
+            )
             self.average_with_received_params()
             self.discard_exchange()
-            reshard_fsdp_modules(self._fsdp_modules)
             buckets = self._rebuild_buckets_if_stale()
-            for bucket in buckets:
-                bucket.copy_to_params(self.transport.average_(bucket.flatten_params()))
+            if list(means) != list(buckets):
+                means = self._means.compute_means(buckets)
+            for bucket, mean in means.items():
+                bucket.copy_to_params(mean.to(bucket.device))
+            self._means.clear()
             if model is not None:
                 consensus.average_diverged_tensors(model, self.transport)
             self._states.reset(buckets)
@@ -142,6 +161,7 @@ class Gossip(GossipStep):
         if the last period has changed little. Under other averaging methods it does nothing.
         """
         if self.stream is not None and not (self._is_alone or self._suspended):
+            self.catch_ups += 1
             with self._use_stream() as params:
                 self.stream.catch_up(params, self.step)
 
@@ -152,13 +172,13 @@ class Gossip(GossipStep):
         """
         with ExitStack() as stack:
             if self.stream is None:
-                for bucket in self.wait_and_get_buckets():
-                    local = bucket.flatten_params()
-                    stack.callback(bucket.copy_to_params, local)
-                    bucket.copy_to_params(self.transport.average_(local.clone()))
+                for bucket, mean in self._means.compute_means(self.wait_and_get_buckets()).items():
+                    stack.callback(bucket.copy_to_params, bucket.flatten_params())
+                    bucket.copy_to_params(mean.to(bucket.device))
             elif not self._suspended:  # or they hold it already
+                stack.enter_context(self._shown_shared_model)
                 with self._use_stream() as params:
-                    stack.enter_context(self.stream.show_shared_model(params))
+                    self._shown_shared_model.enter_context(self.stream.show_shared_model(params))
             stack.enter_context(self.suspend())
             yield
 
@@ -255,6 +275,20 @@ class Gossip(GossipStep):
 
     # ---- checkpoints ----
 
+    @contextmanager
+    def save_alone(self) -> Iterator[None]:
+        """Return a context for saving this worker's replica after a failure, for all workers to resume from.
+
+        The model gets its local weights back, even if another thread still waits inside :meth:`show_mean`.
+        :meth:`state_dict` leaves out the shared model and the fragments in flight.
+        """
+        self._shown_shared_model.close()
+        self._is_saving_alone = True
+        try:
+            yield
+        finally:
+            self._is_saving_alone = False
+
     def before_weights_load(self) -> None:
         """Record checksums of the weights before ``model.load_state_dict``, so that a stateful averaging
         method can restart if the load changes them.
@@ -277,7 +311,9 @@ class Gossip(GossipStep):
         replaced = [] if self._loads is None else self._loads.find_replaced_buckets()
         states = self._states.state_dict() if self.gave_up is None else None  # else neighbours may disagree
         if self.stream is not None:
-            states = [self.stream.state_dict()]
+            # All workers load such a checkpoint's one model, and the stream starts again from it.
+            is_for_all = self._suspended or self._is_saving_alone
+            states = [{} if is_for_all else self.stream.state_dict()]
         # Inside averaged() the checkpoint holds the mean, for which nothing is in flight.
         for index, bucket in enumerate((not self._suspended and self._buckets) or ()):
             # Save what was sent only if it may differ from the parameters, which are saved anyway.

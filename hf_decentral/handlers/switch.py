@@ -137,6 +137,7 @@ def schedule_global_average(step: int, optimizer: Optimizer, model: nn.Module) -
     @_disable_dynamo
     def after_step(*_: Any) -> None:
         if due and handle.step == step:  # the count advances only after the outermost of nested steps
+            handle.apply_pending_exchange()  # the last step of gossip includes its round
             handle.average_parameters(model)
             consensus.average_optimizer_state(optimizer, handle.transport)
 

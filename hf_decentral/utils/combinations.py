@@ -122,7 +122,7 @@ FALLS_BACK = {
     },
     SAVE_ON_LOSS: {
         "a loop": "the script has its own training loop",
-        "gossip without --elastic": "under gossip a checkpoint needs every worker",
+        "gossip that is neither streamed nor --elastic": "under this gossip a checkpoint needs every worker",
         "other sharding than FSDP2 in a machine": "a sharded model's checkpoint needs every worker",
     },
 }

@@ -132,7 +132,7 @@ def test_a_balanced_quantized_run_loses_its_writer_in_a_save_and_resumes_on_one_
     assert "by 3 workers and is loaded by 1" in alone.output and alone.output.count("{'loss'") == 2
 
 
-def test_gossip_saves_nothing_and_names_its_last_checkpoint(two):
+def test_plain_gossip_saves_nothing_and_names_its_last_checkpoint(two):
     (two.folders[1] / "plan/forward-6-1").touch()
     first, other = two.launch_all("--topology ring train.py out")
     other.expect("paused")

@@ -13,7 +13,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.processes import run
-from tests.trainer.runs import Replicas, Rows, model, settings, weights
+from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, weights
 from tests.versions import IS_OLD
 
 pytestmark = pytest.mark.processes
@@ -82,3 +82,53 @@ def test_all_that_judges_or_saves_sees_the_consensus(tmp_path: Path) -> None:
             torch.testing.assert_close(seen, mean, atol=1e-6, rtol=0, msg=f"{place} saw a replica")
     assert torch.equal(torch.load(tmp_path / "checkpoint-3" / "own.pt"), results[0][1]["on_evaluate"])
     assert "more.txt" in (tmp_path / "checkpoint-3" / "decentral.json").read_text()
+
+
+class SavedWeights(TrainerCallback):
+    """Looks at the model that was just saved."""
+
+    def on_save(self, args: Any, state: Any, control: Any, model: Any = None, **kwargs: Any) -> None:
+        self.seen = weights(model)
+
+
+def _count_means(result: DecentralizedTrainer) -> float:
+    """Return how many exact means two workers have sent."""
+    return sum(result.plugin.handles[0].transport.averaged_to) / weights(result.model).nbytes
+
+
+def _share_means(rank: int, folder: str) -> None:
+    often = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+
+    def train(name: str, resume: str | None = None, **changed: Any) -> DecentralizedTrainer:
+        usual = {"topology": "ring", "lr_scheduler_type": "constant", "log_consensus": False}
+        result = shallow_trainer(f"{folder}/{name}", **usual, **changed)
+        result.train(resume)
+        return result
+
+    for averaging in ("plain", "int4"):
+        saved = SavedWeights()
+        busy = train(averaging, averaging=averaging, max_steps=4, callbacks=[saved], **often)
+        assert _count_means(busy) == 2
+        assert torch.equal(weights(busy.model), saved.seen)
+        quiet = train("quiet", averaging=averaging, max_steps=4)
+        assert torch.equal(weights(quiet.model), saved.seen)
+    longer = train("longer", f"{folder}/int4/checkpoint-4", averaging="int4")
+    whole = train("whole", averaging="int4")
+    assert torch.equal(weights(longer.model), weights(whole.model))
+
+    # As a loop would call them, after writes that only one worker makes and no version counter shows.
+    plugin, net, before = whole.plugin, whole.model, _count_means(whole)
+    bias = net.transformer.ln_f.bias
+    for count in (1, 2):
+        bias.data.fill_(4.0 * count * rank)
+        for _ in range(2):
+            with plugin.averaged(net), plugin.averaged(net):
+                assert bias.eq(2.0 * count).all()
+        assert _count_means(whole) - before == count
+    plugin.average_parameters()
+    with plugin.averaged(net):
+        assert bias.eq(4.0).all() and _count_means(whole) - before == 2
+
+
+def test_a_steps_evaluation_checkpoint_and_end_share_one_mean(tmp_path: Path) -> None:
+    run(2, _share_means, str(tmp_path))

@@ -3,6 +3,8 @@
 Under All-Reduce the update at the end of a step does not communicate. So wherever a worker fails or waits,
 its weights and optimizer are a step's, unless the script has changed them. The rest of the state moves on,
 and is copied here. Quantization residuals change during backward, and are left out.
+
+Under streamed gossip the wait for other machines comes before the update, so the same holds for each replica.
 """
 
 from __future__ import annotations

@@ -14,9 +14,11 @@ from transformers import Trainer
 from hf_decentral.checkpoint import copies, snapshot
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
-from hf_decentral.checkpoint.folder import has_rescued_shards, lacks_averaged_weights
+from hf_decentral.checkpoint.folder import SURVIVOR, has_rescued_shards, lacks_averaged_weights, read_manifest
 from hf_decentral.checkpoint.position import read_position
 from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.checkpoint.workers import has_same_world_size
+from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
@@ -145,14 +147,15 @@ class CheckpointLoader:
         trainer, plugin, folder = self._trainer, self._trainer.plugin, Path(checkpoint)
         with saving.check_loaded_optimizer_type(trainer.optimizer, plugin.settings.algorithm, checkpoint):
             if has_rescued_shards(folder):
-                self._load_shards(folder, "optimizer")
+                with self._keep_chosen_stream(folder):
+                    self._load_shards(folder, "optimizer")
                 saving.load_residuals(plugin, folder)  # for the format that auto chose
             elif self._checkpoints.is_stock and not lacks_averaged_weights(folder):
                 self._load_stock_optimizer(original, folder)
             elif saving.has_per_worker_states(plugin, folder):
                 self._load_worker_states(original, folder)
             else:
-                if plugin.handler.replicas_differ:
+                if plugin.handler.replicas_differ and SURVIVOR not in read_manifest(folder):
                     logger.warning(
                         "%s holds no workers' states: all resume from its weights and optimizer", checkpoint
                     )
@@ -193,4 +196,19 @@ class CheckpointLoader:
         if is_compared and len(set(self._trainer.plugin.handler.gather(has_files))) > 1:
             warn_once(f"{folder} has no optimizer state on one machine, so all resume without it.")
         else:
-            original(str(folder))
+            with self._keep_chosen_stream(folder):
+                original(str(folder))
+
+    @contextmanager
+    def _keep_chosen_stream(self, folder: Path) -> Iterator[None]:
+        """Return a context in which loading an optimizer's state restores the stream that auto had chosen."""
+        plugin = self._trainer.plugin
+
+        def restore(_: Any, state: dict[str, Any]) -> None:
+            if saving.is_streamed(state.get(STATE_KEY, {}).get("averaging", "")):
+                plugin.restore_auto_topology([state], has_same_world_size(plugin, read_manifest(folder)))
+
+        with ExitStack() as stack:
+            for handle in plugin.handles:
+                stack.enter_context(handle.optimizer.register_load_state_dict_pre_hook(restore, prepend=True))
+            yield

@@ -2,6 +2,7 @@
 
 The worker's own error starts the save. If it hangs instead, a second thread saves at the launcher's request.
 Under FSDP2 the processes of a replica save together, and the first of them reports the checkpoint.
+Under streamed gossip a worker saves its local replica, from which all workers then resume.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from hf_decentral.checkpoint.folder import (
     RESCUED,
     SHARDS,
     SKIPPED,
+    SURVIVOR,
     CheckpointWriter,
     install_checkpoint,
     read_manifest,
@@ -33,9 +35,12 @@ from hf_decentral.checkpoint.missing import list_missing_files, list_shared_file
 from hf_decentral.checkpoint.position import ScriptPosition
 from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
 from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
+from hf_decentral.codecs.gradients.formats import PLAIN
+from hf_decentral.config.strategy import is_auto_topology
 from hf_decentral.errors import PeerLost
 from hf_decentral.plugin.launch import get_sharding_backend_name
-from hf_decentral.trainer.checkpoints import rescued_shards
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.trainer.checkpoints import rescued_shards, saving
 from hf_decentral.trainer.checkpoints.calls import TrainCall
 from hf_decentral.trainer.checkpoints.last_step import StepProgress, WeightSample, write_model_and_optimizer
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
@@ -88,6 +93,7 @@ class LastStepRescuer:
         self._status = replace(last, is_ready=not obstacle, is_rescued=False, problem=problem, staged="")
         self._lock = threading.Condition()  # held throughout a rescue, so that no update can start
         self._is_updating = self._has_unsaved_step = False
+        self._sampled_catch_ups = 0
         self._ended = threading.Event()
         modules = [type(callback).__module__ for callback in trainer.callback_handler.callbacks]
         self._has_own_callbacks = not all(module.startswith("transformers.") for module in modules)
@@ -152,6 +158,8 @@ class LastStepRescuer:
 
     def _begin_update(self, on_pre_optimizer_step: Method, *args: Any, **kwargs: Any) -> Any:
         control = on_pre_optimizer_step(*args, **kwargs)
+        if not self._status.is_ready:
+            return control
         if self._device.type == "cuda":  # NCCL returns before the gradients have arrived
             torch.cuda.current_stream(self._device).synchronize()
         with self._lock:
@@ -159,6 +167,10 @@ class LastStepRescuer:
         return control
 
     def _end_update(self, on_step_end: Method, args: Any, state: Any, control: Any) -> Any:
+        if obstacle := _find_gossip_obstacle(self._trainer.plugin):  # the choice of the topology auto
+            self._stop_watching(obstacle)
+            self._is_updating = False
+            return on_step_end(args, state, control)
         with self._lock:
             # A callback may wait for the lost worker before the schedule has reached the control.
             self.mark(DefaultFlowCallback().on_step_end(args, state, TrainerControl()))
@@ -177,14 +189,24 @@ class LastStepRescuer:
     def _sample_weights(self) -> None:
         with self._lock:
             self._sample = WeightSample(self._trainer)
+            self._sampled_catch_ups = self._count_catch_ups()
             if self._device.type == "cuda":
                 self._updated = torch.cuda.current_stream(self._device).record_event()
+
+    def _count_catch_ups(self) -> int:
+        return sum(handle.catch_ups for handle in self._trainer.plugin.handles)
+
+    def _follow_catch_up(self) -> None:
+        """Sample the weights again if streamed gossip has changed them, since each round leaves a replica."""
+        if self._count_catch_ups() != self._sampled_catch_ups:
+            self._sample_weights()
 
     def mark(self, control: TrainerControl | None = None) -> None:
         """Make this the point from which a resume continues. What is begun after it is done again."""
         trainer = self._trainer
         with self._lock:
             if self._status.is_ready:
+                self._follow_catch_up()
                 self._progress = StepProgress(trainer, control or trainer.control, self._get_position())
 
     def _evaluate(self, evaluate: Method, *args: Any, **kwargs: Any) -> Any:
@@ -199,8 +221,11 @@ class LastStepRescuer:
         """Tell the launcher that all ranks have saved the current step."""
         with self._lock:
             if not (self._status.is_rescued or self._call.awaited):
-                # A scheduled sharded checkpoint may need the lost machine's files.
-                self._has_unsaved_step &= self._is_sharded or self._trainer.args.save_only_model
+                # A scheduled sharded checkpoint may need the lost machine's files. Under gossip it stays, as
+                # its model is the one that was evaluated.
+                needs_shards = self._is_sharded and not self._trainer.plugin.handles
+                is_resumable = saving.has_optimizer_state(self._trainer.plugin, self._trainer.args)
+                self._has_unsaved_step &= needs_shards or not is_resumable
                 self._report_checkpoint()
 
     def _report_checkpoint(self, **changes: Any) -> None:
@@ -230,6 +255,7 @@ class LastStepRescuer:
                     with (
                         nullcontext() if rank else self._folder.exclude_other_workers(),
                         self._use_idle_stream(),
+                        self._use_local_replica(),
                     ):
                         self._save_step(rank)
             except ProcessLookupError as error:
@@ -244,6 +270,15 @@ class LastStepRescuer:
             return nullcontext()
         self._updated.synchronize()
         return torch.cuda.stream(torch.cuda.Stream(self._device))
+
+    @contextmanager
+    def _use_local_replica(self) -> Iterator[None]:
+        """Return a context in which a gossiping worker's model and optimizer hold only its local state."""
+        with ExitStack() as stack:
+            for handle in self._trainer.plugin.handles:
+                stack.enter_context(handle.save_alone())
+            self._follow_catch_up()
+            yield
 
     def _save_step(self, rank: int) -> None:
         trainer, step = self._trainer, self._trainer.state.global_step
@@ -314,6 +349,9 @@ class LastStepRescuer:
         # Survivors that stopped at the same point get the same token, so a resume sends nothing between them.
         place = trainer.state.global_step, progress.position.is_before_epoch_end
         token = "-".join(map(str, [self._run_id, *place, *progress.due]))
+        for handle in trainer.plugin.handles[:1]:  # under gossip their weights differ
+            entries[SURVIVOR] = handle.worker
+            token += f"-{handle.worker}"
         entries |= {"finite": True, RESCUED: True, "postponed": progress.due, "token": token}
         return describe_run(trainer.plugin) | entries
 
@@ -342,11 +380,19 @@ def _find_obstacle(trainer: PluginTrainer, has_replica: bool) -> str:
     """Return why no worker of this run can save alone, or an empty string."""
     if trainer.plugin.processes == 1:
         return "the run had only one worker"
-    if trainer.plugin.handler.replicas_differ:
-        return FALLS_BACK[SAVE_ON_LOSS]["gossip without --elastic"]
+    if obstacle := _find_gossip_obstacle(trainer.plugin):
+        return obstacle
     if not has_replica:
         return FALLS_BACK[SAVE_ON_LOSS]["other sharding than FSDP2 in a machine"]
     return ""
+
+
+def _find_gossip_obstacle(plugin: DecentralizedPlugin) -> str:
+    """Return the reason if gossip waits for other machines inside the optimizer's step, or else ""."""
+    trains_alone = is_auto_topology(plugin.topology) and plugin.averaging == PLAIN  # until auto has chosen
+    if not plugin.handler.replicas_differ or trains_alone or saving.is_streamed(plugin.averaging):
+        return ""
+    return FALLS_BACK[SAVE_ON_LOSS]["gossip that is neither streamed nor --elastic"]
 
 
 def _is_caused_by_lost_worker(error: BaseException | None) -> bool:

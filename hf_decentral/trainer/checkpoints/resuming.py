@@ -16,6 +16,7 @@ from hf_decentral.checkpoint.folder import (
     LACKS,
     RESCUED,
     SKIPPED,
+    SURVIVOR,
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
     has_manifest,
@@ -102,6 +103,11 @@ def resolve_checkpoint(
         _check_same_checkpoint_step(plugin, folder)
     if plugin.accelerator.is_local_main_process:
         print_status(f"Loading the checkpoint {folder}.")
+        if (survivor := read_manifest(folder).get(SURVIVOR)) is not None:
+            print_status(
+                f"Worker {survivor} saved it after a machine failure. All workers resume from that one's "
+                "weights and optimizer state, without what the others had not sent yet."
+            )
     _warn_if_world_size_changed(plugin, folder, is_plain_ddp)
     return str(folder)
 

@@ -167,6 +167,17 @@ def load_residuals(plugin: DecentralizedPlugin, folder: Path) -> None:
     run_on_all_ranks(plugin.handler.gather, apply_state, checkpoint.describe_partly_loaded_checkpoint(folder))
 
 
+def is_streamed(averaging: str) -> bool:
+    """Return whether an averaging method's name, with or without arguments, is that of streamed gossip."""
+    return averaging.partition("(")[0].strip() == "stream"
+
+
+def has_optimizer_state(plugin: DecentralizedPlugin, args: Any) -> bool:
+    """Return whether a scheduled checkpoint has the optimizer's state; gossip's is in the workers' files."""
+    is_gossip = replicas.has_multiple_gossip_workers(plugin.handler)
+    return not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
+
+
 def has_per_worker_states(plugin: DecentralizedPlugin, folder: Path) -> bool:
     """Return whether each worker resumes from its own state file, not from the Trainer's standard files."""
     if plugin.handler.replicas_differ or lacks_averaged_weights(folder):

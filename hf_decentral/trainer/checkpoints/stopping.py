@@ -22,6 +22,7 @@ from hf_decentral.checkpoint.preemption import StopSignalCoordinator
 from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
 from hf_decentral.checkpoint.rescue import RescueFolder
 from hf_decentral.trainer.checkpoints.calls import TrainCall
+from hf_decentral.trainer.checkpoints.saving import has_optimizer_state
 from hf_decentral.trainer.checkpoints.writer import SaveReason, SaveRequest, TrainerCheckpoints
 from hf_decentral.trainer.consensus import StepTimer
 from hf_decentral.trainer.interface import PluginTrainer
@@ -158,10 +159,7 @@ class TrainerStops:
         trainer, args = self._trainer, self._trainer.args
         if awaited := self._call.awaited:  # that one is further on
             return Path(awaited.checkpoint)
-        # Gossip has the optimizer's state in the workers' files.
-        is_gossip = has_multiple_gossip_workers(trainer.plugin.handler)
-        is_resumable = not args.save_only_model or (is_gossip and getattr(args, "save_workers", True))
-        if self._saved_step != trainer.state.global_step or not is_resumable:
+        if self._saved_step != trainer.state.global_step or not has_optimizer_state(trainer.plugin, args):
             trainer.control.should_save = True
             for callback in trainer.callback_handler.callbacks:
                 if isinstance(callback, StepTimer):

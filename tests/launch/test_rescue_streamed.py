@@ -1,0 +1,93 @@
+"""Under streamed gossip, the survivor of a failure saves its replica, and all workers resume from it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.engine.registry import STATE_KEY
+from tests.launch.rig import Machines, needs_namespaces
+from tests.launch.test_rescue import assert_saved, paste_resume_line
+from tests.trainer import runs
+
+pytestmark = [needs_namespaces, pytest.mark.processes]
+
+# A worker that finds the file PLACE-STEP stops there, and the test then does the damage.
+SCRIPT = f"""
+import os, sys, time
+import torch
+from transformers import Trainer, TrainerCallback, TrainingArguments
+from hf_decentral.engine.stream import Stream
+sys.path.append({str(Path(__file__).parents[2])!r})
+from tests.trainer import runs
+
+def pause(place):
+    if os.path.exists(name := f"{{place}}-{{trainer.state.global_step}}"):
+        os.remove(name)
+        print("paused", flush=True)
+        time.sleep(1000)
+
+class Notes(TrainerCallback):
+    decides_alike = True
+
+    def on_train_begin(self, args, state, control, **_):
+        torch.save(runs.weights(model), "first.pt")
+
+    def on_step_end(self, args, state, control, **_):
+        (handle,) = trainer.plugin.handles
+        note = runs.weights(model), trainer.plugin.averaging, sum(handle.transport.averaged_to)
+        torch.save(note, f"{{state.global_step}}.pt")
+
+is_close_enough = Stream._is_close_enough
+Stream._is_close_enough = lambda *args: pause("catch_up") or is_close_enough(*args)
+model = runs.shallow_model()
+model.register_forward_hook(lambda model, *_: pause("forward" if model.training else "eval"))
+settings = runs.settings("out", max_steps=20, eval_strategy="steps", eval_steps=13, logging_steps=17)
+data = dict(train_dataset=runs.Rows(), eval_dataset=runs.Rows(4))
+trainer = Trainer(model, TrainingArguments(**settings), callbacks=[Notes()], **data)
+trainer.train()
+"""
+
+
+def kill_other_and_read(machines, first, other):
+    """Return the step that the first machine saves, and that checkpoint's weights."""
+    other.expect("paused")
+    machines.kill(1)
+    step = int(first.expect(r"Step (\d+), the last complete one"))
+    assert_saved(first, step)
+    machines.wait_until_empty()
+    folder = machines.folders[0] / f"out/checkpoint-{step}"
+    state = torch.load(folder / "optimizer.pt")
+    assert state["state"] and state[STATE_KEY]["step"] == step and state[STATE_KEY]["states"] == [{}]
+    assert read_manifest(folder)["survivor"] == 0
+    return step, runs.weights(runs.GPT2LMHeadModel.from_pretrained(folder))
+
+
+def test_a_machine_fails_in_an_evaluation_in_a_step_and_while_catching_up(tmp_path):
+    with Machines(tmp_path, rate="2mbit") as two:
+        alpha, beta = two.folders
+        two.write("train.py", SCRIPT)
+        for name in ("eval-13", "forward-15", "catch_up-20"):
+            (beta / name).touch()
+
+        first, other = two.launch_all("--optim accumadam --balance equal train.py")
+        step, saved = kill_other_and_read(two, first, other)
+        local, chosen, _ = torch.load(alpha / "13.pt")
+        assert step == 13 and chosen.startswith("stream(")
+        assert torch.equal(saved, local), "the shared model, which was being evaluated, lags behind"
+
+        first, other = paste_resume_line(two, 0, first)
+        step, later = kill_other_and_read(two, first, other)
+        assert "Worker 0 saved it after a machine failure" in first.output and "eval_loss" in first.output
+        assert 15 <= step <= 17 and torch.equal(later, torch.load(alpha / f"{step}.pt")[0])
+        for folder in two.folders:
+            _, averaging, averaged_bytes = torch.load(folder / "14.pt")
+            assert torch.equal(torch.load(folder / "first.pt"), saved)
+            assert (averaging, averaged_bytes) == (chosen, 0)
+
+        first, other = paste_resume_line(two, 0, first)
+        step, last = kill_other_and_read(two, first, other)
+        assert step == 20 and not torch.equal(last, later)
