@@ -58,7 +58,8 @@ class PlanCommand(PlanSettings):
     --link 200mbit --uplink 20mbit --round-trip 0.05
 
     The output begins with the gain over one machine, and with what to launch. If several machines are
-    slower, it recommends one machine.
+    slower, it recommends one machine. On a link that is too slow for plain gossip, the row auto+stream is the
+    streamed gossip of `hf-decentral launch --optim accumadam`. Its costs depend on --steps.
 
     Decentralized configurations need more steps for All-Reduce's loss;
     --prices replaces the measured step ratios with custom ones. The most specific name wins: aer+int4, aer,
@@ -66,8 +67,9 @@ class PlanCommand(PlanSettings):
 
     The recommendation leaves out topologies on which workers drift more than 10 steps apart. Rows within 3 %
     of the fastest count as equal; of those it prefers All-Reduce, then the more exact format, then faster
-    mixing. It passes over a row that, within the uncertainty, could be slower than a safer All-Reduce. If
-    --balance speed saves 3 % or more, all rows assume it.
+    mixing. It passes over a row that, within the uncertainty, could be slower than a safer All-Reduce, and
+    over streamed gossip if an All-Reduce with fewer steps waits for under 5 % of a step. If --balance
+    speed saves 3 % or more, all rows assume it.
 
     The rows of --json are described by help(hf_decentral.timing.Prediction). Its recommendation is the best
     method on all machines; one machine is faster if speedup_over_one_machine is below 1.

@@ -25,6 +25,7 @@ LAUNCHER = "hf-decentral launch"
 """The source of a topology that :func:`default_to_auto_topology` has set."""
 # Set by `hf-decentral launch`: the averaging of a run that uses All-Reduce because nothing names a topology.
 _DEFAULT_AVERAGING = "DECENTRAL_DEFAULT_AVERAGING"
+_GOSSIP_CHOICES = ("topology", "averaging", "order", "delay", "algorithm", "lighthouse")
 has_resolved_settings = False  # the start-up hook asks this of a script that it left as written
 
 
@@ -90,11 +91,16 @@ def default_to_auto_topology(settings: Settings) -> Settings:
     """Return the settings with ``topology="auto"``, if ``hf-decentral launch`` has started several machines
     and the user has said nothing of how they gossip.
     """
-    said = ("topology", "averaging", "order", "delay", "algorithm", "lighthouse")
-    if len(read_launch_info().workers) < 2 or any(map(settings.is_explicitly_set, said)):
+    if len(read_launch_info().workers) < 2 or any(map(settings.is_explicitly_set, _GOSSIP_CHOICES)):
         return settings
     sources = dict(settings.sources) | {"topology": LAUNCHER}
     return replace(settings, topology=AUTO, sources=tuple(sources.items()))
+
+
+def list_gossip_choices(settings: Settings) -> list[str]:
+    """Return the settings by which the user, and not the launcher, has said how the workers synchronize."""
+    sources, defaults = dict(settings.sources), ("default", LAUNCHER, _DEFAULT_AVERAGING)
+    return [name for name in _GOSSIP_CHOICES if sources.get(name, "default") not in defaults]
 
 
 def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:

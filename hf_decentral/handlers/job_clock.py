@@ -62,6 +62,7 @@ class JobClock:
 
     Attributes:
         recent: the last steps since the run has chosen how to synchronize, without what is outside steps.
+        latest: the last step, even if it warmed up or chose.
     """
 
     def __init__(self, began: float, device: torch.device, read_waits: Callable[[], Sequence[float]]) -> None:
@@ -75,6 +76,7 @@ class JobClock:
         self._has_tokens = False
         self._slowed_seconds = 0.0  # by which the exchange prolongs a step's passes
         self.steps = 0
+        self.latest = self._step
         self.recent: deque[JobTimes] = deque(maxlen=_RECENT_STEPS)
 
     @property
@@ -146,6 +148,7 @@ class JobClock:
             self._job.alone["computing"] += self._unit_seconds * self._first_taken_over
         alone["computing"] = spent["computing"] + self._unit_seconds * (size - share)
         self._last_share = share
+        self.latest = self._step
         self.recent.append(self._step)
         if has_chosen:
             self.recent.clear()
@@ -157,7 +160,11 @@ class JobClock:
         """Return the times of the whole job until now."""
         self.end_lap()
         self._step.alone["computing"] = self._step.spent["computing"]
-        return JobTimes.add_up(self._job, self._step)
+        times = JobTimes.add_up(self._job, self._step)
+        # After the last step, gossip brings the workers' weights together. No step has that cost.
+        times.spent["end"] = self._step.spent["waiting"]
+        times.spent["waiting"] = self._job.spent["waiting"]
+        return times
 
 
 def estimate_pass_seconds(laps: Sequence[Lap], sizes: Sequence[float] = ()) -> tuple[float, float]:

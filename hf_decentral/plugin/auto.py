@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
 from typing import Any, cast
@@ -45,7 +45,9 @@ from hf_decentral.timing.assumed import matches_model_size
 from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, write_cluster_file
+from hf_decentral.timing.stream_costs import derive_conditions
 from hf_decentral.transport import find_host_of_each_worker
+from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import print_status
 from hf_decentral.workers.handshake import build_and_check_ranks_agree
 
@@ -201,7 +203,7 @@ class TopologyChooser:
 
     def _keep_initial_weights(self, trial: StepTimingTrial) -> None:
         """Copy the weights while they are equal: on a slow link their mean could take minutes. Collective."""
-        if stream_choice.allows_stream(self._settings, self._state, trial):
+        if stream_choice.allows_stream(self._settings, trial, self._state.spans_machines):
             trial.initial_weights = stream_choice.copy_initial_weights(trial.handle)
 
     def _follow_step(self, trial: StepTimingTrial) -> None:
@@ -256,16 +258,26 @@ class TopologyChooser:
             choice = choice or planned
         self._set_chosen_topology(choice)
 
-    def _choose_without_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice | None:
-        """Return streamed gossip on a slow link, or the paper's where the planner has no say. Collective."""
+    def _choose_without_planner(
+        self, trial: StepTimingTrial, saved: ClusterProfile | None = None
+    ) -> AutoTopologyChoice | None:
+        """Return streamed gossip on a slow link, or the paper's where the planner has no say.
+
+        Collective, unless ``saved`` measurements take the place of the timed steps.
+        """
         why = "the weights are sent while a step computes"
-        if stream_choice.allows_stream(self._settings, self._state, trial):
-            machines = len(set(self._get_host_of_each_worker(trial)))
-            conditions = stream_choice.measure_conditions(trial, self._trials, self._state, machines)
+        machines = len(set(self._get_host_of_each_worker(trial)))
+        if stream_choice.allows_stream(self._settings, trial, machines > 1):
+            conditions = (
+                stream_choice.measure_conditions(trial, self._trials, self._state, machines)
+                if saved is None
+                else replace(derive_conditions(saved), is_relayed=bool(read_launch_info().tunnel_port))
+            )
             if conditions is None:
                 why = "no step without an evaluation could be timed. On a slow link, evaluate later"
             elif not conditions.hides_plain_gossip:
-                return _describe_stream(stream_choice.choose_stream(conditions))
+                planned_steps = self._state.planned_steps
+                return _describe_stream(stream_choice.choose_stream(conditions, trial, planned_steps))
         # The planner knows only whole models, and a user who asks only for AccumAdam gets the paper's rounds.
         is_sharded = len(trial.handle.transport.shard_group) > 1
         if is_sharded or dict(self._settings.sources).get("topology") == LAUNCHER:
@@ -337,7 +349,7 @@ class TopologyChooser:
                     "measure it again with write_cluster, prepare all models in one call, or omit the "
                     "cluster setting to measure the first steps",
                 )
-            return self._pick_best_topology(measured, trial)
+            return self._choose_without_planner(trial, measured) or self._pick_best_topology(measured, trial)
 
         choice = build_and_check_ranks_agree(
             transport, make, lambda choice: (("the choice by the cluster file", str(choice)),)

@@ -5,28 +5,27 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import fmean
-from typing import TYPE_CHECKING
 
 from hf_decentral.handlers.job_clock import JobTimes
 from hf_decentral.handlers.state import Shares
 from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
 from hf_decentral.handlers.token_totals import TokenTotals
-from hf_decentral.plugin.fastest import NOTICEABLE, Baselines
+from hf_decentral.plugin.fastest import NOTICEABLE, WORTHWHILE, Baselines
 from hf_decentral.plugin.gain import (
     advise_on_full_link,
+    advise_on_late_stream,
     describe_doubt,
     describe_gain,
     describe_padding,
     describe_parts,
     explain_small_gain,
 )
+from hf_decentral.plugin.gossip_advice import StreamOffer, describe_bf16_saving, is_link_the_cause
+from hf_decentral.plugin.stream_gain import StreamCosts
 from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 from hf_decentral.utils.network import estimate_tcp_rate
-
-if TYPE_CHECKING:
-    from hf_decentral.plugin.gossip_advice import SmallerFormat
 
 KEY_PREFIX = "sync_"
 _BACKWARD_SHARE = 2 / 3  # of a step's computing; DDP can hide its transfer behind no more than that
@@ -55,9 +54,13 @@ class RunSummary:
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
-        smaller_format: the format to suggest if the run gossips and waits for its link.
+        offer: the streamed gossip to suggest if the run waits for its link.
+        stream: the costs of the run's own streamed gossip.
+        gossips: whether the workers exchange weights.
+        has_auto_topology: whether the run chooses by itself how they do.
+        can_halve: whether it is fault-tolerant gossip that could send bf16 instead.
         has_smaller_format: False if no gradient format would send fewer bytes of this model.
-        step_ratio: the steps that its format needs for All-Reduce's loss, over All-Reduce's.
+        step_ratio: the steps that its method needs for All-Reduce's loss, over All-Reduce's.
         own: the machine that reports.
         processes: each machine's number of processes, if they differ.
         speeds: each machine's rows in a unit of time, if the balancer has timed its workers.
@@ -84,7 +87,11 @@ class RunSummary:
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
     times: JobTimes | None = None
-    smaller_format: SmallerFormat | None = None
+    offer: StreamOffer | None = None
+    stream: StreamCosts | None = None
+    gossips: bool = False
+    has_auto_topology: bool = False
+    can_halve: bool = False
     has_smaller_format: bool = True
     step_ratio: float = 1.0
     own: int = 0
@@ -218,18 +225,22 @@ def format_early_line(summary: RunSummary, steps: Sequence[JobTimes]) -> str:
     """Compare some steps with one machine alone, except the longest, which may have compiled."""
     usual = sorted(steps, key=lambda step: sum(step.spent.values()))[:-1]
     times = JobTimes.add_up(*usual)
-    gain = describe_gain(times, summary.baselines, len(usual), summary.step_ratio)
-    advice = _advise(summary, times, _list_waits(summary, len(usual)))
+    end_seconds = summary.stream.catch_up_seconds if summary.stream else 0.0
+    gain = describe_gain(times, summary.baselines, len(usual), summary.step_ratio, end_seconds)
+    faster = _describe_faster_method(summary, times)
+    advice = _advise(summary, times, _list_waits(summary, len(usual), bool(faster)))
     line = f"{PREFIX} for the same global batch, a step takes {gain}{f'; {advice}' if advice else ''}"
     line = f"{line.removesuffix('.')}."  # a command ends in dots
-    saving = _describe_smaller_format(summary)
-    return f"{line} Gossip waits for the link: {saving}." if saving else line
+    return f"{line} The steps wait for the link, and {faster}." if faster else line
 
 
 def _advise(summary: RunSummary, times: JobTimes, waits: list[tuple[float, str]]) -> str:
     """Return what to change if the run gains little over the reporting machine, or over the fastest."""
     leaving_out = summary.baselines.advise_leaving_out(times, summary.step_ratio)
-    return "; ".join(filter(None, (explain_small_gain(times, waits), leaving_out)))
+    cause = explain_small_gain(times, waits)
+    if not cause and summary.stream and times.speedup / summary.step_ratio < WORTHWHILE:
+        cause = summary.stream.explain_further_steps()
+    return "; ".join(filter(None, (cause, leaving_out)))
 
 
 def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
@@ -245,12 +256,14 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     # Whoever gave the launcher one machine knows of it.
     cannot_gain = summary.unit == "worker" and not summary.shares_tokens
     rows, advice = {}, _ONE_MACHINE if cannot_gain and not read_launch_info().names else ""
+    faster = ""
     if (times := summary.times) is not None:
+        faster = _describe_faster_method(summary, times)
         gain = describe_gain(times, summary.baselines, step_ratio=summary.step_ratio)
         head = f"{'train()' if summary.is_trainer else 'training'} took {gain}"
         rows = {"time": f"{pace}; {describe_parts(times)}"}
         pause = known.get("paused_seconds", 0.0), "most of it was the pause for lost or joining machines"
-        advice = _advise(summary, times, [*_list_waits(summary, steps), pause])
+        advice = _advise(summary, times, [*_list_waits(summary, steps, bool(faster)), pause])
     elif "wait_share" in known:
         rows = {"waiting": f"{known['wait_share']:.0%} of the time"}
     shares, slowest = _describe_batch_shares(summary), _describe_slowest_host(summary, known)
@@ -269,7 +282,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
         "settings": "; ".join(summary.differences.get("arguments", ())),
         "faults": _describe_host_failures(summary.faults),
         "advice": advice,
-        "faster": _describe_smaller_format(summary),
+        "faster": faster,
     }
     return "\n".join([f"{PREFIX} {head}.", *(f"  {name:<9} {text}" for name, text in rows.items() if text)])
 
@@ -368,36 +381,52 @@ def _describe_ddp_step(metrics: Mapping[str, float]) -> str:
     return f", and would take {low if low == high else f'{low} to {high}'} a step"
 
 
-def _describe_smaller_format(summary: RunSummary) -> str:
-    smaller, link, times, own = summary.smaller_format, summary.link, summary.times, summary.totals[0]
-    if smaller is None or link is None or link.is_lower_bound or times is None:
+def _describe_faster_method(summary: RunSummary, times: JobTimes) -> str:
+    """Return the advice to take another method, if the steps wait for their link and that would help."""
+    link, local = summary.link, summary.totals[0]
+    if link is None or link.is_lower_bound or local[0].steps < 2 or not times.spent["computing"]:
         return ""
+    sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in local if t.steps > 1)
+    transfer, computing = 8 * sent / link.bits_per_second, local[0].compute_seconds
+    # In units of this machine's computing, since the times may be those of some steps or of the job.
+    unit = computing / (times.spent["computing"] + times.spent["exchange"])
     # The totals include the waits of evaluations, and the job's times those of the first step.
-    waits = own[0].waited_seconds or 0.0, times.spent["waiting"] + times.spent["collectives"]
-    step = own[0].compute_seconds + min(waits) / (own[0].steps - 1)
-    busy = max(own[0].compute_seconds, *_get_compute_seconds(summary).values())
-    sent = sum((t.sent_bytes - t.averaged_bytes) / (t.steps - 1) for t in own if t.steps > 1)
-    return smaller.describe_saving(busy, step - busy, sent, link.bits_per_second / 8)
+    waits = (local[0].waited_seconds or 0.0) / (local[0].steps - 1)
+    step = computing + min(waits, unit * (times.spent["waiting"] + times.spent["collectives"]))
+    slowest = max(computing, *_get_compute_seconds(summary).values())
+    if summary.can_halve:
+        return describe_bf16_saving(transfer, slowest, step - slowest)
+    if summary.offer is None or not is_link_the_cause(transfer, slowest, step - slowest):
+        return ""
+    over_fastest = summary.baselines.compute_gain_over_fastest(times) / times.speedup
+    alone = unit * times.alone["computing"] * over_fastest
+    gain = alone / step / summary.step_ratio
+    if gain >= WORTHWHILE and not summary.gossips:  # All-Reduce's loss is the more certain one
+        return ""
+    return summary.offer.describe_gain(slowest - unit * times.spent["exchange"], alone, gain)
 
 
 def _get_compute_seconds(summary: RunSummary) -> dict[int, float]:
     return {unit: equal * summary.loads.get(unit, 1) for unit, equal in summary.compute_seconds.items()}
 
 
-def _list_waits(summary: RunSummary, steps: int) -> list[tuple[float, str]]:
+def _list_waits(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:
     """Return how long the slowest host and the link can have held up so many steps, each with its advice."""
     waits, own = [], summary.totals[0]
-    if summary.link is not None:
+    computing = _get_compute_seconds(summary)
+    slowest = max(computing, key=computing.__getitem__)
+    behind = computing[slowest] - own[0].compute_seconds
+    if summary.stream is not None:  # it is meant to fill the link, so its bytes explain no wait
+        late = summary.stream.waited_seconds - behind
+        waits.append((steps * late, advise_on_late_stream(summary.has_auto_topology)))
+    elif summary.link is not None:
         sent = sum(t.sent_bytes - t.averaged_bytes for t in own)
         seconds = 8 * sent / (own[0].steps - 1) / summary.link.bits_per_second
         is_compressed = sent < sum(t.ddp_bytes for t in own) / 3
-        keeps_topology = is_compressed or bool(_describe_smaller_format(summary))
-        waits.append((steps * seconds, advise_on_full_link(keeps_topology, summary.has_smaller_format)))
-    computing = _get_compute_seconds(summary)
-    slowest = max(computing, key=computing.__getitem__)
+        advice = advise_on_full_link(is_compressed, summary.has_smaller_format)
+        waits.append((steps * seconds, "this run's bytes fill the link" if has_faster_method else advice))
     if summary.equal_reason:
         cure = f"and the shares are equal because {summary.equal_reason}"
     else:
         cure = "so try more gradient accumulation" if summary.follows_speeds else "so try balance=speed"
-    behind = computing[slowest] - own[0].compute_seconds
     return [(steps * behind, f"{summary.names[slowest]} computes for longer, {cure}"), *waits]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from hf_decentral.codecs.gradients import formats
 from hf_decentral.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
 from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
+from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 _FIRST, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
 
@@ -25,6 +27,14 @@ class FormatBits:
         fmt = formats.build_format(averaging)
         messages = formats.count_messages(averaging) if find_adapter_rank(self.shapes) else 1
         return messages * compute_bits_per_element(self.shapes, self.workers, fmt, self.on_cpu)
+
+    def count_least_bytes(self, averaging: str) -> float:
+        """Return a machine's bytes in a step of a quantized format; 0 if a smaller one may yet be chosen."""
+        starts_smallest = averaging == formats.AUTO_FORMAT and not find_adapter_rank(self.shapes)
+        if formats.list_choices(averaging) and not starts_smallest:
+            return 0.0
+        numel = sum(map(math.prod, self.shapes.values()))
+        return numel * self.count_bits(averaging) / 8 * compute_ring_traffic_factor(self.hosts)
 
     def has_smaller_format(self, averaging: str) -> bool:
         """Return whether any format sends noticeably fewer bytes than this one."""

@@ -19,24 +19,30 @@ _PARTS = {
     "evaluation": ("evaluation", "evaluate less often"),
     "checkpoints": ("checkpoints", "save less often"),
     "start": ("the start", "a longer job gains more"),
+    "end": ("the end", "the machines wait for each other's weights only once, so a longer job gains more"),
 }
 
 
-def describe_gain(times: JobTimes, baselines: Baselines, steps: int = 1, step_ratio: float = 1.0) -> str:
+def describe_gain(
+    times: JobTimes, baselines: Baselines, steps: int = 1, step_ratio: float = 1.0, end_seconds: float = 0.0
+) -> str:
     """Return the seconds for one of ``steps``, and the gains over the reporting and the fastest machine.
 
     Args:
-        step_ratio: how many times as many steps the run's format needs for the same loss.
+        step_ratio: how many times as many steps the run's method needs for the same loss.
+        end_seconds: each step's share of a wait that is still to come at the end of the run.
     """
     gains = [(baselines.own_name, times.speedup)]
     if baselines.faster_name:
         gains.append((baselines.faster_name, baselines.compute_gain_over_fastest(times)))
     compared = " and ".join(f"{gain:.2f} times as fast as {name} alone" for name, gain in gains)
-    text = f"{format_seconds(sum(times.spent.values()) / steps)}, about {compared}"
+    seconds = sum(times.spent.values()) / steps
+    text = f"{format_seconds(seconds)}, about {compared}"
     if step_ratio == 1:
         return text
-    adjusted = " and ".join(f"{gain / step_ratio:.2f}" for _, gain in gains)
-    return f"{text}, or {adjusted} to the same loss with {step_ratio:g} times the steps"
+    adjusted = " and ".join(f"{gain / step_ratio / (1 + end_seconds / seconds):.2f}" for _, gain in gains)
+    text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
+    return text + " and the wait at the end" * bool(end_seconds)
 
 
 def describe_padding(times: JobTimes | None, baselines: Baselines, tokens: TokenTotals) -> str:
@@ -85,6 +91,12 @@ def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
     if causes and max(causes)[0] > times.spent[part] / 2:
         advice = max(causes)[1]
     return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
+
+
+def advise_on_late_stream(is_automatic: bool) -> str:
+    """Return the advice for a streamed run whose steps wait for fragments."""
+    cure = _ACCUMULATE if is_automatic else "let --topology auto choose the stream, without --averaging"
+    return f"the link delivers the stream late, so {cure}"
 
 
 def advise_on_full_link(keeps_topology: bool, has_smaller_format: bool = True) -> str:

@@ -1,115 +1,110 @@
-"""Predict what a smaller format would save a gossip run that waits for its link, and the memory it takes."""
+"""Say what streamed gossip would gain a run that waits for its link, and which flags select it."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from statistics import fmean
+from dataclasses import dataclass, replace
 
-from torch import Tensor
-
-from hf_decentral import codecs
-from hf_decentral.averaging.vectors import get_state_dtype
-from hf_decentral.engine.bucket import split_into_buckets
-from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.method_state import count_stateful_rounds
+from hf_decentral.allreduce.choice import are_known_optimizers
+from hf_decentral.config.settings import Settings
+from hf_decentral.config.sources import list_gossip_choices
 from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.rounds import Order
-from hf_decentral.utils.log import format_seconds, format_with_unit
-from hf_decentral.workers.parameters import to_local
+from hf_decentral.plugin.fastest import NOTICEABLE
+from hf_decentral.plugin.stream_gain import read_conditions, uses_accumadam
+from hf_decentral.timing.stream import (
+    StreamConditions,
+    estimate_catch_up_seconds,
+    estimate_step_ratio,
+    fit_stream,
+)
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit
 
-_LARGER_FORMATS = ("plain", "bf16", "fp16", "int8")
 _WORTH_SUGGESTING = 0.1  # of a step
 _PASSES_SHARE = 0.75  # of a step's computing; the link is idle during the rest
-_WORKING_BUCKETS = 2.5  # that a GPU needs to quantize one, by tests/virtual_gpu/gossip_memory.py
 
 
 @dataclass(frozen=True)
-class SmallerFormat:
-    """A format that a gossip run could take instead of its own. It keeps no model alive."""
+class StreamOffer:
+    """The streamed gossip that a run could take instead of its method. It keeps no model alive.
 
-    name: str
-    current: str
-    memory: str  # what it takes, in words
-    sent_bytes: float | None = None  # by this host in a step; None: half as many as now
-    overlap: float = 1.0  # the share of the steps whose passes can hide a transfer
-    coded_numel: float = 0.0  # of this process in a mean step
-    like: Tensor | None = None  # empty, with the dtype and device of the weights
+    Attributes:
+        conditions: all but the step time, which changes with each estimate.
+        flags: how to start such a run, in words.
+        planned_steps: the run's length, or 0 if it is unknown.
+    """
 
-    def describe_saving(self, busy: float, waited: float, sent: float, rate: float) -> str:
-        """Return the advice to take this format, or nothing if it would save little.
+    conditions: StreamConditions
+    flags: str
+    planned_steps: int = 0
+    with_accumadam: bool = True
+
+    def _predict(self, busy: float, alone: float) -> tuple[float, float]:
+        """Return the gain over one machine to the same loss, and the step ratio that it counts."""
+        conditions, steps = replace(self.conditions, step_seconds=busy), self.planned_steps
+        if busy <= 0 or conditions.hides_plain_gossip:  # a run would take no stream
+            return 0.0, 1.0
+        period = fit_stream(conditions).period
+        ratio = estimate_step_ratio(conditions.machines, period, steps, self.with_accumadam)
+        return alone / (ratio * (busy + estimate_catch_up_seconds(conditions, steps))), ratio
+
+    def warn_of_slow_link(self, sent: float, busy: float, alone: float) -> str:
+        """Return a warning if sending alone takes longer than one machine's step, and the stream would win.
 
         Args:
-            busy: the seconds of a step that a faster link would not shorten.
-            waited: its other seconds.
-            sent: this host's bytes in a step.
-            rate: the link's bytes per second.
+            sent: this machine's bytes in a step.
+            busy: the seconds that a step computes.
+            alone: the seconds of a step on this machine alone, or more.
         """
-        step, fewer = busy + waited, sent / 2 if self.sent_bytes is None else self.sent_bytes
-        saved = min(waited, (sent - fewer) / rate)
-        if sent / rate < _PASSES_SHARE * self.overlap * busy or saved < _WORTH_SUGGESTING * step:
-            return ""
-        saved -= self._measure_work(self.name) - self._measure_work(self.current)
-        if saved < _WORTH_SUGGESTING * step:
+        transfer = 8 * sent / self.conditions.bandwidth
+        gain, ratio = self._predict(busy, alone)
+        if transfer <= alone or gain < NOTICEABLE:
             return ""
         return (
-            f"in a new run with --averaging {self.name}, a step would take about "
-            f"{format_seconds(step - saved)} instead of {format_seconds(step)}, with {self.memory}"
+            f"{PREFIX} this run will be slower than one machine: a step sends {format_with_unit(sent, 'B')}, "
+            f"which takes {format_seconds(transfer)} on this link, and computes for {format_seconds(busy)}. "
+            f"Streamed gossip should be faster than one machine, with about {ratio:g} times the steps: "
+            f"start a new run with {self.flags}."
         )
 
-    def _measure_work(self, name: str) -> float:
-        if self.like is None or name == "plain":
-            return 0.0
-        from hf_decentral.timing.codec_costs import measure_coding_seconds
+    def describe_gain(self, busy: float, alone: float, present_gain: float) -> str:
+        """Return the advice to take the stream; nothing unless it beats both one machine and this run."""
+        gain, ratio = self._predict(busy, alone)
+        if gain < NOTICEABLE * max(1.0, present_gain):
+            return ""
+        return (
+            f"streamed gossip would reach the same loss about {gain:.1f} times as fast as one machine, with "
+            f"{ratio:g} times the steps: start a new run with {self.flags}"
+        )
 
-        return measure_coding_seconds(name, self.coded_numel, self.like.device, self.like.dtype)
+
+def find_stream_offer(handler: SyncHandler, settings: Settings) -> StreamOffer | None:
+    """Return the stream to suggest; None if the run cannot take it, has it, or runs a named algorithm."""
+    link, state = handler.state.link, handler.state
+    if settings.lighthouse or settings.algorithm or link is None or link.is_lower_bound:
+        return None
+    if any(handle.stream for handle in handler.handles) or (conditions := read_conditions(handler)) is None:
+        return None
+    can_convert, chosen = are_known_optimizers(state.optimizer_types), list_gossip_choices(settings)
+    flags = ["--optim accumadam"] * can_convert
+    if not can_convert or "topology" in chosen or len(read_launch_info().workers) < 2:
+        flags.append("--topology auto")
+    words = " ".join(flags)
+    if obstacles := [f"--{name}" for name in chosen if name != "topology"]:
+        words += f", and without {' and '.join(obstacles)}"
+    return StreamOffer(conditions, words, state.planned_steps, can_convert or uses_accumadam(handler))
 
 
-def find_smaller_format(handler: SyncHandler) -> SmallerFormat | None:
-    """Return the format to suggest to a gossip run; None if that would replace a method or rules."""
-    if not handler.handles:  # fault-tolerant gossip cannot quantize
-        can_halve = handler.tally.faults is not None and handler.config.averaging == "plain"
-        return SmallerFormat("bf16", "plain", "no more memory") if can_halve else None
-    handle, remote = handler.handles[0], handler.tally.remote or frozenset()
-    plan, topology = handle.plan, handle.topology
-    params = [to_local(p) for own in handler.handles for p in own.exchanged_params]
-    if plan.averaging not in _LARGER_FORMATS or plan.rules:
-        return None
-    if topology.least or (topology.phases and not topology.period):  # its traffic changes during the run
-        return None
-    if not params or any(p.is_complex() for p in params):
-        return None
-    name, numel = "int4" if count_stateful_rounds(plan) else "int8", sum(p.numel() for p in params)
-    message, rounds = codecs.TABLE[name].make().size(numel), topology.rounds()
-    # Compressed messages cannot be summed on the way, so each edge that leaves the host carries one.
-    local = set(range(handle.workers)) - remote
-    edges = fmean(sum(j in remote for i in local for j in round.get_out_neighbours(i)) for round in rounds)
-    active = fmean(not round.is_idle for round in rounds)
-    return SmallerFormat(
-        name,
-        plan.averaging,
-        _describe_memory(handle, params, message),
-        sent_bytes=edges * message * len(handle.transport.shard_group),
-        overlap=active * ((plan.order is Order.AWC) + plan.extra_delay_steps),
-        coded_numel=active * numel,
-        like=params[0].new_empty(0),
+def is_link_the_cause(transfer: float, busy: float, waited: float) -> bool:
+    """Return whether steps with these seconds wait noticeably, and their transfer can explain that."""
+    return waited >= _WORTH_SUGGESTING * (busy + waited) and transfer >= waited / 2
+
+
+def describe_bf16_saving(transfer: float, busy: float, waited: float) -> str:
+    """Return the advice to halve the bytes of fault-tolerant gossip, which has no stream, if that pays."""
+    step, saved = busy + waited, min(waited, transfer / 2)
+    if transfer < _PASSES_SHARE * busy or saved < _WORTH_SUGGESTING * step:
+        return ""
+    return (
+        f"in a new run with --averaging bf16, a step would take about {format_seconds(step - saved)} "
+        f"instead of {format_seconds(step)}"
     )
-
-
-def _describe_memory(handle: Gossip, params: Sequence[Tensor], message_bytes: int) -> str:
-    """Say how much a process holds for int4 gossip, or for int8 gossip if the rounds do not repeat."""
-    size, rounds = sum(p.nbytes for p in params), count_stateful_rounds(handle.plan)
-    width = get_state_dtype(params[0]).itemsize
-    vector = width * sum(p.numel() for p in params)
-    senders = max(len(round.get_in_neighbours(handle.worker)) for round in handle.topology.rounds())
-    held: float = size + (1 + senders) * message_bytes
-    state, place = vector * (1 + (2 * rounds or 1)), "a process"
-    if params[0].is_cuda:
-        buckets, place = split_into_buckets(params, 1, handle.plan.bucket_mb), "on each GPU"
-        largest = width * max(sum(same[0].numel() for same in bucket) for bucket in buckets)
-        held += _WORKING_BUCKETS * largest
-        if rounds:
-            state = size + largest * (size < vector)  # 16-bit weights need one more float32 bucket
-            place += f", and {format_with_unit((2 * rounds + 2) * vector, 'B')} of RAM for each"
-    held += state
-    return f"{held / size:.1f} extra copies of the weights ({format_with_unit(held, 'B')} {place})"

@@ -48,6 +48,7 @@ class RunLifecycle:
         self, handler: SyncHandler, settings: Settings, accelerator: Accelerator | None = None
     ) -> None:
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
+        self.report.can_gossip = accelerator is not None  # else the script has built its DDP itself
         self.comparison = MachineComparison(handler.state)
         self.handler = handler
         self._state = handler.state

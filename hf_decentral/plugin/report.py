@@ -24,7 +24,7 @@ import torch
 from accelerate import Accelerator
 from torch import nn
 
-from hf_decentral.codecs.gradients.formats import PLAIN
+from hf_decentral.codecs.gradients.formats import PLAIN, is_quantized
 from hf_decentral.config.settings import Settings
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.handlers.tally import TrainingTotals
@@ -36,9 +36,12 @@ from hf_decentral.utils.log import PREFIX, print_status
 from hf_decentral.workers.progress import transfer_totals
 
 if TYPE_CHECKING:
+    from hf_decentral.handlers.job_clock import JobTimes
     from hf_decentral.plugin.figures import RunSummary
     from hf_decentral.plugin.format_bits import FormatBits
-    from hf_decentral.plugin.gossip_advice import SmallerFormat
+    from hf_decentral.plugin.gossip_advice import StreamOffer
+    from hf_decentral.plugin.stream_gain import StreamCosts
+    from hf_decentral.timing.stream import StreamConditions
 
 logger = logging.getLogger(__name__)
 Figures = dict[str, float]
@@ -59,9 +62,11 @@ class RunReport:
     Attributes:
         remark: an extra line of text to print after the run's start message.
         optimizer: the name of this package's optimizer, if the run uses one.
+        can_gossip: whether the script could run with gossip, so that the report may suggest it.
     """
 
     remark = optimizer = _batch = ""
+    can_gossip = True
 
     def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
         self._handler, self._tally = weakref.ref(handler), handler.tally
@@ -77,7 +82,10 @@ class RunReport:
         self._steps, self._format, self._has_compared = 0, "", False
         self._waited = 0.0
         self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
-        self._smaller: SmallerFormat | None = None
+        self._offer: StreamOffer | None = None
+        self._conditions: StreamConditions | None = None
+        self._stream: StreamCosts | None = None
+        self._has_warned = False
         self._bits: FormatBits | None = None
 
     @property
@@ -171,11 +179,10 @@ class RunReport:
         clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
-        if has_chosen and self._settings.strategy.uses_gossip:
+        self._follow_stream(handler, has_chosen)
+        if not (self._has_warned or self._has_compared):
             with _suppress_errors():
-                from hf_decentral.plugin.gossip_advice import find_smaller_format
-
-                self._smaller = find_smaller_format(handler)
+                self._warn_of_slow_link(clock.latest, scale)
         if not self._has_compared and self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
             self._has_compared = True
             with _suppress_errors():
@@ -183,6 +190,33 @@ class RunReport:
 
                 if (run := self._summarize("early")).times is not None:
                     print_status(format_early_line(run, clock.recent))
+
+    def _follow_stream(self, handler: SyncHandler, has_chosen: bool) -> None:
+        """Keep what the report needs of streamed gossip, since the optimizers may be gone by then."""
+        if not (has_chosen or self._stream):
+            return
+        with _suppress_errors():
+            from hf_decentral.plugin.gossip_advice import find_stream_offer
+            from hf_decentral.plugin.stream_gain import read_conditions, read_stream_costs
+
+            if has_chosen:
+                self._offer = find_stream_offer(handler, self._settings) if self.can_gossip else None
+                self._conditions = read_conditions(handler)
+            self._stream = read_stream_costs(handler, self._conditions)
+
+    def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
+        """Say at once if the bytes alone make the run slower than one machine: a step may take minutes."""
+        totals, averaging = self._tally.get_totals(), self._get_format()
+        if self._offer is None or totals.waited_seconds is None:
+            return
+        if self._bits is not None and not self._settings.strategy.uses_gossip and is_quantized(averaging):
+            sent = self._bits.count_least_bytes(averaging)
+        else:  # the totals begin with the second step
+            sent = (totals.sent_bytes - totals.averaged_bytes) / max(1, totals.steps - 1)
+        busy = step.spent["computing"]
+        if warning := self._offer.warn_of_slow_link(sent, busy, scale * busy):
+            self._has_warned = True
+            print_status(warning)
 
     def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
         """Return the start line's words on a quantized format's bits, and keep the shapes for the report."""
@@ -289,7 +323,11 @@ class RunReport:
         state = self._state
         is_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and is_timed else None
-        run = replace(self._collect_summary(stage), times=times, smaller_format=self._smaller)
+        run = replace(self._collect_summary(stage), times=times, offer=self._offer)
+        strategy = self._settings.strategy
+        is_automatic = strategy.has_auto_topology and not self._settings.is_explicitly_set("averaging")
+        run = replace(run, gossips=strategy.uses_gossip, has_auto_topology=is_automatic)
+        run = replace(run, can_halve=tally.faults is not None and strategy.gossip_averaging == PLAIN)
         run = replace(run, pass_share=median(self._pass_shares or [1.0]), tokens=tally.tokens)
         run = replace(run, is_trainer=state.has_trainer, differences=state.differences)
         run = replace(run, chosen_format=", ".join(filter(None, state.chosen_formats)))
@@ -297,6 +335,10 @@ class RunReport:
             run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
             if state.get_run_conditions().has_known_optimizer:
                 run = replace(run, step_ratio=bits.get_step_ratio(self._get_format(), state.planned_steps))
+        if (stream := self._stream) is not None:
+            if stage == "end" and not stream.planned_steps:
+                stream = replace(stream, planned_steps=self._steps)
+            run = replace(run, stream=stream, step_ratio=stream.step_ratio)
         return self._add_batch_shares_to_summary(run)
 
     def _collect_summary(self, stage: str) -> RunSummary:

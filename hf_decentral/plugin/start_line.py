@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hf_decentral.codecs.gradients.formats import AUTO_FORMAT, PLAIN
 from hf_decentral.config.settings import Settings
-from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
+from hf_decentral.config.strategy import ALLREDUCE, AUTO, SyncStrategy
 from hf_decentral.handlers.base import describe_workers
 from hf_decentral.utils.log import PREFIX
 
@@ -42,9 +42,11 @@ def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
     """Return a phrase for how the workers synchronize, such as ``"gossip on ring"``."""
     if not strategy.uses_gossip:
         return _describe_all_reduce(strategy, several_hosts)
-    gossip = f"gossip on {strategy.gossip_topology}" + (
-        " (yet to be chosen)" if strategy.has_auto_topology else ""
-    )
+    gossip = f"gossip on {strategy.gossip_topology}"
+    if strategy.gossip_topology == AUTO:
+        gossip = "choose how to gossip from their link and step time"
+    elif strategy.has_auto_topology:
+        gossip += f" (the run chooses a topology for {AUTO})"
     gossip += "" if strategy.gossip_averaging == PLAIN else f" with {strategy.gossip_averaging} averaging"
     if strategy.switch_step is None:
         return gossip

@@ -11,15 +11,22 @@ from typing import NamedTuple
 import torch
 
 from hf_decentral.averaging.base import StreamSchedule
-from hf_decentral.averaging.stream import count_message_bytes, split_into_fragments
+from hf_decentral.averaging.stream import count_message_bytes
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.strategy import AUTO
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.engine.stream import Stream, find_differing
 from hf_decentral.handlers.state import RunState
+from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.plugin.trial import StepTimingTrial
-from hf_decentral.timing.stream import StreamConditions, estimate_step_ratio, fit_stream, lengthen_stream
+from hf_decentral.timing.stream import (
+    StreamConditions,
+    count_payload_bytes,
+    estimate_step_ratio,
+    fit_stream,
+    lengthen_stream,
+)
 from hf_decentral.transport.processes import gather_from_all_processes
 from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.launched import read_launch_info
@@ -40,12 +47,12 @@ class StreamChoice(NamedTuple):
     why: str
 
 
-def allows_stream(settings: Settings, state: RunState, trial: StepTimingTrial) -> bool:
+def allows_stream(settings: Settings, trial: StepTimingTrial, spans_machines: bool) -> bool:
     """Return whether a run may take streamed gossip: it spans machines, and leaves all to ``auto``."""
     is_free = settings.topology == AUTO and (settings.order, settings.delay) == (Settings.order, None)
     params = trial.handle.exchanged_params
     can_quantize = bool(params) and not any(p.is_complex() for p in params)
-    return is_free and not settings.is_explicitly_set("averaging") and can_quantize and state.spans_machines
+    return is_free and not settings.is_explicitly_set("averaging") and can_quantize and spans_machines
 
 
 def copy_initial_weights(handle: Gossip) -> SharedModel | None:
@@ -75,9 +82,8 @@ def measure_conditions(
     """
     transport, times = trial.handle.transport, trial.summarize_steps()
     local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
-    (everything,) = split_into_fragments([p.shape for p in local], 1)
     step = median(times.compute_seconds) + median(times.local_seconds) if times.compute_seconds else 0.0
-    sizes = sum(p.nbytes for p in local), count_message_bytes(everything)
+    sizes = sum(p.nbytes for p in local), count_payload_bytes([p.shape for p in local])
     measurement = (step, *sizes, _time_quantizing(trial, machines))
     # A lower bound on the bandwidth already includes the latency.
     round_trip = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip
@@ -114,9 +120,11 @@ def _time_quantizing(trial: StepTimingTrial, machines: int) -> float:
     return min(seconds, default=0.0) * _TIMED_FRAGMENTS * (1 + machines / 2)
 
 
-def choose_stream(conditions: StreamConditions) -> StreamChoice:
+def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_steps: int) -> StreamChoice:
     """Return the stream for these conditions, and say what it sends and what it costs."""
     schedule = fit_stream(conditions)
+    with_accumadam = isinstance(trial.optimizer, AccumAdam)
+    ratio = estimate_step_ratio(conditions.machines, schedule.period, planned_steps, with_accumadam)
     transfer = 8 * conditions.model_bytes / conditions.bandwidth
     sent = (conditions.machines - 1) * conditions.payload_bytes / schedule.period
     why = (
@@ -124,7 +132,7 @@ def choose_stream(conditions: StreamConditions) -> StreamChoice:
         f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
         f"{format_seconds(conditions.step_seconds)}. So each machine sends {format_with_unit(sent, 'B')} a "
         f"step, overlapped with compute, and each weight has its turn every {schedule.period} steps. Expect "
-        f"about {estimate_step_ratio(conditions.machines):.2f} times the steps for All-Reduce's loss"
+        f"about {ratio:.2f} times the steps for All-Reduce's loss"
     )
     return StreamChoice(schedule, why)
 

@@ -223,6 +223,7 @@ class CandidateStrategy:
         rounds: the topology object; None for All-Reduce.
         order: the order of averaging and the local step, as ``decentralize()`` takes it.
         late_by: extra steps that an exchange stays in flight, beyond what its order needs.
+        planned_steps: the run's length, on which a stream's costs depend; 0 if it is unknown.
     """
 
     topology: str
@@ -230,6 +231,7 @@ class CandidateStrategy:
     rounds: Topology | None = None
     order: str = "awc"
     late_by: int = 0
+    planned_steps: int = 0
 
 
 def list_candidates(

@@ -89,21 +89,6 @@ def measure_codec_costs(
     return CodecCosts(combine * buckets, codings)
 
 
-@lru_cache
-def measure_coding_seconds(name: str, numel: float, device: torch.device, dtype: torch.dtype) -> float:
-    """Estimate from one bucket how long a gossip format takes to encode and decode ``numel`` weights.
-
-    It draws no random numbers, so it can run during training.
-    """
-    size = math.ceil(min(numel, BUCKET_BYTES / dtype.itemsize))
-    x = torch.linspace(-1, 1, size, device=device).to(dtype)[None]
-    workload, times = _CodecMicrobenchmark(name, x), []
-    for _ in range(4):
-        x.neg_()  # or there would be no difference to send
-        times.append(sum(workload(partial(read_clock_after_device_sync, device))))
-    return min(times) * numel / size
-
-
 def _make_averaging_microbenchmark(x: Tensor) -> Workload:
     """Return a function that averages the tensor ``x`` with a copy of it, and returns the seconds taken."""
     arrived, combine = x.clone(), WeightedSumCalculator()

@@ -182,6 +182,7 @@ def list_table_footnotes(
     return [
         *filter(None, cautions),
         *_describe_auto_choice(plan),
+        *_describe_stream(rows),
         *([] if one_machine_wins else _describe_gossip_break_even(plan)),
         *(_describe_adapter_gossip(plan, profile) if profile else []),
         *(f"{format_method_name(row)}: {row.mark}" for row in rows if row.mark),
@@ -250,6 +251,25 @@ def _describe_auto_choice(plan: PlanResult) -> list[str]:
     return [f"--averaging auto, the default of launch, would take {chosen}{condition}"]
 
 
+def _describe_stream(rows: Sequence[Prediction]) -> list[str]:
+    """Return how to get the row of streamed gossip, and the run's length that its step ratio assumes."""
+    from hf_decentral.config.strategy import AUTO
+    from hf_decentral.timing.stream import count_steps_of_long_run
+    from hf_decentral.timing.stream_costs import find_schedule
+
+    row = next((row for row in rows if row.topology == AUTO), None)
+    if row is None or (schedule := find_schedule(row.topology, row.codec)) is None:
+        return []
+    note = (
+        f"{AUTO}+stream is streamed gossip, which hf-decentral launch takes with --optim {row.optim}; other "
+        f"launchers also need --topology {AUTO}. It sends each weight once in {schedule.period:,} steps"
+    )
+    if row.hours is None:
+        steps = count_steps_of_long_run(schedule.period)
+        note += f". Give --steps, since a run of under {steps:,} steps gains much less"
+    return [note]
+
+
 def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
     """Return a note on how much more slowly gossip may converge than All-Reduce and still be recommended.
 
@@ -266,8 +286,9 @@ def _describe_gossip_break_even(plan: PlanResult) -> list[str]:
         flip = "gossip would not be the better choice even if it needed no extra steps"
     else:
         return []
+    which = "gossip without a stream" if any(row.is_streamed for row in plan.rows) else "gossip"
     return [
-        f"{flip}. Unless --prices gives another figure, the planner assumes that gossip needs "
+        f"{flip}. Unless --prices gives another figure, the planner assumes that {which} needs "
         f"{STEP_RATIOS[GOSSIP].steps:g} times as many steps, as measured in {MEASURED_ON}"
     ]
 

@@ -23,7 +23,7 @@ from hf_decentral.codecs.gradients.formats import (
     is_gradient_only,
     strip_arguments,
 )
-from hf_decentral.config.strategy import ALLREDUCE
+from hf_decentral.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.config.values import EQUAL
 from hf_decentral.errors import missing_flag_error, out_of_range_error
 from hf_decentral.timing.assumed import (
@@ -50,11 +50,13 @@ from hf_decentral.timing.prices import (
     get_steps_to_loss_ratio,
     validate_steps_to_loss_ratios,
 )
+from hf_decentral.timing.stream_costs import list_automatic_stream
 from hf_decentral.timing.units import format_number, parse_bit_rate
 from hf_decentral.utils.network import COMM_TIMEOUT
 
 TIE_RATIO = 1.03
 """Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""
+_HIDDEN_SHARE = 0.05  # of a step; communication that adds less counts as overlapped
 
 
 @dataclass(frozen=True)
@@ -62,7 +64,8 @@ class Recommendation:
     """The configuration that the planner recommends, and why.
 
     Attributes:
-        topology: the topology's name for :func:`hf_decentral.topology.build`, or ``"allreduce"``.
+        topology: the topology's name for :func:`hf_decentral.topology.build`, ``"allreduce"``, or ``"auto"``
+            for the streamed gossip that a run chooses by itself.
         codec: the averaging method, as the plugin reads it; ``"plain"``: none.
         why: an explanation with the predicted times.
         speedup_over_allreduce: the speedup over plain All-Reduce, in time to the same loss.
@@ -79,12 +82,20 @@ class Recommendation:
 def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
     """Return the predicted configuration that reaches All-Reduce's loss in the least time.
 
-    Configurations with a warning of poor training are skipped, unless every one has such a warning.
+    Configurations with a warning of poor training are skipped, unless every one has such a warning. Streamed
+    gossip is skipped if an All-Reduce with fewer steps overlaps its communication too.
 
     Near ties are broken by these preferences, in order: All-Reduce, no compression, formats with more bits
     over the low-bit ones that only All-Reduce has, faster mixing, and fewer bytes.
     """
     good = [row for row in rows if not row.mark] or rows
+    hidden = [
+        row.steps_to_same_loss
+        for row in good
+        if row.topology == ALLREDUCE and row.wire_seconds <= _HIDDEN_SHARE * row.step_seconds
+    ]
+    fewest_steps = min(hidden, default=math.inf)
+    good = [row for row in good if not (row.is_streamed and row.steps_to_same_loss > fewest_steps)]
     limit = TIE_RATIO * min(row.loss_adjusted_step_seconds for row in good)
 
     def preference(row: Prediction) -> tuple[bool, bool, int, float, float, float]:
@@ -99,6 +110,8 @@ def format_method_name(prediction: Prediction | ScalingPoint | Recommendation) -
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if prediction.topology == ALLREDUCE:
         return get_gradient_format_title(prediction.codec)
+    if prediction.topology == AUTO:
+        return "streamed gossip"
     return (
         prediction.topology if prediction.codec == PLAIN else f"{prediction.topology} with {prediction.codec}"
     )
@@ -111,6 +124,8 @@ def format_launch_flags(prediction: Prediction) -> str:
         prediction.topology,
         *([] if prediction.codec == PLAIN else ["--averaging", prediction.codec]),
     ]
+    if prediction.topology == AUTO:  # `hf-decentral launch` implies it with AccumAdam
+        words = []
     if prediction.ddp_bucket_mb is not None:
         words += ["--ddp_bucket_cap_mb", str(prediction.ddp_bucket_mb)]
     if prediction.balance != EQUAL:
@@ -156,9 +171,10 @@ def plan(
     Args:
         measured: from a file (:func:`hf_decentral.timing.measured.read_cluster_file`) or
             from nominal figures (:func:`hf_decentral.timing.assumed.build_nominal_cluster_profile`).
-        topologies: compare these with All-Reduce; None: the default ones.
+        topologies: compare these with All-Reduce; None: the default ones. Streamed gossip is among them if
+            ``averagings`` is None too.
         averagings: compare these averaging methods only; None: all formats and the measured codecs.
-        steps: the length of the run, to predict its hours.
+        steps: the length of the run, to predict its hours and the costs of streamed gossip.
         global_batch: samples of a step over all workers, for the throughput.
         price: money per worker and hour, to predict the cost.
         prices: step ratios by name, such as ``{"gossip": 1.1}``: the steps to All-Reduce's loss, relative
@@ -174,6 +190,9 @@ def plan(
         raise out_of_range_error("price", price, "money per worker and hour, 0 or more", "leave it out")
     compared, left_out = list_candidates(measured, topologies, averagings)
     compared, repeated = merge_equivalent_formats(measured, compared, averagings or ())
+    if topologies is None and averagings is None:
+        compared += list_automatic_stream(measured)
+    compared = [replace(candidate, planned_steps=steps or 0) for candidate in compared]
     own = validate_steps_to_loss_ratios(prices or {})
     rows = predict_candidate_performance(
         measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own
@@ -484,7 +503,7 @@ def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) 
         if "(" in recommendation.topology
         else recommendation.topology
     }
-    if recommendation.codec != PLAIN:
+    if recommendation.codec != PLAIN and recommendation.topology != AUTO:
         settings["averaging"] = (
             f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
         )

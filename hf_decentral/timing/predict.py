@@ -40,7 +40,9 @@ from hf_decentral.timing.iteration import (
     simulate_step_time,
 )
 from hf_decentral.timing.measured import ClusterProfile, CompressionCost
-from hf_decentral.timing.prices import ADAPTER_GOSSIP_OPTIMIZER, get_steps_to_loss_ratio
+from hf_decentral.timing.prices import ADAPTER_GOSSIP_OPTIMIZER, find_given_ratio, get_steps_to_loss_ratio
+from hf_decentral.timing.stream import estimate_step_ratio
+from hf_decentral.timing.stream_costs import add_stream_waits, build_stream_method, find_schedule
 from hf_decentral.topology.base import Topology
 from hf_decentral.topology.shards import find_sharded_rounds
 from hf_decentral.topology.spectrum import make_mixing_function, measure_mixing_speed, spectral_radius
@@ -66,7 +68,8 @@ class Prediction(StepTimeBreakdown):
     """The predicted step time, speedup, cost and mixing rate of one configuration.
 
     Attributes:
-        topology: the topology's name, or ``"allreduce"`` for DistributedDataParallel.
+        topology: the topology's name, or ``"allreduce"`` for DistributedDataParallel; ``"auto"`` for the
+            streamed gossip that a run chooses by itself.
         codec: the averaging method; ``"plain"``: none.
         low: the step time at the optimistic end of the measurements.
         high: the step time at the pessimistic end of the measurements.
@@ -100,6 +103,11 @@ class Prediction(StepTimeBreakdown):
     ddp_bucket_mb: int | None = None
     balance: str = EQUAL
     optim: str | None = None
+
+    @property
+    def is_streamed(self) -> bool:
+        """Whether this is streamed gossip."""
+        return find_schedule(self.topology, self.codec) is not None
 
     @property
     def loss_adjusted_step_seconds(self) -> float:
@@ -169,6 +177,12 @@ def _find_step_ratio(
     can_choose_optimizer: bool,
 ) -> tuple[float, str | None]:
     """Return a configuration's step ratio for this model and these hosts, and the optimizer that it needs."""
+    if schedule := find_schedule(candidate.topology, candidate.averaging):
+        usual = estimate_step_ratio(
+            len(set(profile.hosts)), schedule.period, candidate.planned_steps, can_choose_optimizer
+        )
+        given = find_given_ratio(candidate.topology, candidate.averaging, prices or {})
+        return given or usual, ADAPTER_GOSSIP_OPTIMIZER if can_choose_optimizer else None
     job = find_rank(profile), len(set(profile.hosts)), profile.workers
     get_ratio = partial(get_steps_to_loss_ratio, candidate.topology, candidate.averaging, prices, *job)
     ratio = get_ratio(with_accumadam=can_choose_optimizer)
@@ -181,6 +195,8 @@ def _assess_mixing_rate(profile: ClusterProfile, candidate: CandidateStrategy) -
     """
     if candidate.rounds is None:  # All-Reduce keeps the workers identical
         return MixingRate(0, 1.0), ""
+    if find_schedule(candidate.topology, candidate.averaging):  # its step ratio counts the drift
+        return MixingRate(None, None), ""
     plain = candidate.averaging == PLAIN
     left = 0.0 if plain else run_trial_exchange(candidate.averaging, get_parameter_dtype(profile)).remaining
     return compute_mixing_rate(candidate.rounds, profile.hosts), explain_poor_mixing(
@@ -224,6 +240,8 @@ def build_sync_method(profile: ClusterProfile, candidate: CandidateStrategy) -> 
     """Convert a candidate configuration into the step simulator's input: topology, compression cost and
     bucket size.
     """
+    if schedule := find_schedule(candidate.topology, candidate.averaging):
+        return build_stream_method(profile, schedule)
     if candidate.rounds is None and is_quantized(candidate.averaging):
         return _build_quantized_all_reduce_method(profile, candidate.averaging)
     plain = candidate.averaging == PLAIN
@@ -271,6 +289,8 @@ def _build_ddp_method(profile: ClusterProfile) -> SyncMethodSpec:
 
 def _adapt_profile(profile: ClusterProfile, candidate: CandidateStrategy) -> ClusterProfile:
     """Return the cluster with the bytes that a configuration sends, and the rate that they get."""
+    if find_schedule(candidate.topology, candidate.averaging):
+        return add_stream_waits(profile, candidate.planned_steps)
     if SyncStrategy.parse(candidate.topology, candidate.averaging).uses_one_connection:
         profile = limit_to_one_connection(profile)
     return _replace_model_size_with_sent_bytes(profile, candidate)

@@ -85,15 +85,26 @@ def get_steps_to_loss_ratio(
     """
     if (topology, averaging) == (ALLREDUCE, PLAIN):
         return 1.0
-    kinds = topology, topology.partition("(")[0], ALLREDUCE if topology == ALLREDUCE else GOSSIP
-    family = strip_arguments(averaging) if topology == ALLREDUCE else averaging
-    names = [_strip_whitespace(kind + end) for kind in kinds for end in (f"+{averaging}", f"+{family}", "")]
+    names = _list_price_names(topology, averaging)
     defaults = {name: ratio.steps for name, ratio in STEP_RATIOS.items()}
     if topology == ALLREDUCE and uses_adapter_format(averaging, rank):
-        defaults[f"{ALLREDUCE}+{family}"] = get_step_ratio(averaging, rank, hosts).steps
+        defaults[f"{ALLREDUCE}+{strip_arguments(averaging)}"] = get_step_ratio(averaging, rank, hosts).steps
     if with_accumadam and is_adapter_gossip_measured(topology, averaging, rank, hosts, workers or hosts):
         defaults[topology] = ADAPTER_GOSSIP.steps
     return next(table[name] for table in (step_ratios or {}, defaults) for name in names if name in table)
+
+
+def find_given_ratio(topology: str, averaging: str, step_ratios: Mapping[str, float]) -> float | None:
+    """Return the user's ratio for a configuration, or None if there is none."""
+    names = _list_price_names(topology, averaging)
+    return next((step_ratios[name] for name in names if name in step_ratios), None)
+
+
+def _list_price_names(topology: str, averaging: str) -> list[str]:
+    """Return the names under which a configuration's ratio may be listed, the most specific first."""
+    kinds = topology, topology.partition("(")[0], ALLREDUCE if topology == ALLREDUCE else GOSSIP
+    family = strip_arguments(averaging) if topology == ALLREDUCE else averaging
+    return [_strip_whitespace(kind + end) for kind in kinds for end in (f"+{averaging}", f"+{family}", "")]
 
 
 def validate_steps_to_loss_ratios(step_ratios: Mapping[str, Any]) -> dict[str, float]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, log2
 
 from hf_decentral.averaging.base import StreamSchedule
+from hf_decentral.averaging.stream import count_message_bytes, split_into_fragments
 
 TOPOLOGY = "complete"
 """The topology of streamed gossip."""
@@ -14,6 +16,13 @@ TOPOLOGY = "complete"
 _LINK_SHARE = 0.8
 _QUANTIZING_SHARE = 0.04  # of a step
 _MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
+
+# What the stream costs beyond the time of its steps. Every estimate of that derives from these.
+FURTHER_STEPS = 0.1  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
+FURTHER_PERIODS = 0.7  # the least that any run needs, so a run of few periods has a higher ratio
+_MACHINES_EXPONENT = 1.5  # the further steps grow with log2(machines) to this power
+_OTHER_OPTIMIZER_FACTOR = 2.0  # on the further steps, as measured with AdamW
+_CATCH_UP_ROUNDS = 1.0  # that a typical run ends with
 
 
 @dataclass(frozen=True)
@@ -51,6 +60,12 @@ class StreamConditions:
         return 8 * messages * self.payload_bytes / self.bandwidth
 
 
+def count_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
+    """Return the size of parameters with these shapes in the stream's format."""
+    (everything,) = split_into_fragments(shapes, 1)
+    return count_message_bytes(everything)
+
+
 def fit_stream(conditions: StreamConditions) -> StreamSchedule:
     """Return the shortest period, and then delay, at which streamed gossip overlaps with compute."""
     step, transfer = conditions.step_seconds, conditions.period_transfer_seconds
@@ -77,6 +92,24 @@ def format_stream(schedule: StreamSchedule) -> str:
     return f"stream({schedule.period}, {schedule.delay})"
 
 
-def estimate_step_ratio(machines: int) -> float:
-    """Return the steps that streamed gossip with AccumAdam needs for All-Reduce's loss, relative to it."""
-    return 1.0 + 0.1 * float(log2(machines) ** 1.5)
+def estimate_step_ratio(machines: int, period: int = 1, steps: int = 0, with_accumadam: bool = True) -> float:
+    """Return the steps that streamed gossip needs for All-Reduce's loss, relative to it.
+
+    Args:
+        steps: the run's length; 0 if it is unknown, which counts as long.
+    """
+    further = FURTHER_STEPS * (1.0 if with_accumadam else _OTHER_OPTIMIZER_FACTOR)
+    if steps:
+        further = max(further, FURTHER_PERIODS * period / steps)
+    # At worst, a machine learns nothing from the others.
+    return round(min(machines, 1.0 + further * pow(log2(machines), _MACHINES_EXPONENT)), 2)
+
+
+def count_steps_of_long_run(period: int) -> int:
+    """Return the length from which a run has the step ratio of a long one."""
+    return round(period * FURTHER_PERIODS / FURTHER_STEPS)
+
+
+def estimate_catch_up_seconds(conditions: StreamConditions, steps: int) -> float:
+    """Return each step's share of the wait at the end of a run; 0 if its length is unknown."""
+    return _CATCH_UP_ROUNDS * conditions.period_transfer_seconds / steps if steps else 0.0

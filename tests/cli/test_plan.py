@@ -19,6 +19,7 @@ from hf_decentral.timing import plan
 from hf_decentral.timing.measured import write_cluster_file
 from hf_decentral.timing.plan_report import MAX_ROWS, select_rows_to_print
 from hf_decentral.timing.planning import predict_scaling
+from hf_decentral.timing.stream import estimate_step_ratio
 from hf_decentral.utils import pictures
 from tests.manual import read_page
 from tests.timing.clusters import CODINGS, cluster
@@ -179,7 +180,7 @@ def test_a_faster_row_that_is_passed_over_is_explained(typed, tmp_path: Path):
 def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
     path = tmp_path / "plan.json"
     _, out, _ = typed(*SLOW, "--hosts", "2", "--link", "100mbit", "--steps", "600000", "--json", str(path))
-    assert "e+0" not in out and "recommended: stay on one machine" in out
+    assert "e+0" not in out and "recommended: streamed gossip" in out
     names = {row["topology"] for row in json.loads(path.read_text())["rows"]}
     assert "every(4, complete)" in names and "every(4, aer)" not in names  # that is every eighth step
 
@@ -194,7 +195,7 @@ def test_two_hosts_on_a_slow_link(typed, tmp_path: Path):
     ],
 )
 def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, flags, machine):
-    job = f"--params 350M --step-seconds 0.6 --hosts 2 --link 50mbit --round-trip 0.03 {flags}"
+    job = f"--params 350M --step-seconds 0.6 --hosts 2 --link 5mbit --round-trip 0.03 --steps 200 {flags}"
     _, out, _ = typed(*job.split(), "--json", str(tmp_path / "plan.json"))
     speedup = json.loads((tmp_path / "plan.json").read_text())["speedup_over_one_machine"]
     assert speedup < 1 and f"recommended: stay on {machine}." in out
@@ -204,8 +205,22 @@ def test_it_recommends_one_machine_if_several_are_slower(typed, tmp_path: Path, 
         assert competing not in out
 
 
+def test_all_weights_on_a_slow_link_get_streamed_gossip(typed, tmp_path: Path):
+    job = "--params 350M --step-seconds 0.6 --same-batch --hosts 2 --link 50mbit --round-trip 0.03"
+    path, launch = tmp_path / "plan.json", tmp_path / "launch.yaml"
+    code, out, _ = typed(*job.split(), "--json", str(path), "--write", str(launch))
+    assert code == 0 and "recommended: streamed gossip (--optim accumadam) reaches" in out
+    assert "launch's default, int4, would be only 0.02" in out and "Give --steps" in out
+    speedup = json.loads(path.read_text())["speedup_over_one_machine"]
+    assert speedup == pytest.approx(2 / estimate_step_ratio(2), rel=0.05)
+    settings = yaml.safe_load(launch.read_text())["mpirun_config"]
+    assert settings["decentral_topology"] == "auto" and "decentral_averaging" not in settings
+    assert "train.py --optim accumadam" in out
+
+
 def test_the_advice_to_stay_on_one_machine_names_subbit_where_that_would_win(typed):
-    job = ["--params", "124M", "--same-batch", "--hosts", "2", "--link", "50mbit", "--step-seconds"]
+    job = ["--params", "124M", "--same-batch", "--hosts", "2", "--link", "50mbit"]
+    job += ["--topology", "allreduce", "--step-seconds"]
     _, out, _ = typed(*job, "4")
     assert "stay on one machine" in out and "subbit may make the machines 1.28 times as fast" in out
     _, out, _ = typed(*job, "4", "--averaging", "auto,subbit")
@@ -222,7 +237,7 @@ def test_a_faster_row_with_a_warning_does_not_overrule_one_machine(typed):
 
 
 def test_it_says_plainly_that_gossip_cannot_win(typed):
-    job = "--params 42M --rank 16 --step-seconds 2.5 --same-batch --hosts 2 --link 50mbit"
+    job = "--params 42M --rank 16 --step-seconds 2.5 --same-batch --hosts 2 --link 50mbit --topology aer"
     _, out, _ = typed(*job.split())
     assert "gossip would not be the better choice even if it needed no extra steps" in out
     assert "stay on" not in out

@@ -29,6 +29,8 @@ from hf_decentral.timing.cluster import Cluster
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import ClusterProfile, ModelWorkload, read_cluster_file, write_cluster_file
 from hf_decentral.timing.prices import STEP_RATIOS
+from hf_decentral.timing.stream import fit_stream, format_stream
+from hf_decentral.timing.stream_costs import derive_conditions
 from hf_decentral.transport import InMemoryTransport
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
 from tests.processes import run, run_cases
@@ -375,6 +377,23 @@ def test_a_cluster_file_is_used_without_a_trial(tmp_path: Path) -> None:
         assert not r["error"] and r["first"] == r["last"] != "auto"
         assert all(torch.equal(p, q) for p, q in zip(r["weights"], results[0]["weights"], strict=True))
     assert [len(r["told"]) for r in results] == [1, 0]
+
+
+def _with_slow_and_fast_file(rank: int, folder: str) -> list[tuple[str, bool]]:
+    seen = []
+    for name in ("slow", "fast"):
+        r = Run("auto", cluster=f"{folder}/{name}.json", hosts="1,1")
+        steps(r, 0, 3)
+        seen.append((r.plugin.averaging, gossip(r.optimizer).stream is not None))
+    return seen
+
+
+def test_a_cluster_file_gives_the_stream_only_where_plain_gossip_would_wait(tmp_path: Path) -> None:
+    slow = _measured(2, (0, 1), link="1kbit")
+    write_cluster_file(tmp_path / "slow.json", slow)
+    write_cluster_file(tmp_path / "fast.json", _measured(2, (0, 1)))
+    expected = [(format_stream(fit_stream(derive_conditions(slow))), True), ("plain", False)]
+    assert run(2, _with_slow_and_fast_file, str(tmp_path)) == [expected] * 2
 
 
 def test_the_file_of_another_cluster_or_model_is_refused(tmp_path: Path) -> None:

@@ -13,7 +13,6 @@ from hf_decentral.handlers import job_clock, tally
 from hf_decentral.handlers.base import SyncConfig
 from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from hf_decentral.plugin.elastic import ElasticRunLifecycle, make_elastic_handler
-from hf_decentral.plugin.gossip_advice import find_smaller_format
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step
 from tests.plugin.test_report import Loop, listen
@@ -110,7 +109,7 @@ def _train_with_a_lighthouse(rank, store):
         take_step(plugin, model, optimizer, batches)
     plugin.report.finish()
     said = [record.getMessage() for record in log.buffer]
-    assert plugin.report._smaller is None and find_smaller_format(plugin.handler).name == "bf16"
+    assert plugin.report._offer is None  # fault-tolerant training has no stream
     return said
 
 

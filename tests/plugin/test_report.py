@@ -68,6 +68,11 @@ GRADIENT_BYTES = 4 * 256 * 256
             "by All-Reduce, in int2 between machines. Settings: hosts=1,1.",
         ),
         (
+            {"topology": "auto"},
+            (2, 2, 2),
+            "2 workers on 2 machines choose how to gossip from their link and step time.",
+        ),
+        (
             {"topology": "allreduce"},
             (4, 4, 2, "FSDP"),
             "4 workers on 2 machines are synchronized by FSDP alone, with no quantization or gossip.",

@@ -242,7 +242,7 @@ def test_choose_is_the_best_decentralized_row_and_pure():
         result = rows(plan_for(**changes))
         row = result[choice.topology, choice.codec]
         assert row.speedup_over_allreduce == choice.speedup_over_allreduce
-        others = [r for r in result.values() if r.topology != "allreduce" and not r.mark]
+        others = [r for r in result.values() if r.topology not in ("allreduce", "auto") and not r.mark]
         assert row.loss_adjusted_step_seconds <= TIE_RATIO * min(r.loss_adjusted_step_seconds for r in others)
         assert f"{1000 * row.step_seconds:,.4g} ms" in choice.why
         saved = result["allreduce", "plain"].step_seconds

@@ -11,9 +11,6 @@ from torch import nn
 from torch.testing import assert_close
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.codecs.blockwise import int4
-from hf_decentral.plugin.gossip_advice import _describe_memory
-from hf_decentral.timing.codec_costs import measure_coding_seconds
 
 RANK = int(os.environ["RANK"])
 GPU = torch.device("cuda", RANK)
@@ -43,10 +40,6 @@ def train(averaging, dtype=torch.float32, saved=None):
         optimizer.step()
         handle.discard_exchange()  # a dropped round leaves no trace
     end = [p.detach().cpu() for p in params], copy.deepcopy(handle.state_dict()["states"])
-    if averaging == "int4" and all(x.is_cpu for x in end[1][0].values() if torch.is_tensor(x)):
-        message = int4().size(128 * sum(ROWS))
-        assert abs(float(_describe_memory(handle, params, message).split()[0]) - copies) < 0.1
-        assert measure_coding_seconds(averaging, 1000, GPU, dtype) > 0
     handle.remove()
     handle.transport.release()
     return copies, saved, end
