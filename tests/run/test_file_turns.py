@@ -154,6 +154,54 @@ def test_a_first_worker_that_waits_for_a_deletion_gets_it(tmp_path):
     assert run(tmp_path, source, 2, head_start=3)[1].keys() == {"old", "old/scores"}
 
 
+ANSWERS = {
+    "deletes the folder": ('shutil.rmtree("job")', 'os.path.exists("job")'),
+    "empties the folder": ('os.remove("job/state")', 'os.listdir("job")'),
+    "deletes one of two": ('os.remove("job/state")', 'all(map(os.path.exists, ["old", "job/state"]))'),
+    "moves the file": ('os.rename("job/state", "done")', 'not os.path.exists("done")'),
+    "writes the file": ('Path("job/state").write_text("done")', 'open("job/state").read() != "done"'),
+    "replaces the file": (
+        'Path("draft").write_text("done"); os.replace("draft", "job/state")',
+        'open("job/state").read() != "done"',
+    ),
+}
+
+
+@pytest.mark.parametrize("answer", ANSWERS)
+def test_a_first_worker_that_starts_to_poll_late_gets_its_answer(answer, tmp_path):
+    change, is_missing = ANSWERS[answer]
+    source = f"""
+        if rank:
+            while not os.path.exists("job/state"):
+                time.sleep(0.01)
+            {change}
+            Path("answered").touch()
+        else:
+            os.mkdir("job")
+            Path("job/state").write_text("asked")
+            while not os.access("answered", os.F_OK):  # which is no look
+                time.sleep(0.01)
+            while {is_missing}:
+                time.sleep(0.01)
+        print("met")
+    """
+    assert run(tmp_path, source, 2, head_start=0.2)[0] == ["met\n"] * 2
+
+
+def test_a_slow_first_worker_keeps_the_folder_that_it_goes_on_filling(tmp_path):
+    source = """
+        while rank and not os.path.exists("model/0"):
+            time.sleep(0.01)
+        if os.path.exists("model"):
+            shutil.rmtree("model")
+        for number in range(0 if rank else 20):
+            os.makedirs("model", exist_ok=True)
+            Path(f"model/{number}").write_text("1")
+            time.sleep(0.05)
+    """
+    assert run(tmp_path, source, 2, head_start=0.2)[1].keys() >= {f"model/{number}" for number in range(20)}
+
+
 def test_a_first_worker_that_misses_its_head_start_still_writes_last(tmp_path):
     source = """
         while not rank and not os.path.exists("done"):

@@ -31,6 +31,7 @@ from hf_decentral.run.single_gpu.turns import FileTurns
 from hf_decentral.utils.log import PREFIX, print_status
 
 _APPEND_BUFFER = 1 << 20
+_SIGNAL_BYTES = 1 << 16  # the longest file for whose content a worker may wait
 
 
 class FilePatches:
@@ -131,14 +132,27 @@ class FilePatches:
     def _look(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if path := self._find_shared_path(args[0] if args else kwargs.get("path", os.curdir), kwargs):
             with self._bypass_patches():
-                self._turns.wait_to_read(path)
+                self._prepare_look(path)
         return original(*args, **kwargs)
+
+    def _prepare_look(self, path: str) -> None:
+        """Wait for a turn. The first worker makes the skipped changes for which it would wait forever."""
+        for source, change in self._turns.find_awaited_changes(path).items():
+            self._announce(f"The first worker keeps looking at {path}, so another's change of it now counts.")
+            self._journal.record("change", source)
+            if change.content is not None:
+                pathlib.Path(source).write_bytes(bytes.fromhex(change.content))
+            elif not change.target:
+                _delete_if_present(source)
+            elif os.path.lexists(source):
+                shutil.move(source, change.target)
+        self._turns.wait_to_read(path)
 
     def _make_folder(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if not (path := self._find_shared_path(args[0] if args else kwargs.get("path"), kwargs)):
             return original(*args, **kwargs)
         with self._bypass_patches():
-            self._turns.wait_to_read(path)
+            self._prepare_look(path)
             changed = [] if os.path.lexists(path) else [path]
             if changed:
                 self._turns.wait_to_change(path)
@@ -152,6 +166,7 @@ class FilePatches:
             if not self._turns.is_taken(path):
                 changed = [path] if os.path.lexists(path) else []
                 return self._change(path, changed, partial(original, *args, **kwargs))
+        self._turns.record_skip(path)
         self._turns.renew_excuses()
         self._announce(f"A worker skips its deletion of {path}, since the first has just written there.")
         return None
@@ -169,9 +184,13 @@ class FilePatches:
                 # Or else the folder exists only because an earlier worker has made this same move.
                 if os.path.lexists(inside) or not self._turns.was_changed_earlier(source):
                     target = dst = inside
-            if not self._turns.is_taken(source):
-                if not self._turns.is_taken(target):
-                    return self._change(source, [source, target] if os.path.lexists(source) else [], call)
+            if self._turns.is_taken(source):
+                self._turns.record_skip(source, target)
+            elif not self._turns.is_taken(target):
+                return self._change(source, [source, target] if os.path.lexists(source) else [], call)
+            else:
+                with suppress(OSError), open(source, "rb") as copy:
+                    self._record_skipped_write(copy, target)
                 _delete_if_present(source)  # this worker's copy of what is already in place
         self._turns.renew_excuses()
         return dst if is_shutil else None
@@ -195,7 +214,7 @@ class FilePatches:
             return original(file, mode, buffering, *args, **kwargs)
         with self._bypass_patches():
             if {*mode} <= {*"rbt"} or (os.path.exists(path) and not os.path.isfile(path)):
-                self._turns.wait_to_read(path)
+                self._prepare_look(path)
                 return original(file, mode, buffering, *args, **kwargs)
             self._turns.wait_to_change(path)
             if "w" in mode:
@@ -231,6 +250,13 @@ class FilePatches:
                     copy.seek(0)
                     with open(path, "wb") as file:
                         shutil.copyfileobj(copy, file)
+                else:
+                    self._record_skipped_write(copy, path)
+
+    def _record_skipped_write(self, copy: Any, path: str) -> None:
+        copy.seek(0)
+        if len(content := copy.read(_SIGNAL_BYTES + 1)) <= _SIGNAL_BYTES:
+            self._turns.record_skip(path, content=content)
 
     def _save(self, original: Method, obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         """Run ``torch.save`` through ``open``; given a path, it would write from C++."""

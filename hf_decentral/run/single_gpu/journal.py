@@ -9,10 +9,12 @@ from __future__ import annotations
 import atexit
 import json
 import os
+import time
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 
@@ -27,6 +29,15 @@ def find_shared_folder() -> Path | None:
         return Path(folder)
     attempt = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parent.parent  # torchrun's
     return attempt if attempt.name.startswith("attempt_") else None
+
+
+class SkippedChange(NamedTuple):
+    """What a worker has left undone at a path of the first: a deletion, unless another field says more."""
+
+    stage: int
+    noticed_at: float  # by time.monotonic()
+    target: str = ""  # of a move
+    content: str | None = None  # of a short file, in hexadecimal
 
 
 @dataclass
@@ -58,15 +69,20 @@ class WorkerProgress:
 
     def has_affected(self, path: str, stage: int) -> bool:
         """Return :meth:`has_changed`, or whether the same holds for a folder that has the path in it."""
-        is_in_changed_folder = any(self.changed.get(folder, -1) >= stage for folder in _list_folders(path))
+        is_in_changed_folder = any(self.changed.get(folder, -1) >= stage for folder in list_folders(path))
         return is_in_changed_folder or self.has_changed(path, stage)
 
 
 class Journal:
-    """A file to which all workers of a machine append, and from which each follows the others."""
+    """A file to which all workers of a machine append, and from which each follows the others.
+
+    Attributes:
+        skipped: by path, the skipped changes that no later change has outdated.
+    """
 
     def __init__(self, shared_folder: Path, local_rank: int) -> None:
         self.local_rank = local_rank
+        self.skipped: dict[str, SkippedChange] = {}
         self._workers = defaultdict[int, WorkerProgress](WorkerProgress)
         self._file = os.open(shared_folder / "file journal", os.O_CREAT | os.O_RDWR | os.O_APPEND, 0o600)
         self._offset = 0
@@ -74,8 +90,8 @@ class Journal:
         self.record("start", os.getpid())
         atexit.register(lambda: self.record("end", os.getpid()))
 
-    def record(self, event: str, subject: str | int = "") -> None:
-        """Append an event of this worker: start, end, stage, poll, change, open or close."""
+    def record(self, event: str, subject: object = "") -> None:
+        """Append an event of this worker: start, end, stage, poll, change, skip, open or close."""
         with suppress(OSError):  # a full temporary folder must not fail the script
             os.write(self._file, f"{json.dumps([self.local_rank, event, subject])}\n".encode())
 
@@ -89,7 +105,7 @@ class Journal:
                     self._apply(*json.loads(line))
         return self._workers[local_rank]
 
-    def _apply(self, local_rank: int, event: str, subject: str | int) -> None:
+    def _apply(self, local_rank: int, event: str, subject: Any) -> None:
         worker = self._workers[local_rank]
         match event, subject:
             case "start", int(process):
@@ -102,14 +118,22 @@ class Journal:
                 worker.polled_in = worker.stage
             case "change", str(path):
                 worker.changed[path] = worker.stage
-                worker.changed_below |= dict.fromkeys(_list_folders(path), worker.stage)
+                worker.changed_below |= dict.fromkeys(list_folders(path), worker.stage)
+                self._forget_skipped(path)
+            case "skip", [path, target, content]:
+                self._forget_skipped(path)
+                self.skipped[path] = SkippedChange(worker.stage, time.monotonic(), target, content)
             case "open", str(path):
                 worker.writing.add(path)
             case "close", str(path):
                 worker.writing.discard(path)
 
+    def _forget_skipped(self, path: str) -> None:
+        for outdated in (path, *list_folders(path)):
+            self.skipped.pop(outdated, None)
 
-def _list_folders(path: str) -> list[str]:
+
+def list_folders(path: str) -> list[str]:
     """Return the folders that contain an absolute path."""
     names = path.split(os.sep)
     return [os.sep.join(names[:count]) for count in range(2, len(names))]

@@ -10,11 +10,13 @@ import os
 import time
 from contextlib import suppress
 
-from hf_decentral.run.single_gpu.journal import Journal
+from hf_decentral.run.single_gpu.journal import Journal, SkippedChange, list_folders
 
 HEAD_START_SECONDS = 60.0
 _POLL_SECONDS = 0.01
 _POLLING_LOOKS, _POLLING_SECONDS = 5, 1.0  # looks in a row at one path that count as waiting for it
+_MOST_POLLED_PATHS = 16  # a loop that looks at more is at work
+_Looks = tuple[int, float]  # how many, and since when
 
 
 class FileTurns:
@@ -26,9 +28,8 @@ class FileTurns:
         self._earlier = list(range(journal.local_rank))
         self._deadlines: dict[tuple[int, int], float] = {}  # by stage and awaited worker
         self._scratch: set[tuple[int, str]] = set()  # by stage, the paths that earlier workers have vacated
-        self._watched_path = ""
-        self._watched_since = 0.0
-        self._looks = 0
+        self._in_a_row: dict[str, _Looks] = {}  # at the latest path
+        self._recent: dict[str, _Looks] = {}
         self._excused: set[tuple[int, type[OSError], str]] = set()
 
     @property
@@ -52,7 +53,6 @@ class FileTurns:
 
     def wait_to_read(self, path: str) -> None:
         """Wait for each worker that is ahead and has changed the path, so that its work is complete."""
-        self._count_look(path)
         # Another worker is ahead of the first only if it has given up waiting.
         for rank in self._earlier[:1] or self._others:
             worker = self._journal.read_progress(rank)
@@ -60,16 +60,28 @@ class FileTurns:
                 self._wait_for(rank)
                 self._wait_until_written(rank, path, since=0.0)
 
-    def _count_look(self, path: str) -> None:
-        """Record it if the script polls a path."""
-        if path != self._watched_path:
-            self._watched_path = path
-            self._watched_since = time.monotonic()
-            self._looks = 0
-        self._looks += 1
-        if self._looks >= _POLLING_LOOKS and time.monotonic() - self._watched_since >= _POLLING_SECONDS:
+    def find_awaited_changes(self, path: str) -> dict[str, SkippedChange]:
+        """Count a look of the first worker, and return the skipped changes for which it keeps polling."""
+        if self._earlier:
+            return {}
+        if _count_look(self._in_a_row, path, most_paths=1) >= _POLLING_SECONDS:
             self._journal.record("poll")
-            self._watched_path = ""
+            self._in_a_row.clear()
+        if _count_look(self._recent, path, _MOST_POLLED_PATHS) < HEAD_START_SECONDS:
+            return {}
+        stage = self._stage
+        related = {path, *list_folders(path)}
+        return {
+            source: change
+            for source, change in self._journal.skipped.items()
+            if change.stage == stage and time.monotonic() - change.noticed_at >= HEAD_START_SECONDS
+            if not related.isdisjoint((source, change.target)) or os.path.dirname(source) == path
+        }
+
+    def record_skip(self, path: str, target: str = "", content: bytes | None = None) -> None:
+        """Note a deletion, move or write that this worker skips, in case the first comes to wait for it."""
+        if not self._journal.read_progress(0).has_finished(self._stage):
+            self._journal.record("skip", [path, target, None if content is None else content.hex()])
 
     def wait_until_closed(self, path: str) -> None:
         """Wait until the earlier workers have closed a file that this one has just closed."""
@@ -122,3 +134,12 @@ class FileTurns:
                 if writer.has_finished(self._stage) or idle_seconds > HEAD_START_SECONDS:
                     return
                 time.sleep(_POLL_SECONDS)
+
+
+def _count_look(recent: dict[str, _Looks], path: str, most_paths: int) -> float:
+    """Add a look, and return for how many seconds the script has been polling that path."""
+    if path not in recent and len(recent) == most_paths:
+        recent.clear()
+    looks, since = recent.get(path, (0, time.monotonic()))
+    recent[path] = (looks + 1, since)
+    return time.monotonic() - since if looks + 1 >= _POLLING_LOOKS else 0.0
