@@ -77,6 +77,22 @@ def test_a_patch_that_is_no_function_gets_no_self():
     assert target.add(1) == [1, "ours"]
 
 
+def test_a_later_patch_may_call_the_method_that_it_saved_from_the_instance():
+    target = Target()
+    add_wrapper(target, "add", TrainerLayer.TIMING, partial(append, "ours"))
+    saved = target.add
+    with patch.object(Target, "add", lambda self, value: [*saved(value), "patch"]):
+        assert target.add(1) == target.add(1) == [1, "patch", "ours"]
+    assert target.add is saved
+
+
+def test_a_later_patch_that_calls_itself_passes_the_wrappers_again():
+    target = Target()
+    add_wrapper(target, "add", TrainerLayer.TIMING, partial(append, "ours"))
+    with patch.object(Target, "add", lambda self, value: self.add(value - 1) if value else ["patch"]):
+        assert target.add(2) == ["patch", "ours", "ours", "ours"]
+
+
 def read_name(node):
     return node.value if isinstance(node, ast.Constant) else f"<{ast.unparse(node)}>"
 

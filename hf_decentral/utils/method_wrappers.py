@@ -7,7 +7,8 @@ at each call, since a script may patch the class after it has an instance.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from enum import IntEnum, auto
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -76,11 +77,57 @@ class WrappedMethod(partial[Any]):
     __name__: str
     __wrapped__: Method
 
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the chain, unless a patch inside it makes this call."""
+        if isinstance(self.original, _ClassMethod) and self.original.is_in_later_patch:
+            return self.original.call_unpatched(*args, **kwargs)
+        return super().__call__(*args, **kwargs)
+
     def apply_to(self, method: Method) -> Method:
         """Return the same wrappers around another method."""
         for _, wrapper in sorted(self.wrappers.items()):
             method = partial(wrapper, method)
         return method
+
+
+class _ClassMethod:
+    """Calls the class's current method for an instance.
+
+    A later patch of the class may call the instance's method as it was, which the script has saved. That is
+    the chain, whose wrappers are running already. So it must then lead to the method from before the patch.
+    """
+
+    def __init__(self, target: object, name: str, unpatched: Any) -> None:
+        self._target = target
+        self._name = name
+        self._unpatched = unpatched
+        self.is_in_later_patch = False
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        method = _find_in_class(self._target, self._name)
+        with nullcontext() if method is self._unpatched else self._enter_later_patch():
+            return _bind(method, self._target)(*args, **kwargs)
+
+    def call_unpatched(self, /, *args: Any, **kwargs: Any) -> Any:
+        return _bind(self._unpatched, self._target)(*args, **kwargs)
+
+    @contextmanager
+    def _enter_later_patch(self) -> Iterator[None]:
+        """Give the instance a new chain meanwhile, for a method that calls itself, as ``evaluate`` does."""
+        attributes = vars(self._target)
+        saved = fresh = attributes.get(self._name)
+        if isinstance(saved, WrappedMethod) and saved.original is self:
+            original = _ClassMethod(self._target, self._name, self._unpatched)
+            fresh = attributes[self._name] = _build_chain(
+                original, saved.wrappers, self._name, saved.__wrapped__
+            )
+        self.is_in_later_patch = True
+        try:
+            yield
+        finally:
+            self.is_in_later_patch = False
+            if fresh is not saved and attributes.get(self._name) is fresh:
+                attributes[self._name] = saved
 
 
 def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
@@ -111,8 +158,12 @@ def add_wrapper(target: object, name: str, layer: Layer, wrapper: Method) -> Non
         wrappers = {**current.wrappers, layer: wrapper}
         current = current.__wrapped__
     else:
-        original = vars(target).get(name, partial(call_class_method, target, name))
+        original = vars(target).get(name) or _ClassMethod(target, name, _find_in_class(target, name))
         wrappers = {layer: wrapper}
+    setattr(target, name, _build_chain(original, wrappers, name, current))
+
+
+def _build_chain(original: Method, wrappers: dict[Layer, Method], name: str, wrapped: Method) -> Method:
     method = original
     for _, outer in sorted(wrappers.items()):
         method = WrappedMethod(outer, method)
@@ -120,16 +171,22 @@ def add_wrapper(target: object, name: str, layer: Layer, wrapper: Method) -> Non
         method.wrappers = wrappers
         # For inspect.signature(), and for the checks whether a method is the library's.
         method.__name__ = name
-        method.__wrapped__ = current
-    setattr(target, name, method)
+        method.__wrapped__ = wrapped
+    return method
 
 
 def call_class_method(target: object, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method as Python would if the instance had no attribute of that name."""
+    return _bind(_find_in_class(target, name), target)(*args, **kwargs)
+
+
+def _find_in_class(target: object, name: str) -> Any:
     for kind in type(target).__mro__:
         if name in vars(kind):
             break
-    method = vars(kind)[name]
-    if hasattr(method, "__get__"):  # a mock, or another object's bound method, gets no ``self``
-        method = method.__get__(target, type(target))
-    return method(*args, **kwargs)
+    return vars(kind)[name]
+
+
+def _bind(method: Any, target: object) -> Any:
+    # A mock, or another object's bound method, gets no ``self``.
+    return method.__get__(target, type(target)) if hasattr(method, "__get__") else method
