@@ -107,15 +107,25 @@ class MachineComparison:
 
         It waits for no worker, since one may run a pass alone, or none at all under torch's ``Join``.
         """
-        if not self._describes_machine:
-            return
         self._passes += 1
         if self._passes.bit_count() == 1 or self._passes % _MOST_PASSES_APART == 0:
+            self.compare_code()
+        else:
+            self._compare_published()
+
+    def compare_code(self) -> None:
+        """Publish the code that is imported by now, and compare what all have published. It does not wait."""
+        if self._describes_machine:
             self._publish("code", {"script": self._encode_code()})
+            self._compare_published()
+
+    def _compare_published(self) -> None:
         for key in list(self._pending):
             keys = {name: f"{key}/{rank}" for rank, name in self._state.machines.first_ranks.items()}
             with suppress(dist.DistError):
-                if (store := self._state.machines.open_store()).check(list(keys.values())):
+                if dist.is_initialized() and (store := self._state.machines.open_store()).check(
+                    list(keys.values())
+                ):
                     self._pending.remove(key)
                     self._record({name: json.loads(store.get(where)) for name, where in keys.items()})
 

@@ -50,6 +50,7 @@ class RunLifecycle:
         self.report = self.report_class(handler, settings, accelerator.trackers if accelerator else ())
         self.report.can_gossip = accelerator is not None  # else the script has built its DDP itself
         self.comparison = MachineComparison(handler.state)
+        self.report.on_end = self.comparison.compare_code
         self.handler = handler
         self._state = handler.state
         self._settings = settings

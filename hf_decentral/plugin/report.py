@@ -14,7 +14,7 @@ import sys
 import time
 import weakref
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from statistics import median
@@ -63,6 +63,7 @@ class RunReport:
         remark: an extra line of text to print after the run's start message.
         optimizer: the name of this package's optimizer, if the run uses one.
         can_gossip: whether the script could run with gossip, so that the report may suggest it.
+        on_end: called before a process leaves its final totals, and on the first one once it has read them.
     """
 
     remark = optimizer = _batch = ""
@@ -71,6 +72,7 @@ class RunReport:
     def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
         self._handler, self._tally = weakref.ref(handler), handler.tally
         self._state = handler.state
+        self.on_end: Callable[[], None] = lambda: None
         self._settings, self._trackers, self._is_ddp = settings, trackers, handler.uses_stock_all_reduce
         self._replicas_differ = handler.replicas_differ
         self._pid, self._round = os.getpid(), 0
@@ -293,6 +295,7 @@ class RunReport:
                     return {}
                 self._round += 1
                 if not self._is_reporter:
+                    self.on_end()
                     self._publish_totals("end")
                 else:
                     figures = compute_run_metrics(run := self._summarize("end"))
@@ -347,6 +350,7 @@ class RunReport:
         own = self._tally.get_totals()
         everybody = {0: own} | self._read_totals_of_other_ranks(stage)
         if stage == "end":
+            self.on_end()
             self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
         missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
         by_unit: dict[int, list[TrainingTotals]] = {}

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.processes
 def _modules(rank, folder):
     (folder := folder / str(rank)).mkdir()
     sys.path.insert(0, str(folder))
-    for name in ("edited", "late", "unused", "first_only"):
+    for name in ("edited", "late", "last", "unused", "first_only"):
         (folder / f"my_{name}.py").write_text(f"ALPHA = {rank}")
 
     def import_and_edit(*_):
@@ -37,10 +37,12 @@ def _modules(rank, folder):
         (model := nn.Linear(2, 1)).register_forward_hook(import_and_edit)
         with observe() as seen:
             train_loop(model, settings)
-        del sys.modules["my_late"]
-        assert seen.text.count("copies the working folder") == (0 if rank or allowed else 2), seen.text
+            import_module("my_last")  # after the last pass
+        del sys.modules["my_late"], sys.modules["my_last"]
+        assert seen.text.count("copies the working folder") == (0 if rank or allowed else 3), seen.text
         named = "rented differs from home in the module"
-        assert rank or f"  files     {named} my_edited; {named} my_late" in seen.text.splitlines(), seen.text
+        line = f"  files     {named} my_edited; {named} my_late; {named} my_last"
+        assert rank or line in seen.text.splitlines(), seen.text
 
 
 def test_imported_modules_that_differ_are_named(tmp_path):
