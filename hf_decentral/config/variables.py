@@ -32,7 +32,7 @@ INTERNAL = {
     "HF_DECENTRAL_BENCH": "The file to which the first worker of a benchmark writes its result.",
     "HF_DECENTRAL_DETACHED": "Is set if the run's output is read on a machine that does not train.",
     "HF_DECENTRAL_ENVIRONMENT": "The name of the Python environments that `--setup` has installed.",
-    "HF_DECENTRAL_GPU": "Under `same_batch`, the one GPU that is visible to a worker.",
+    "HF_DECENTRAL_GPU": "Under `same_batch`, the GPU that a worker sees as its first.",
     "HF_DECENTRAL_LAUNCH": "The launcher's description of the machines and their links, as JSON.",
     "HF_DECENTRAL_LAUNCH_FOLDER": "A temporary folder that a machine's launcher and workers share.",
     "HF_DECENTRAL_LOG": "The run's log file.",

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 from hf_decentral.run.methods import Method, wrap_method
-from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.launched import GPU_VARIABLE, read_launch_info
 
 
 def patch_process_groups() -> None:
@@ -38,7 +38,10 @@ def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> obje
     options = kwargs.get("opts")
     if options is not None and options.device == torch.device("cuda") and not options.device_ids:
         gpus, rank = torch.cuda.device_count(), torch.distributed.get_rank()
-        if gpus and (local := int(os.environ.get("LOCAL_RANK", rank)) % gpus) != rank % gpus:
+        if gpus > 1 and os.environ.get(GPU_VARIABLE):  # under same_batch, beside spare GPUs
+            options.device = torch.device("cuda", 0)
+            options.device_ids = [0]
+        elif gpus and (local := int(os.environ.get("LOCAL_RANK", rank)) % gpus) != rank % gpus:
             used = [gpu for gpu in range(gpus) if torch.cuda.memory_reserved(gpu)]
             # GPU 0 is also the current one in a script that has selected none.
             own = torch.cuda.current_device() or (used[0] if len(used) == 1 else local)

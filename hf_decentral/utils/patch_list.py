@@ -103,6 +103,7 @@ PATCHES = {
         Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
     ],
     "transformers.trainer": [
+        Patch("run.single_gpu.gpu_indices", "set_rng_state_for_device", _SCRIPTS),
         Patch("run", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
@@ -135,7 +136,7 @@ PATCHES = {
     "numpy.random": [Patch("run.single_gpu.seeds", "default_rng", _SCRIPTS)],
     "torch": [
         Patch("run.single_gpu.files", "save", _SCRIPTS),
-        Patch("run.single_gpu.gpu_indices", "cuda.set_device", _SCRIPTS),
+        Patch("run.single_gpu.gpu_indices", "cuda._get_device_index", _SCRIPTS),
         Patch("run.outputs", "save", _OUTPUTS),
     ],
     "safetensors.torch": [Patch("run.outputs", "save_file", _OUTPUTS)],

@@ -17,7 +17,7 @@ missing. These findings are printed, and the run goes on:
 
     race     two streams touch the same bytes in no order; false for interleaved strided views
     reuse    a stream goes on after freeing memory that another may still use, without ``record_stream``
-    foreign  a kernel runs on another GPU than LOCAL_RANK, of several that are visible
+    foreign  a kernel runs on another GPU than the worker's or VIRTUAL_GPU_SPARE, of several that are visible
 
 It cannot see: time; CUDA's rounding; dtypes that only one CUDA kernel lacks; Triton, so torch.compile fails;
 the memory of NCCL, cuBLAS and the allocator's cache; NCCL's watchdog; host reads of pinned memory before a

@@ -26,7 +26,8 @@ def note(kind: str, what: str) -> None:
     if kind == "kernel":
         what, index = what.rsplit(" cuda:")
         sees_one_gpu = os.environ.get("CUDA_VISIBLE_DEVICES", "").isdigit()
-        if index != os.environ.get("LOCAL_RANK", index) and not sees_one_gpu:
+        expected = "0" if "HF_DECENTRAL_GPU" in os.environ else os.environ.get("LOCAL_RANK", index)
+        if index not in (expected, os.environ.get("VIRTUAL_GPU_SPARE")) and not sees_one_gpu:
             note("foreign", f"cuda:{index}")
     key = f"{kind}|{what}|{where}"
     steps[-1][key] += 1

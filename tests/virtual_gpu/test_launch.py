@@ -118,13 +118,12 @@ def test_scripts_for_one_gpu_train_on_two(python, tmp_path):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
-@pytest.mark.parametrize("habit", ["for_one_gpu", "by_rank"])
-def test_under_same_batch_every_name_of_a_gpu_means_the_workers(habit, python, tmp_path):
+def launch_same_batch(python, folder, workers, script, argument, gpus):
     launch = [python, "-m", "hf_decentral.cli", "launch", "--machines=1", "--port=0", "--same-batch"]
     ended = subprocess.run(
-        [*launch, shutil.copy(HERE / "device_names.py", tmp_path), habit],
-        cwd=tmp_path,
-        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": "3,2"},
+        [*launch, f"--processes={workers}", shutil.copy(HERE / script, folder), argument],
+        cwd=folder,
+        env=os.environ | VARIABLES | {"CUDA_VISIBLE_DEVICES": gpus, "VIRTUAL_GPU_SPARE": str(workers)},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
@@ -132,6 +131,21 @@ def test_under_same_batch_every_name_of_a_gpu_means_the_workers(habit, python, t
     )
     output = ended.stdout
     assert not ended.returncode and MARK not in output and "share a GPU" not in output, output
+    return output
+
+
+@pytest.mark.parametrize(("workers", "place"), [(1, "loss"), (2, "loss"), (2, "callback")])
+def test_under_same_batch_spare_gpus_late_indices_and_old_random_states_work(
+    workers, place, python, tmp_path
+):
+    output = launch_same_batch(python, tmp_path, workers, "late_indices.py", place, "3,2,1")
+    for rank in range(workers):
+        assert f"worker {rank} has GPU {3 - rank} and {3 - workers}" in output
+
+
+@pytest.mark.parametrize("habit", ["for_one_gpu", "by_rank"])
+def test_under_same_batch_every_name_of_a_gpu_means_the_workers(habit, python, tmp_path):
+    output = launch_same_batch(python, tmp_path, 2, "device_names.py", habit, "3,2")
     assert "worker 0 has GPU 3" in output and "worker 1 has GPU 2" in output
     assert ("slows every operation" in output) == (habit == "by_rank")
 

@@ -1,89 +1,145 @@
-"""Let the index of a hidden GPU, such as the local rank, mean the one GPU that the worker sees."""
+"""Let the index of any worker's GPU, such as the local rank, mean this worker's, which has the index 0."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch.overrides import TorchFunctionMode
+from torch.overrides import TorchFunctionMode, _get_current_function_mode
 
 from hf_decentral.run.deferred import call_after_import
-from hf_decentral.run.methods import Method, wrap_function
+from hf_decentral.run.methods import Method, wrap_function, wrap_method
+from hf_decentral.utils.launched import GPU_VARIABLE
 from hf_decentral.utils.log import PREFIX, print_status
+
+_SPREADING_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
 
 
 class GpuIndexPatches(TorchFunctionMode):
-    """Redirects devices, also those of torch's operations until ``train()`` shows that this is needless."""
+    """Redirects devices, also those of torch's operations, except in steps that have shown no need."""
 
-    def __init__(self) -> None:
+    def __init__(self, rank: int, workers: int) -> None:
         super().__init__()
+        self._rank = rank
+        self._workers = workers
         self._is_needed = False
-        self._is_active = True
+        self._is_paused = False
+        self._is_in_step = False
+        self._steps = 0
+        call_after_import("transformers.modeling_utils", self._patch_device_maps)
+        if workers == 1:
+            return
         os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"  # or DDP gets the local rank as its GPU
-        wrap_function(torch.cuda, "set_device", self._set_device)
-        wrap_function(torch.distributed, "barrier", _run_barrier)
-        call_after_import("transformers.modeling_utils", _patch_device_maps)
+        for module in (torch.cuda, torch.cuda.memory):  # for set_device, get_device_name and the like
+            wrap_method(module, "_get_device_index", self._get_device_index)
+        wrap_function(torch.distributed, "barrier", self._run_barrier)
+        call_after_import("transformers.trainer", self._patch_random_states)
         self.__enter__()  # type: ignore[no-untyped-call]
 
-    def stop_unless_needed(self) -> None:
-        """Stop looking at each operation, which takes time, unless the script has named a hidden GPU."""
-        if self._is_active and not self._is_needed:
-            self._is_active = False
+    @contextmanager
+    def pause_in_steps(self, trainer: Any) -> Iterator[None]:
+        """Leave the operations of a ``train()``'s later steps alone, since looking at each takes time."""
+        from transformers import TrainerCallback
+
+        # The script's callbacks come between these two, and so outside the step.
+        first = TrainerCallback()
+        last = TrainerCallback()
+        vars(first)["on_step_end"] = self._end_step
+        vars(last)["on_step_begin"] = self._begin_step
+        handler = trainer.callback_handler
+        handler.callbacks = [first, *handler.callbacks, last]
+        self._steps = 0
+        try:
+            yield
+        finally:
+            self._end_step()
+            handler.callbacks = [callback for callback in handler.callbacks if callback not in (first, last)]
+
+    def _begin_step(self, *_: Any, **__: Any) -> None:
+        self._is_in_step = True
+        self._steps += 1
+        is_innermost = _get_current_function_mode() is self  # type: ignore[no-untyped-call]
+        if self._steps > 1 and is_innermost and not self._is_needed:
+            self._is_paused = True
             self.__exit__(None, None, None)  # type: ignore[no-untyped-call]
+
+    def _end_step(self, *_: Any, **__: Any) -> None:
+        self._is_in_step = False
+        if self._is_paused:
+            self._is_paused = False
+            self.__enter__()  # type: ignore[no-untyped-call]
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        if func is torch.device:
-            return self._redirect(func(*args, **kwargs))
+        if func is torch.device:  # Accelerate makes one from the local rank, which shows no need
+            return self._redirect(func(*args, **kwargs), shows_need=self._is_in_step)
         if "device" in kwargs:
             kwargs = kwargs | {"device": self._redirect(kwargs["device"])}
         if len(args) > 1 and (func is torch.Tensor.to or func is torch.Tensor.cuda):
             args = (args[0], self._redirect(args[1]), *args[2:])
         return func(*args, **kwargs)
 
-    def _set_device(self, original: Method, device: Any) -> None:
-        original(self._redirect(device))
-
-    def _redirect(self, device: Any) -> Any:
-        if not _is_hidden(device):
+    def _redirect(self, device: Any, shows_need: bool = True) -> Any:
+        if not self._is_redirected(device):
             return device
-        if self._is_active and not self._is_needed:
+        if shows_need and not self._is_needed:
             self._is_needed = True
             print_status(
-                f"{PREFIX} The script names the GPU {device}, but each worker sees only its own, and uses "
-                'that. This slows every operation a little. To avoid it, write "cuda".'
+                f"{PREFIX} The script names the GPU {device}, for which each worker uses its own. This "
+                'slows every operation a little. To avoid it, write "cuda".'
             )
         return torch.device("cuda", 0)
 
+    def _is_redirected(self, device: Any) -> bool:
+        if isinstance(device, (torch.device, str)):
+            kind, _, index = str(device).partition(":")
+            return kind == "cuda" and index.isdecimal() and self._is_redirected(int(index))
+        if type(device) is not int or not 0 < device < self._workers:
+            return False
+        # Before CUDA starts, a script may make the GPUs visible again in their usual order.
+        first = os.environ.get("CUDA_VISIBLE_DEVICES", "").partition(",")[0]
+        return first == os.environ.get(GPU_VARIABLE) or device >= torch.cuda.device_count()
 
-def _is_hidden(device: Any) -> bool:
-    if isinstance(device, (torch.device, str)):
-        kind, _, index = str(device).partition(":")
-        return kind == "cuda" and index.isdecimal() and _is_hidden(int(index))
-    # A script may make more GPUs visible again, before CUDA starts.
-    return type(device) is int and device > 0 and device >= torch.cuda.device_count()
+    def _get_device_index(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        index = original(*args, **kwargs)
+        return 0 if self._is_redirected(index) else index
 
+    def _run_barrier(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        if any(map(self._is_redirected, kwargs.get("device_ids") or ())):
+            kwargs["device_ids"] = [0]
+        return original(*args, **kwargs)
 
-def _run_barrier(original: Method, *args: Any, **kwargs: Any) -> Any:
-    if any(map(_is_hidden, kwargs.get("device_ids") or ())):
-        kwargs["device_ids"] = [0]
-    return original(*args, **kwargs)
+    def _patch_device_maps(self) -> None:
+        """Redirect the ``device_map`` of ``from_pretrained``, which loads in threads that no mode reaches."""
 
+        def check(original: Method, device_map: Any) -> Any:
+            if isinstance(device_map, dict):
+                gpus = {name: 0 if self._is_redirected(gpu) else gpu for name, gpu in device_map.items()}
+                return original(gpus)
+            # Transformers reads "cuda" as the GPU of the local rank.
+            is_local_rank = device_map == "cuda" and self._is_redirected(self._rank)
+            would_spread = device_map in _SPREADING_MAPS and torch.cuda.device_count() > 1
+            return original(
+                0 if is_local_rank or would_spread or self._is_redirected(device_map) else device_map
+            )
 
-def _patch_device_maps() -> None:
-    """Redirect the ``device_map`` of ``from_pretrained``, which loads in threads that no mode reaches."""
+        if hasattr(module := sys.modules["transformers.modeling_utils"], "check_and_set_device_map"):
+            wrap_function(module, "check_and_set_device_map", check)
 
-    def check(original: Method, device_map: Any) -> Any:
-        if isinstance(device_map, dict):
-            return original({name: 0 if _is_hidden(gpu) else gpu for name, gpu in device_map.items()})
-        # Transformers reads "cuda" as the GPU of the local rank.
-        is_local_rank = device_map == "cuda" and _is_hidden(int(os.environ["LOCAL_RANK"]))
-        return original(0 if is_local_rank or _is_hidden(device_map) else device_map)
+    def _patch_random_states(self) -> None:
+        """Resume from a checkpoint that has the random state of each GPU, in the machine's order."""
 
-    if hasattr(module := sys.modules["transformers.modeling_utils"], "check_and_set_device_map"):
-        wrap_function(module, "check_and_set_device_map", check)
+        def restore(original: Method, name: str, module: Any, saved: Any, is_distributed: bool) -> None:
+            states = saved.get("cuda")
+            if isinstance(states, list) and len(states) > self._rank and self._is_redirected(1):
+                states = [states[self._rank]] * self._workers + states[self._workers :]
+                saved = saved | {"cuda": states[: torch.cuda.device_count()]}
+            original(name, module, saved, is_distributed)
+
+        wrap_method(sys.modules["transformers.trainer"], "set_rng_state_for_device", restore)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import traceback
 from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from hf_decentral.errors import DecentralizedError
@@ -19,7 +20,7 @@ class WorkerRole:
         self._is_first_launch = slot == 0
         self._running: Any = None  # the Trainer, during train()
         self._has_trained = False
-        self.before_training: list[Callable[[], None]] = []
+        self.around_training: list[Callable[[Any], AbstractContextManager[None]]] = []  # given the Trainer
 
     @property
     def is_first(self) -> bool:
@@ -43,11 +44,12 @@ class WorkerRole:
         wrap_method(DecentralizedTrainerMixin, "train", self._train)
 
     def _train(self, original: Method, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        for callback in self.before_training:
-            callback()
         outer, self._running, self._has_trained = self._running, trainer, False
         try:
-            result = original(trainer, *args, **kwargs)
+            with ExitStack() as stack:
+                for make_context in self.around_training:
+                    stack.enter_context(make_context(trainer))
+                result = original(trainer, *args, **kwargs)
             self._update_first_launch()
         finally:
             self._running = outer
