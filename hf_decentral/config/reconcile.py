@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from hf_decentral.averaging.rules import parse_per_parameter_rules
+from hf_decentral.averaging.stream import is_stream
 from hf_decentral.codecs.gradients.formats import (
     check_all_reduce_averaging,
     check_gossip_averaging,
@@ -36,6 +37,7 @@ def resolve_interdependent_settings(
     """
     _apply_algorithm_settings(values, sources, precedence)
     _merge_workers_per_host_into_hosts(values, sources, precedence)
+    _imply_topology_of_stream(values, sources)
     _resolve_auto_topology_conflicts(values, sources, precedence)
     is_overridden = values["topology"] == ALLREDUCE and precedence["averaging"] > precedence["topology"]
     if is_overridden and (is_gossip_averaging or not is_gradient_format(values["averaging"])):
@@ -125,6 +127,14 @@ def _merge_workers_per_host_into_hosts(
         )
     elif size is not None and set(hosts or ()) != {size}:
         _drop("workers_per_host", values, sources, f"hosts={hosts} ({sources['hosts']}) overrides it")
+
+
+def _imply_topology_of_stream(values: dict[str, Any], sources: dict[str, str]) -> None:
+    """Give streamed gossip the only topology on which it runs, unless the user has named another."""
+    is_open = sources["topology"] == "default" or (values["topology"] == AUTO and not values["write_cluster"])
+    if is_open and is_stream(values["averaging"]):
+        values["topology"] = "complete"
+        sources["topology"] = f"averaging {values['averaging']}"
 
 
 def _resolve_auto_topology_conflicts(
