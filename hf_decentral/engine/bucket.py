@@ -18,6 +18,7 @@ from hf_decentral.averaging.rules import get_tensor_averaging_rule_index
 from hf_decentral.errors import ParameterError
 from hf_decentral.transport import PendingExchange, ProcessTransport, Send, Transport
 from hf_decentral.workers.parameters import (
+    all_finite,
     count_ranks_holding_same_shard,
     is_non_overlapping_and_dense,
     to_local,
@@ -151,7 +152,7 @@ class Bucket:
         ]
         self._shape = rows, total
         self.dtype, self.device = params[0].dtype, params[0].device
-        self._has_infinities = not all(bool(p.isfinite().all()) for p in params)
+        self._has_infinities = not all_finite([p.detach() for p in params])
         self.transfer: BucketTransfer | None = None
 
     @cached_property

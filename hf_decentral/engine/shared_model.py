@@ -18,7 +18,7 @@ from hf_decentral.codecs.base import add_scaled_without_fma_
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.transport import Transport
 from hf_decentral.transport.link.staging import allocate_on_host
-from hf_decentral.workers.parameters import view_with_worker_axis
+from hf_decentral.workers.parameters import all_finite, view_with_worker_axis
 
 
 class SharedModel:
@@ -44,7 +44,7 @@ class SharedModel:
         self.device = next((x.device for x in weights if x.is_cuda), weights[0].device)
         self.values = [_copy_to_host((values or {}).get(k, x[0]), x) for k, x in enumerate(weights)]
         self.progress = torch.zeros((), dtype=torch.float64, device=self.device)
-        self._has_infinities = [not bool(x.isfinite().all()) for x in weights]
+        self._has_infinities = [not all_finite([x]) for x in weights]
         self._norms: Tensor | None = None
         self._is_edited = torch.zeros(len(weights), dtype=torch.bool, device=self.device)
 

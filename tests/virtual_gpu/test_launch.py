@@ -185,6 +185,11 @@ def test_offloaded_gossip_takes_little_gpu_memory_and_changes_no_bit(python):
     assert not ended.returncode and MARK not in ended.stderr, ended.stderr
 
 
+def test_streamed_gossip_takes_little_gpu_memory_and_no_host_wait(python):
+    ended = run_on_two_gpus(python, "stream.py")
+    assert not ended.returncode and MARK not in ended.stderr, ended.stderr
+
+
 def test_doctor_reports_on_two_gpus_despite_an_error_and_a_hang(python, tmp_path):
     file = tmp_path / "report.json"
     ended = subprocess.run(
