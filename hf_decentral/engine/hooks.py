@@ -14,9 +14,11 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
+from hf_decentral.averaging.stream import is_stream
 from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order
+from hf_decentral.topology.base import group_by_host
 from hf_decentral.workers.parameters import all_finite, drop_gradients, get_gradients, unscale_gradients
 from hf_decentral.workers.steps import find_optimizer_step_frame, is_called_from, is_dummy_step
 
@@ -114,7 +116,11 @@ class GossipHooks:
                 "each process with torch.save, and then pass it to gossip(optimizer).load_state_dict().",
                 STATE_KEY,
             )
-        self._gossip.load_state_dict(state.get(STATE_KEY, {}))
+        saved, plan = state.get(STATE_KEY, {}), self._gossip.plan
+        is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
+        if is_one_machine and plan.method.stream is None and is_stream(saved.get("averaging", "")):
+            saved = {**saved, "averaging": plan.averaging, "states": None}  # it needs no shared model
+        self._gossip.load_state_dict(saved)
 
     @_disable_dynamo
     def _run_gossip_before_step(

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 from torch import Tensor, nn
@@ -29,6 +29,9 @@ class GossipHandler(SyncHandler):
 
     Args:
         options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
+
+    Attributes:
+        around_mean: returns the context of each mean of all workers, for ``topology="auto"``.
     """
 
     replicas_differ = True
@@ -36,6 +39,7 @@ class GossipHandler(SyncHandler):
     def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
         super().__init__(config)
         self._options = options
+        self.around_mean: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
         """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
@@ -98,9 +102,16 @@ class GossipHandler(SyncHandler):
         """
         return self.config.workers == 1
 
-    def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
+    @contextmanager
+    def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
         """Return a context in which the model holds the mean of all workers. Collective."""
-        return consensus.averaged(model) if self.config.workers > 1 else nullcontext(model)
+        with self.around_mean(), consensus.averaged(model) if self.config.workers > 1 else nullcontext():
+            yield model
+
+    def average_parameters(self, model: nn.Module) -> None:
+        """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        with self.around_mean():
+            super().average_parameters(model)
 
     @property
     def handles(self) -> list[Gossip]:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
@@ -19,7 +20,6 @@ from torch.optim import Optimizer
 
 from hf_decentral import averaging as methods
 from hf_decentral.codecs.gradients.formats import PLAIN
-from hf_decentral.config.hosts import resolve_hosts_setting_for_training
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.sources import LAUNCHER
 from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
@@ -46,7 +46,6 @@ from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
 from hf_decentral.timing.codec_costs import METHODS
 from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, write_cluster_file
 from hf_decentral.timing.stream_costs import derive_conditions
-from hf_decentral.transport import find_host_of_each_worker
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import print_status
 from hf_decentral.workers.handshake import build_and_check_ranks_agree
@@ -55,6 +54,7 @@ State = dict[str, Any]
 _SINGLE_WORKER_TOPOLOGY = "complete"
 _FALLBACK_TOPOLOGY = "aer"  # if nothing could be measured
 _PATIENCE = 4  # smaller optimizers wait this many trial lengths for the largest one
+_SLOW_MEAN_SECONDS = 2.0  # to avoid such an exact mean is worth a choice from fewer timed steps
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class TopologyChooser:
             self._choose_from_cluster_file(trial)
             return
         self._get_candidate_topologies(trial)
-        trial.start_timing()
+        trial.start_timing(times_phases=self._uses_planner(trial))
 
     def reset(self) -> None:
         """Drop the references to optimizers whose topology is already chosen, so that they can be freed."""
@@ -199,7 +199,36 @@ class TopologyChooser:
         if self.chosen is None and self._settings.cluster is not None:
             self._choose_from_cluster_file(trial)
         elif self.chosen is None:
-            trial.start_timing(steps)
+            trial.start_timing(steps, self._uses_planner(trial))
+
+    @contextmanager
+    def avoid_slow_mean(self) -> Iterator[None]:
+        """Return the context of an evaluation or a save. Collective.
+
+        An exact mean in the first steps could take minutes, so streamed gossip is then chosen at once.
+        """
+        active = [trial for trial in self._trials if trial.is_active and not trial.handle.is_suspended]
+        active = [trial for trial in active if trial.handle in list_gossip_handles()]
+        begun = [trial for trial in active if trial.has_begun]
+        if begun and self.chosen is None:
+            self._choose_stream_early(max(begun, key=lambda trial: trial.parameter_bytes))
+        if self.chosen is not None:
+            for trial in begun:
+                self._end_trial(trial, self.chosen)
+        yield
+        for trial in active:
+            trial.restart_step_clock()
+
+    def _choose_stream_early(self, trial: StepTimingTrial) -> None:
+        if trial.initial_weights is None or self._settings.write_cluster is not None:
+            return
+        machines = len(set(self._get_host_of_each_worker(trial)))
+        conditions = stream_choice.measure_conditions(trial, self._trials, self._state, machines)
+        if conditions is None or conditions.hides_plain_gossip:
+            return
+        if 8 * conditions.model_bytes / conditions.bandwidth >= _SLOW_MEAN_SECONDS:
+            choice = stream_choice.choose_stream(conditions, trial, self._state.planned_steps)
+            self._set_chosen_topology(_describe_stream(choice))
 
     def _keep_initial_weights(self, trial: StepTimingTrial) -> None:
         """Copy the weights while they are equal: on a slow link their mean could take minutes. Collective."""
@@ -243,8 +272,13 @@ class TopologyChooser:
         if self.chosen is None and trial.steps_since_trial_end >= patience:
             self._measure_and_choose_topology()
         if self.chosen is not None:
-            shared, trial.initial_weights = trial.initial_weights, None
-            self._switch_to_choice(trial, self.chosen, shared)
+            self._end_trial(trial, self.chosen)
+
+    def _end_trial(self, trial: StepTimingTrial, choice: AutoTopologyChoice) -> None:
+        shared, trial.initial_weights = trial.initial_weights, None
+        if shared is None and methods.build(choice.averaging).stream is not None and self._first:
+            print_status("topology auto: the workers began with different weights, so all are sent once")
+        self._switch_to_choice(trial, choice, shared)
 
     def _measure_and_choose_topology(self) -> None:
         """Choose the topology and the averaging from the timed steps and the link. Collective."""
@@ -274,15 +308,18 @@ class TopologyChooser:
                 else replace(derive_conditions(saved), is_relayed=bool(read_launch_info().tunnel_port))
             )
             if conditions is None:
-                why = "no step without an evaluation could be timed. On a slow link, evaluate later"
+                why = "the link was not measured"
             elif not conditions.hides_plain_gossip:
                 planned_steps = self._state.planned_steps
                 return _describe_stream(stream_choice.choose_stream(conditions, trial, planned_steps))
+        if self._uses_planner(trial):
+            return None
+        return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
+
+    def _uses_planner(self, trial: StepTimingTrial) -> bool:
         # The planner knows only whole models, and a user who asks only for AccumAdam gets the paper's rounds.
         is_sharded = len(trial.handle.transport.shard_group) > 1
-        if is_sharded or dict(self._settings.sources).get("topology") == LAUNCHER:
-            return AutoTopologyChoice(self._find_usual_topology(trial), self._settings.averaging, why)
-        return None
+        return not is_sharded and dict(self._settings.sources).get("topology") != LAUNCHER
 
     def _find_usual_topology(self, trial: StepTimingTrial) -> str:
         names = self._get_candidate_topologies(trial)[0]
@@ -413,13 +450,9 @@ class TopologyChooser:
         return replace_auto_topology(self._settings.topology, choice)
 
     def _get_host_of_each_worker(self, trial: StepTimingTrial) -> tuple[int, ...]:
-        """Return the host of each worker. The first call is collective."""
+        """Return the host of each worker, as the first optimizer was given them."""
         if self._hosts is None:
-            counts = self._settings.hosts
-            known = resolve_hosts_setting_for_training(counts, self._workers)
-            self._hosts = (
-                known or find_host_of_each_worker(trial.handle.transport) or tuple(range(self._workers))
-            )
+            self._hosts = trial.handle.plan.hosts or tuple(range(self._workers))
         return self._hosts
 
     def _set_chosen_topology(self, choice: AutoTopologyChoice) -> None:

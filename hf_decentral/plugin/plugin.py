@@ -46,6 +46,7 @@ from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agr
 from hf_decentral.plugin.wrapping import AcceleratorPatches
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.combinations import FSDP2, make_refusal
+from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_patched_names
 
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
 
     from hf_decentral.elastic.handler import ElasticHandler
     from hf_decentral.engine import Gossip
+    from hf_decentral.handlers.gossip import GossipHandler
     from hf_decentral.plugin.auto import TopologyChooser
 
 _PLUGIN = "_hf_decentral_plugin"
@@ -152,6 +154,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
                 self.settings, self.workers, accelerator.is_main_process, self._handler.state
             )
             self.auto.on_choice = self._handler.tally.reset  # the first steps only measure
+            cast("GossipHandler", self._handler).around_mean = self.auto.avoid_slow_mean
         GradientSyncPatches(accelerator, self._handler, self.settings)
         model_saver.attach(accelerator)
         AcceleratorPatches(
@@ -266,7 +269,12 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
 
     def accepts_topology(self, topology: str) -> bool:
         """Return whether this run can resume from a checkpoint that was saved with this topology."""
-        return self.auto.accepts_topology(topology) if self.auto is not None else topology == self.topology
+        if self.auto is not None:
+            return self.auto.accepts_topology(topology)
+        # On several machines, the same command of the launcher would have taken auto.
+        is_named = self._topology_object is not None or self.settings.is_explicitly_set("topology")
+        continues_auto = len(read_launch_info().workers) == 1 and topology in (AUTO, "complete")
+        return topology == self.topology or (continues_auto and not is_named)
 
     def restore_auto_topology(self, optimizers: Sequence[dict[str, Any]], same: bool) -> None:
         """Restore the topology that ``"auto"`` chose, before optimizer states are loaded. Collective.

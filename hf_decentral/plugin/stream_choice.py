@@ -65,7 +65,7 @@ def copy_initial_weights(handle: Gossip) -> SharedModel | None:
 class _Measurement(NamedTuple):
     """What one process contributes to the choice."""
 
-    step_seconds: float  # 0 if no step could be timed
+    step_seconds: float
     model_bytes: int
     payload_bytes: int
     quantizing_seconds: float
@@ -74,24 +74,23 @@ class _Measurement(NamedTuple):
 def measure_conditions(
     trial: StepTimingTrial, trials: Sequence[StepTimingTrial], state: RunState, machines: int
 ) -> StreamConditions | None:
-    """Return the same conditions on all processes, or None if they could not be measured. Collective.
+    """Return the same conditions on all processes, or None if the link was not measured. Collective.
 
     Args:
         trial: the optimizer whose steps were timed.
         trials: all optimizers, which share the link.
     """
-    transport, times = trial.handle.transport, trial.summarize_steps()
+    transport = trial.handle.transport
     local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
-    step = median(times.compute_seconds) + median(times.local_seconds) if times.compute_seconds else 0.0
     sizes = sum(p.nbytes for p in local), count_payload_bytes([p.shape for p in local])
-    measurement = (step, *sizes, _time_quantizing(trial, machines))
+    measurement = (trial.step_seconds, *sizes, _time_quantizing(trial, machines))
     # A lower bound on the bandwidth already includes the latency.
     round_trip = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip
     gathered = gather_from_all_processes(transport, (measurement, state.get_link_rate(), round_trip))
     every = [_Measurement(*values) for values, _, _ in gathered]
     _, link, round_trip = gathered[0]
-    steps = [each.step_seconds for each in every if each.step_seconds]
-    if not (link and steps):
+    steps = [each.step_seconds for each in every]
+    if not link:
         return None
     first_worker = every[: len(transport.shard_group)]
     return StreamConditions(

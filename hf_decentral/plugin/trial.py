@@ -20,7 +20,8 @@ from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
 from hf_decentral.timing.measured import ClusterProfile
 from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.topology.base import Topology
-from hf_decentral.workers.parameters import count_trained_bytes
+from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.workers.parameters import count_trained_bytes, get_params
 from hf_decentral.workers.steps import is_dummy_step
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
@@ -74,6 +75,8 @@ class StepTimingTrial:
         self._step = 0
         self._first_step: int | None = None
         self._length = TRIAL_STEPS
+        self._durations: list[float] = []
+        self._step_began = 0.0
         optimizer.register_step_pre_hook(self._record_step_number)
         optimizer.register_step_post_hook(self._advance_trial_after_step)
 
@@ -100,12 +103,33 @@ class StepTimingTrial:
         """The total size in bytes of the parameters that the optimizer trains."""
         return count_trained_bytes(self.optimizer)
 
-    def start_timing(self, steps: int = TRIAL_STEPS) -> None:
-        """Start timing the optimizer's next ``steps`` steps."""
+    @property
+    def has_begun(self) -> bool:
+        """Whether a step has been taken since :meth:`start_timing`."""
+        return bool(self._durations)
+
+    @property
+    def step_seconds(self) -> float:
+        """The usual time of a whole step so far; 0 before the first."""
+        return median(self._durations[_WARM_UP:] or self._durations[-1:] or [0.0])
+
+    def restart_step_clock(self) -> None:
+        """Leave the time since the last step out of :attr:`step_seconds`, as that of an evaluation."""
+        self._step_began = read_clock_after_device_sync(get_params(self.optimizer)[0].device)
+
+    def start_timing(self, steps: int = TRIAL_STEPS, times_phases: bool = True) -> None:
+        """Start timing the optimizer's next ``steps`` steps.
+
+        Args:
+            times_phases: whether to time their passes too, for the planner. That needs a hook on the model,
+                which ``torch.compile(fullgraph=True)`` may refuse.
+        """
         self.stop_timing()
         self._first_step, self._length = None, steps
         self.initial_weights = None
-        self.timer = StepPhaseTimer(self.optimizer, self.model)
+        self.timer = StepPhaseTimer(self.optimizer, self.model) if times_phases else None
+        self._durations = []
+        self.restart_step_clock()
 
     def summarize_steps(self) -> StepTimeSummary:
         """Return a summary of the timed steps, waiting for the GPU to finish them."""
@@ -139,6 +163,10 @@ class StepTimingTrial:
             return  # this is a nested super().step()
         if self.timer is not None and step - _WARM_UP == self._first_step:
             self.timer.clear()
+        if self.is_active:
+            began = self._step_began
+            self.restart_step_clock()
+            self._durations.append(self._step_began - began)
         self._on_step(self)
 
 

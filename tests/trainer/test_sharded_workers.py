@@ -18,6 +18,7 @@ from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArgu
 from tests.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
 from tests.sharding import take_processors_for_accelerators
+from tests.streamed import forbid_exact_means, launched
 from tests.trainer import runs
 from tests.versions import needs_fsdp_on_cpus
 
@@ -85,6 +86,7 @@ def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list
     for name, how in {"gossip": {"max_steps": 4}, "int4": {**int4, "hosts": "2,2", "max_steps": 3}}.items():
         cases[name] = trained, f"{folder}/{name}", False, how
         cases[f"{name} again"] = trained, f"{folder}/{name}", True, how
+    cases["stream"] = _train_with_auto_on_a_slow_link, f"{folder}/stream"
     cases["first"] = began, 2, f"{folder}/2"
     for devices in (2, 1):
         cases[f"from {devices}"] = began, 2, f"{folder}/{devices}/again", f"{folder}/{devices}/checkpoint-3"
@@ -107,6 +109,23 @@ def test_it_trains_resumes_and_saves_the_consensus(sharded, folder: Path):
     model = build_model()
     model.load_state_dict(saved, strict=False)
     assert torch.equal(runs.weights(model), results[0]["weights"])
+
+
+@forbid_exact_means()
+def _train_with_auto_on_a_slow_link(rank: int, folder: str) -> list[dict[str, Any]]:
+    how = {"topology": "auto", "hosts": "2,2", "max_steps": 5}
+    with launched(2e4, [2, 2]):
+        return [trained(rank, folder, resume, how) for resume in (False, True)]
+
+
+def test_streamed_gossip_resumes_exactly_and_saves_the_final_model(sharded, folder: Path):
+    first = sharded["stream"][0][0]
+    assert any(line.get("averaging", "").startswith("stream(") for line in first["logs"])
+    for results in sharded["stream"]:
+        assert all(torch.equal(result["weights"], first["weights"]) for result in results)
+    model = build_model()
+    model.load_state_dict(load_file(folder / "stream" / "final" / "model.safetensors"), strict=False)
+    assert torch.equal(runs.weights(model), first["weights"])
 
 
 def began(rank: int, devices: int, folder: str, resume: str | None = None) -> tuple[Tensor, float | None]:

@@ -1,0 +1,168 @@
+"""Streamed gossip in a loop: its settings, the choice and review by ``auto``, and overflows."""
+
+import time
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+
+from hf_decentral.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
+from hf_decentral.engine.bucket import BucketTransfer
+from hf_decentral.errors import SettingsError
+from hf_decentral.plugin.elastic import make_elastic_handler
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.plugin.sync_config import build_sync_config
+from hf_decentral.plugin.trial import TRIAL_STEPS
+from hf_decentral.run.loop import UnmodifiedScriptPlugin
+from tests.plugin.loops import Run, accelerator, same
+from tests.processes import run_cases
+from tests.streamed import FAST, forbid_exact_means, launched
+
+SLOW = 1e3  # bits per second, for models of a few hundred weights
+ELASTIC = {"lighthouse": "127.0.0.1:29510", "slot": 0, "slots": 2}
+
+
+@pytest.mark.parametrize("given", [{}, {"topology": "auto"}, {"topology": "complete"}])
+@pytest.mark.parametrize("averaging", ["stream", "stream(3, 2)"])
+def test_the_stream_implies_its_topology(given, averaging):
+    settings = default_to_all_reduce(resolve_settings({"averaging": averaging, **given}, {}))
+    assert (settings.topology, settings.averaging) == ("complete", averaging)
+
+
+def test_other_methods_and_named_topologies_stay():
+    assert resolve_settings({"averaging": "stream", "topology": "ring"}, {}).topology == "ring"
+    assert not resolve_settings({"averaging": "streaming_diloco"}, {}).is_explicitly_set("topology")
+
+
+def test_an_elastic_run_refuses_the_stream_and_is_not_given_auto():
+    settings = resolve_settings({"averaging": "stream", **ELASTIC}, {})
+    with pytest.raises(SettingsError, match="survives with averaging 'plain'"):
+        make_elastic_handler(settings, build_sync_config(settings, 1))
+    with launched(SLOW):
+        assert default_to_auto_topology(resolve_settings(ELASTIC, {})).topology == "aer"
+
+
+def _prepare(plugin, models=1):
+    plugin.attach(loop := accelerator())
+    torch.manual_seed(0)
+    layers = [nn.Linear(40 - 8 * k, 40) for k in range(models)]
+    optimizers = [torch.optim.SGD(layer.parameters(), lr=0.1) for layer in layers]
+    prepared = loop.prepare(*layers, *optimizers)
+    torch.manual_seed(loop.process_index)
+    return list(zip(prepared[:models], prepared[models:], strict=True))
+
+
+def _step(plugin, pairs, seconds=0.0):
+    for model, optimizer in pairs:
+        time.sleep(seconds)
+        plugin.accelerator.backward((model(torch.randn(4, model.in_features)) - 1).square().mean())
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+def _are_equal(plugin, pairs):
+    return all(torch.equal(*plugin.gather(model.weight.detach())) for model, _ in pairs)
+
+
+@forbid_exact_means()
+def _resume_a_loop(rank, folder):
+    with launched(SLOW):
+        whole = Run("auto", hosts="1,1")
+        whole.train(2)
+        whole.accelerator.save_state(folder)
+        averaging = whole.plugin.averaging
+        batches = [(torch.randn(4, 6), torch.randn(4, 1)) for _ in range(5)]
+        for batch in batches:
+            whole.step(*batch)
+        again = Run("auto", hosts="1,1")
+        again.accelerator.load_state(folder)
+        for batch in batches:
+            again.step(*batch)
+    assert averaging.startswith("stream(") and again.plugin.averaging == averaging
+    assert same(whole.state(), again.state())
+    with launched(0.0, [2]):
+        one_machine = Run(None)
+        one_machine.accelerator.load_state(folder)
+        assert one_machine.train(2) and one_machine.plugin.handles[0].step == 4
+
+
+@forbid_exact_means()
+def _train_two_models_of_an_unmodified_loop(rank):
+    with launched(SLOW):
+        pairs = _prepare(plugin := UnmodifiedScriptPlugin("auto", hosts="1,1"), models=2)
+        for _ in range(TRIAL_STEPS + 3):
+            _step(plugin, pairs)
+    assert all(handle.stream is not None for handle in plugin.handles) and not _are_equal(plugin, pairs)
+    plugin.accelerator.wait_for_everyone()
+    assert _are_equal(plugin, pairs)
+    _step(plugin, pairs)
+    plugin.accelerator.wait_for_everyone()
+    assert _are_equal(plugin, pairs)
+
+
+def _evaluate_slowly_after_each_step(rank):
+    """The weights need 0.03 s, which the evaluations would seem to hide."""
+    for link, is_streamed in ((8 * 4 * 41 * 40 / 0.03, True), (FAST, False)):
+        with launched(link):
+            plugin = DecentralizedPlugin(hosts="1,1")
+            plugin.settings = default_to_auto_topology(plugin.settings)
+            pairs = _prepare(plugin)
+            for _ in range(TRIAL_STEPS):
+                _step(plugin, pairs)
+                with plugin.averaged(pairs[0][0]):
+                    time.sleep(0.04 * is_streamed)
+        assert plugin.topology == ("complete" if is_streamed else "aer")
+
+
+@forbid_exact_means()
+def _review(rank, is_link_slower):
+    wait = BucketTransfer.wait
+
+    def wait_longer(transfer):
+        time.sleep(0.02 * is_link_slower)
+        wait(transfer)
+
+    with launched(SLOW):
+        pairs = _prepare(plugin := DecentralizedPlugin("auto", hosts="1,1"))
+        for _ in range(TRIAL_STEPS):
+            _step(plugin, pairs, 0.02)
+    before = plugin.handles[0].stream.schedule
+    with patch.object(BucketTransfer, "wait", wait_longer):
+        for _ in range(TRIAL_STEPS, 34):
+            _step(plugin, pairs, 0.01 if is_link_slower or rank else 0.04)
+    after = plugin.handles[0].stream.schedule
+    assert after.period > before.period if is_link_slower else after == before
+    assert plugin.gather(plugin.averaging) == [f"stream({after.period}, {after.delay})"] * 2
+    plugin.average_parameters()
+    assert _are_equal(plugin, pairs)
+
+
+@forbid_exact_means()
+def _overflow_on_one_worker(rank):
+    loop = Run(None, averaging="stream(3, 2)", hosts="1,1", scaler=torch.amp.GradScaler("cpu"))
+    loop.train(2)
+    overflows = iter([rank == 1])
+    next(loop.model.parameters()).register_hook(lambda g: g * torch.inf if next(overflows, False) else g)
+    loop.train(6)
+    loop.plugin.average_parameters()
+    scales = loop.plugin.gather(loop.accelerator.scaler.get_scale())
+    assert loop.plugin.handles[0].step == 8 and scales[1] < scales[0], scales
+    assert same(*loop.plugin.gather(loop.state())) and all(x.isfinite().all() for x in loop.state().values())
+
+
+def _call(rank, function, *args):
+    function(rank, *args)
+
+
+@pytest.mark.processes
+def test_loops_on_two_machines(tmp_path):
+    cases = {
+        "resume": (_resume_a_loop, str(tmp_path)),
+        "two optimizers": (_train_two_models_of_an_unmodified_loop,),
+        "evaluations": (_evaluate_slowly_after_each_step,),
+        "a slower link": (_review, True),
+        "a straggler": (_review, False),
+        "an overflow": (_overflow_on_one_worker,),
+    }
+    assert run_cases(2, _call, cases).keys() == cases.keys()

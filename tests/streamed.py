@@ -1,0 +1,28 @@
+"""Helpers for the tests of streamed gossip."""
+
+import os
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from hf_decentral.transport import ProcessTransport
+from hf_decentral.utils.launched import LaunchInfo
+
+FAST = 1e12  # bits per second
+
+
+def launched(link, workers=(1, 1)):
+    """Return a context in which ``hf-decentral launch`` has started machines, and has measured their link."""
+    names = [f"machine{k}" for k in range(len(workers))]
+    return patch.dict(os.environ, LaunchInfo(names, list(workers), link=link).to_environment())
+
+
+@contextmanager
+def forbid_exact_means():
+    average = ProcessTransport.average_
+
+    def check(transport, values, *args, **kwargs):
+        assert values.numel() < 100, "the weights were sent in full"
+        return average(transport, values, *args, **kwargs)
+
+    with patch.object(ProcessTransport, "average_", check):
+        yield
