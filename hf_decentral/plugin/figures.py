@@ -54,6 +54,7 @@ class RunSummary:
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
+        job_steps: the steps that ``times`` covers; the totals begin anew when a run chooses its topology.
         offer: the streamed gossip to suggest if the run waits for its link.
         stream: the costs of the run's own streamed gossip.
         gossips: whether the workers exchange weights.
@@ -87,6 +88,7 @@ class RunSummary:
     memory_full: Sequence[int] = ()
     chosen_format: str = ""
     times: JobTimes | None = None
+    job_steps: int = 0
     offer: StreamOffer | None = None
     stream: StreamCosts | None = None
     gossips: bool = False
@@ -249,7 +251,7 @@ def format_report(summary: RunSummary, metrics: Mapping[str, float]) -> str:
     A row that would tell nothing is left out, so that the others are read.
     """
     known = {name.removeprefix(KEY_PREFIX): value for name, value in metrics.items()}
-    steps = max(totals.steps for unit in summary.totals for totals in unit)
+    steps = max(summary.job_steps, *(totals.steps for unit in summary.totals for totals in unit))
     if "step_seconds" not in known:
         return f"{PREFIX} one step is too few for a report."
     head = pace = f"{steps} steps, {format_seconds(known['step_seconds'])} each{summary.note}"

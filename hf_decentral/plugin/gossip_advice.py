@@ -80,7 +80,8 @@ class StreamOffer:
 def find_stream_offer(handler: SyncHandler, settings: Settings) -> StreamOffer | None:
     """Return the stream to suggest; None if the run cannot take it, has it, or runs a named algorithm."""
     link, state = handler.state.link, handler.state
-    if settings.lighthouse or settings.algorithm or link is None or link.is_lower_bound:
+    is_fault_tolerant = handler.tally.faults is not None
+    if is_fault_tolerant or settings.algorithm or link is None or link.is_lower_bound:
         return None
     if any(handle.stream for handle in handler.handles) or (conditions := read_conditions(handler)) is None:
         return None

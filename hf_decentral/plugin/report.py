@@ -326,7 +326,7 @@ class RunReport:
         state = self._state
         is_timed = tally.get_totals().waited_seconds is not None
         times = tally.clock.read_job_times() if tally.clock and is_timed else None
-        run = replace(self._collect_summary(stage), times=times, offer=self._offer)
+        run = replace(self._collect_summary(stage), times=times, job_steps=self._steps, offer=self._offer)
         strategy = self._settings.strategy
         is_automatic = strategy.has_auto_topology and not self._settings.is_explicitly_set("averaging")
         run = replace(run, gossips=strategy.uses_gossip, has_auto_topology=is_automatic)

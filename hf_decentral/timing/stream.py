@@ -101,8 +101,9 @@ def estimate_step_ratio(machines: int, period: int = 1, steps: int = 0, with_acc
     further = FURTHER_STEPS * (1.0 if with_accumadam else _OTHER_OPTIMIZER_FACTOR)
     if steps:
         further = max(further, FURTHER_PERIODS * period / steps)
+    growth: float = log2(machines) ** _MACHINES_EXPONENT
     # At worst, a machine learns nothing from the others.
-    return round(min(machines, 1.0 + further * pow(log2(machines), _MACHINES_EXPONENT)), 2)
+    return round(min(float(machines), 1.0 + further * growth), 2)
 
 
 def count_steps_of_long_run(period: int) -> int:

@@ -18,6 +18,7 @@ from hf_decentral.timing.stream import StreamConditions, estimate_step_ratio
 from hf_decentral.transport.link_test import LinkBandwidth
 from tests.plugin.test_report import Loop, listen
 from tests.processes import run
+from tests.trainer import runs
 
 RATIO = estimate_step_ratio(2)
 
@@ -104,7 +105,7 @@ def test_a_wait_after_the_last_step_belongs_to_the_end(monkeypatch):
     assert (spent["waiting"], spent["end"]) == (1, 7)
 
 
-def _train_on_a_slow_link(rank):
+def _train_on_a_slow_link(rank, folder):
     os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
     lifecycle.measure_link_bandwidth = lambda *_: LinkBandwidth(1e4, False)  # loopback is too fast
     log, said = listen(), []
@@ -118,12 +119,13 @@ def _train_on_a_slow_link(rank):
         loop.figures()
         said.append("\n".join(record.getMessage() for record in log.buffer))
         log.buffer.clear()
-    return said
+    runs.shallow_trainer(folder, topology="auto", optim="accumadam", max_steps=20).train()
+    return [*said, "\n".join(record.getMessage() for record in log.buffer)]
 
 
 @pytest.mark.processes
-def test_runs_warn_in_their_first_steps_and_a_streamed_one_counts_its_steps():
-    (reduced, gossiped, streamed), others = run(2, _train_on_a_slow_link)
+def test_runs_warn_in_their_first_steps_and_a_streamed_one_counts_its_steps(tmp_path):
+    (reduced, gossiped, streamed, automatic), others = run(2, _train_on_a_slow_link, str(tmp_path))
     warning = r"slower than one machine: a step sends (\S+) kB.*new run with (.*)\."
     flags = "--optim accumadam --topology auto, and without --averaging"
     [(size, advice)] = re.findall(warning, reduced)
@@ -131,4 +133,10 @@ def test_runs_warn_in_their_first_steps_and_a_streamed_one_counts_its_steps():
     assert re.findall(warning, gossiped) == [("262", flags)]
     ratio = estimate_step_ratio(2, 2, 16, with_accumadam=False)
     assert streamed.count(f"to the same loss with {ratio:g} times the steps") == 2, streamed
-    assert "new run" not in streamed + "".join(others)
+    [period] = re.findall(r"auto: complete, stream\((\d+)", automatic)
+    ratio = estimate_step_ratio(2, int(period), 20)
+    assert f"Expect about {ratio:.2f} times the steps" in automatic
+    assert f"with {ratio:g} times the steps and the wait at the end" in automatic, automatic
+    assert automatic.count(f"with {ratio:g} times the steps") == 2 and "incomplete" not in automatic
+    assert "20 steps, " in automatic
+    assert "new run" not in streamed + automatic + "".join(others)
