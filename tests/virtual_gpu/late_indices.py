@@ -14,6 +14,11 @@ hf.GPT2LMHeadModel(config).save_pretrained(f"base{rank}")
 model = hf.GPT2LMHeadModel.from_pretrained(f"base{rank}", device_map="auto")
 teacher = hf.GPT2LMHeadModel.from_pretrained(f"base{rank}", device_map=f"cuda:{workers}")
 resumed_states = []
+if workers == 1:
+    spread = hf.GPT2LMHeadModel.from_pretrained(
+        f"base{rank}", device_map="sequential", max_memory={0: 0, 1: "1GB"}
+    )
+    assert spread.device.index == 1
 
 
 class Distiller(hf.Trainer):

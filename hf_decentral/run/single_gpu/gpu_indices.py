@@ -124,7 +124,9 @@ class GpuIndexPatches(TorchFunctionMode):
                 return original(gpus)
             # Transformers reads "cuda" as the GPU of the local rank.
             is_local_rank = device_map == "cuda" and self._is_redirected(self._rank)
-            would_spread = device_map in _SPREADING_MAPS and torch.cuda.device_count() > 1
+            # A machine's only worker may ask by name for a model on several GPUs.
+            maps = _SPREADING_MAPS if self._workers > 1 else ("auto",)
+            would_spread = device_map in maps and torch.cuda.device_count() > 1
             return original(
                 0 if is_local_rank or would_spread or self._is_redirected(device_map) else device_map
             )
