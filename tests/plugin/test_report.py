@@ -325,8 +325,8 @@ def _two_workers_save(rank, folder):
 
 
 @pytest.mark.processes
-def test_a_checkpoint_is_written_once_and_averaged_once_unless_a_callback_sees_it(tmp_path):
-    assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 1]  # one checkpoint in two counted steps
+def test_a_checkpoint_is_written_once_and_averaged_once_even_if_a_callback_sees_it(tmp_path):
+    assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 0.5]  # one checkpoint in two counted steps
 
 
 def _train_with_warnings_of_torch(rank, folder, is_ours):
