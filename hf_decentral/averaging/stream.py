@@ -122,6 +122,19 @@ def split_into_fragments(shapes: Sequence[Sequence[int]], count: int) -> list[Fr
     return fragments
 
 
+def group_chunks(chunks: Sequence[Chunk], max_bytes: int) -> list[Fragment]:
+    """Put whole chunks into messages of at most ``max_bytes``; a larger chunk gets one to itself."""
+    fragments: list[Fragment] = []
+    room = -1
+    for chunk in chunks:
+        if chunk.payload_bytes > room:
+            fragments.append([])
+            room = max_bytes
+        fragments[-1].append(chunk)
+        room -= chunk.payload_bytes
+    return fragments
+
+
 def count_message_bytes(fragment: Fragment) -> int:
     """Return the size of a fragment's message."""
     return sum(chunk.payload_bytes for chunk in fragment)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import StreamSchedule
-from hf_decentral.averaging.stream import Fragment
+from hf_decentral.averaging.stream import Fragment, group_chunks
 from hf_decentral.engine import consensus
 from hf_decentral.engine.bucket import BucketTransfer, defer_interrupt
 from hf_decentral.engine.machines import MachineGroups
@@ -34,6 +34,7 @@ from hf_decentral.workers.parameters import to_local, view_with_worker_axis
 # A round takes as long as a period's steps, and beyond this point it gains less loss than those steps would.
 _CLOSE_ENOUGH = 0.1
 _MAX_CATCH_UP_ROUNDS = 4
+_CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
 
 
 class _Message(NamedTuple):
@@ -172,11 +173,12 @@ class Stream:
         if self.model is None or self._has_caught_up:
             return
         (everything,) = self.model.split_into_fragments(1)
+        parts = group_chunks(everything, _CATCH_UP_BYTES // len(self.machines))
         for _ in range(_MAX_CATCH_UP_ROUNDS):
             if self._is_close_enough(self.model):
                 break
-            if everything:
-                self._apply(self._send(everything, self.model.encode(everything), step))
+            for part in parts:
+                self._apply(self._send(part, self.model.encode(part), step))
         self.model.record_weights()
         self._has_caught_up = True
 

@@ -304,3 +304,13 @@ def test_processes_equal_the_simulator_and_a_machines_workers_stay_together():
             assert distance(found, expected) < 1e-12, hosts
             first = [hosts.index(host) if part == 1 else 0 for host in hosts]
             assert are_equal(found, [x[first] for x in found]), hosts
+
+
+def test_catching_up_in_several_messages_changes_no_bit(monkeypatch):
+    whole = Training((0, 0, 1), "stream(25, 2)").train(5)
+    whole.handle.average_parameters()
+    monkeypatch.setattr("hf_decentral.engine.stream._CATCH_UP_BYTES", 2)
+    in_parts = Training((0, 0, 1), "stream(25, 2)").train(5)
+    lagging = in_parts.evaluated()
+    in_parts.handle.average_parameters()
+    assert are_equal(in_parts.weights(), whole.weights()) and not are_equal(lagging, whole.weights())
