@@ -66,8 +66,8 @@ def kill_other_and_read(machines, first, other):
     return step, runs.weights(runs.GPT2LMHeadModel.from_pretrained(folder))
 
 
-def test_a_machine_fails_in_an_evaluation_in_a_step_and_while_catching_up(tmp_path):
-    with Machines(tmp_path, rate="2mbit") as two:
+def test_a_machine_fails_in_an_evaluation_a_step_and_the_catch_up_and_the_other_ends_alone(tmp_path):
+    with Machines(tmp_path, rate="500kbit") as two:  # auto takes the stream even where steps are slow
         alpha, beta = two.folders
         two.write("train.py", SCRIPT)
         for name in ("eval-13", "forward-15", "catch_up-20"):
@@ -91,3 +91,6 @@ def test_a_machine_fails_in_an_evaluation_in_a_step_and_while_catching_up(tmp_pa
         first, other = paste_resume_line(two, 0, first)
         step, last = kill_other_and_read(two, first, other)
         assert step == 20 and not torch.equal(last, later)
+
+        alone = paste_resume_line(two, 0, first, alone=True)
+        assert alone.end() == 0 and "eval_loss" in alone.output, alone.output

@@ -207,6 +207,8 @@ class CheckpointLoader:
         def restore(_: Any, state: dict[str, Any]) -> None:
             if saving.is_streamed(state.get(STATE_KEY, {}).get("averaging", "")):
                 plugin.restore_auto_topology([state], has_same_world_size(plugin, read_manifest(folder)))
+                # One replica fits any averaging method, also that of a machine that continues alone.
+                state[STATE_KEY] = {name: state[STATE_KEY][name] for name in ("step", "skipped")}
 
         with ExitStack() as stack:
             for handle in plugin.handles:
