@@ -149,9 +149,10 @@ class Stream:
             consensus.average_over_workers_(p, self._transport)
         self.model = None
         if params:
-            self.adopt(SharedModel(params, self._transport, values))
-        if self.model is not None and old is not None:
-            self.model.progress.copy_(old.progress)
+            model = SharedModel(params, self._transport, values)
+            if old is not None:
+                model.progress.copy_(old.progress)
+            self.adopt(model)
 
     # ---- the model of all workers ----
 
