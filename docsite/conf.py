@@ -23,6 +23,7 @@ NAVIGATION = {
     ],
     "Guides": [
         "docs/your_script.md",
+        "docs/slow_links.md",
         "docs/single_gpu_scripts.md",
         "docs/launch.md",
         "docs/setup.md",
