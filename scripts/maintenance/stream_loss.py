@@ -58,6 +58,7 @@ class Run(NamedTuple):
     method: str = "alone"
     machines: int = 1
     bits: float = 0.0
+    window: int = 4  # AccumAdam's
 
 
 def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
@@ -77,7 +78,7 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
     if run.method in ("gossip", "stream"):
-        optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, horizon="steps")
+        optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, accum=run.window, horizon="steps")
     else:
         optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
     if run.machines == 1:
@@ -129,7 +130,7 @@ def compare(task: Task, args: argparse.Namespace) -> None:
     gap = measure_means(Run(rate, args.steps // 2))["loss"] - target["loss"]
     print(f"One machine at rate {rate:g}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
     for machines, bits, method in product(args.machines, args.bits, args.methods):
-        run = Run(rate, args.steps, method, machines, bits)
+        run = Run(rate, args.steps, method, machines, bits, args.accum)
         if method in ("half_batch", "gossip"):
             run = run._replace(bits=0.0, machines=machines if method == "gossip" else 1)
         scores = measure_means(run)
@@ -165,6 +166,7 @@ def main() -> None:
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=["stream"])
     parser.add_argument("--machines", nargs="+", type=int, default=[2])
     parser.add_argument("--bits", nargs="+", type=float, default=[0.05], help="per parameter and step")
+    parser.add_argument("--accum", type=int, default=4, help="AccumAdam's window")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")
     parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--batch", type=int, default=8, help="samples on all machines")
