@@ -54,7 +54,7 @@ class RunSummary:
         memory_full: the hosts or workers whose memory held no second pass.
         chosen_format: the gradient format that the run chose, or took from a checkpoint.
         times: the whole job's, on the machine that reports; None on one host, or if waits were not timed.
-        job_steps: the steps that ``times`` covers; the totals begin anew when a run chooses its topology.
+        job_steps: the steps that ``times`` covers; the totals start again when a run chooses its topology.
         offer: the streamed gossip to suggest if the run waits for its link.
         stream: the costs of the run's own streamed gossip.
         gossips: whether the workers exchange weights.
