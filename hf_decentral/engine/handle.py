@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
-from hf_decentral.engine.bucket import ParameterBuckets
+from hf_decentral.engine.bucket import Bucket, ParameterBuckets
 from hf_decentral.engine.mean import MeanCache, rounds_keep_mean
 from hf_decentral.engine.method_state import LoadStateDictDetector
 from hf_decentral.engine.shared_model import SharedModel
@@ -42,7 +42,6 @@ class Gossip(GossipStep):
         self.process = os.getpid()
         self.catch_ups = 0
         self._remove_hooks: Callable[[], None] = lambda: None
-        self._means = MeanCache(transport)
         self._shown_shared_model = ExitStack()
         self._is_saving_alone = False
         registry.register_gossip_handle(self)
@@ -83,10 +82,9 @@ class Gossip(GossipStep):
 
     # ---- the mean of all workers ----
 
-    def before_step(self) -> None:
-        """Free the kept mean, which the step outdates, and prepare the optimizer's update."""
-        self._means.clear()
-        super().before_step()
+    def _compute_means(self, buckets: ParameterBuckets) -> dict[Bucket, Tensor]:
+        self._means = self._means or MeanCache(self.transport)
+        return self._means.compute_means(buckets)
 
     @torch.no_grad()
     def distance(self) -> float:
@@ -121,17 +119,15 @@ class Gossip(GossipStep):
         with torch.inference_mode(False):
             reshard_fsdp_modules(self._fsdp_modules)
             # From before the pending round, as for an evaluation, whether or not there has been one.
-            means = (
-                self._means.compute_means(self.wait_and_get_buckets()) if rounds_keep_mean(self.plan) else {}
-            )
+            means = self._compute_means(self.wait_and_get_buckets()) if rounds_keep_mean(self.plan) else {}
             self.average_with_received_params()
             self.discard_exchange()
             buckets = self._rebuild_buckets_if_stale()
             if list(means) != list(buckets):
-                means = self._means.compute_means(buckets)
+                means = self._compute_means(buckets)
             for bucket, mean in means.items():
                 bucket.copy_to_params(mean.to(bucket.device))
-            self._means.clear()
+            self._means = None
             if model is not None:
                 consensus.average_diverged_tensors(model, self.transport)
             self._states.reset(buckets)
@@ -172,7 +168,7 @@ class Gossip(GossipStep):
         """
         with ExitStack() as stack:
             if self.stream is None:
-                for bucket, mean in self._means.compute_means(self.wait_and_get_buckets()).items():
+                for bucket, mean in self._compute_means(self.wait_and_get_buckets()).items():
                     stack.callback(bucket.copy_to_params, bucket.flatten_params())
                     bucket.copy_to_params(mean.to(bucket.device))
             elif not self._suspended:  # or they hold it already

@@ -36,10 +36,6 @@ class MeanCache:
             means[bucket] = self._means[bucket][1]
         return means
 
-    def clear(self) -> None:
-        """Free the means."""
-        self._means.clear()
-
 
 def rounds_keep_mean(plan: GossipPlan) -> bool:
     """Return whether a round only mixes weights, plain or compressed, so that their mean needs no round.

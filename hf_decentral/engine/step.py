@@ -37,6 +37,7 @@ from hf_decentral.averaging.base import GossipPlan
 from hf_decentral.engine import consensus, registry, stopping
 from hf_decentral.engine.bucket import Bucket, BucketTransfer, ParameterBuckets
 from hf_decentral.engine.gradients import BucketLearningRates, let_averaging_modify_gradients
+from hf_decentral.engine.mean import MeanCache
 from hf_decentral.engine.method_state import LoadStateDictDetector, PerBucketAveragingStates
 from hf_decentral.engine.plan import make_delay_too_long_error
 from hf_decentral.engine.schedule import AdaptiveGossipSchedule
@@ -107,6 +108,7 @@ class GossipStep:
         self._to_resend: dict[int, dict[str, Any]] = {}  # in flight in a loaded checkpoint, by bucket
         self._suspended = self._retired = False
         self._postponed: list[BucketTransfer] | None = None  # a list only inside postpone_exchange()
+        self._means: MeanCache | None = None  # kept between two steps
         self._fsdp_modules: list[FSDPModule] = []
         self.set_plan(plan)
 
@@ -150,6 +152,7 @@ class GossipStep:
         adapt-then-combine), and let the averaging method correct the gradients.
         """
         self._check_can_step()
+        self._means = None
         if self._is_alone:
             return
         if self.stream is not None:
