@@ -23,17 +23,21 @@ def distances(rank):
     model(torch.randn(32, 300)).square().mean().backward()
     optimizer.step()
     plugin.handles[0].wait_for_exchange()
-    with patch.object(dist, "all_reduce", wraps=dist.all_reduce) as spy:
+    transport = plugin.handles[0].transport
+    with (
+        patch.object(dist, "all_reduce", wraps=dist.all_reduce) as all_reduce,
+        patch.object(transport, "gather", wraps=transport.gather) as gather,
+    ):
         estimate = estimate_consensus_distance(plugin)
-    reduced = sum(call.args[0].nbytes for call in spy.call_args_list)
+    sent = [call.args[0].nbytes for call in (*all_reduce.call_args_list, *gather.call_args_list)]
     exact = plugin.distance()
     plugin.average_parameters()
-    return estimate, exact, reduced, estimate_consensus_distance(plugin)
+    return estimate, exact, sent, estimate_consensus_distance(plugin)
 
 
 def test_the_estimate_is_near_the_exact_distance():
     first, second = run(2, distances)
-    estimate, exact, reduced, united = first
+    estimate, exact, sent, united = first
     assert first == second
     assert exact > 0 and estimate == pytest.approx(exact, rel=0.15)
-    assert reduced == 2056 and united < 1e-4 * exact
+    assert sent == [2048] and united < 1e-4 * exact
