@@ -230,6 +230,11 @@ names = TABLE.names
 """A function that returns the names of all averaging methods."""
 
 
+def is_stream(averaging: str) -> bool:
+    """Return whether a value of ``averaging`` names streamed gossip."""
+    return averaging.partition("(")[0].strip() == "stream"
+
+
 def build(name: str) -> Averaging:
     """Build an averaging method from its name.
 

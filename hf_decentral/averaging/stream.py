@@ -75,11 +75,6 @@ def stream(period: int, delay: int) -> Averaging:
     return Averaging(check=check, stream=StreamSchedule(period, delay), joins=False)
 
 
-def is_stream(averaging: str) -> bool:
-    """Return whether a value of ``averaging`` names streamed gossip."""
-    return averaging.partition("(")[0].strip() == "stream"
-
-
 def _check_topology(plan: GossipPlan) -> None:
     topology = plan.topology
     everybody = Round.from_averaging_groups([range(topology.workers)], topology.workers)

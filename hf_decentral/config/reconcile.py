@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from hf_decentral.averaging import is_stream
 from hf_decentral.averaging.rules import parse_per_parameter_rules
-from hf_decentral.averaging.stream import is_stream
 from hf_decentral.codecs.gradients.formats import (
     check_all_reduce_averaging,
     check_gossip_averaging,

@@ -14,7 +14,7 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.stream import is_stream
+from hf_decentral.averaging import is_stream
 from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import ParameterError
 from hf_decentral.rounds import Order

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from hf_decentral import averaging as methods
 from hf_decentral.averaging.base import StreamSchedule
-from hf_decentral.codecs.gradients.formats import strip_arguments
 from hf_decentral.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.timing.assumed import count_workers_per_host
 from hf_decentral.timing.candidates import CandidateStrategy, estimate_averaging_cost, get_parameter_dtype
@@ -31,7 +30,7 @@ _SIMILAR_CODEC = "int4"  # a calibration times it, but not the stream's
 
 def find_schedule(topology: str, averaging: str) -> StreamSchedule | None:
     """Return the schedule of a configuration, or None unless it is streamed gossip."""
-    is_stream = topology != ALLREDUCE and strip_arguments(averaging) == "stream"
+    is_stream = topology != ALLREDUCE and methods.is_stream(averaging)
     return methods.build(averaging).stream if is_stream else None
 
 

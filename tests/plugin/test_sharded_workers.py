@@ -253,7 +253,7 @@ def refused(rank: int, workers: int, version: int, topology: str) -> None:
     [
         (0, 2, "aer", "all 4 processes"),
         (0, 1, "aer", "fsdp_version to 2"),
-        (2, 2, "auto", "='auto'"),
+        (2, 2, "then(aer, 5, allreduce)", "='then(aer, 5, allreduce)'"),
     ],
 )
 def test_unsupported_sharding_is_refused_before_training(
