@@ -162,7 +162,7 @@ class JobClock:
         self._step.alone["computing"] = self._step.spent["computing"]
         times = JobTimes.add_up(self._job, self._step)
         # After the last step, gossip brings the workers' weights together. No step has that cost.
-        times.spent["end"] = self._step.spent["waiting"]
+        times.spent["last_wait"] = self._step.spent["waiting"]
         times.spent["waiting"] = self._job.spent["waiting"]
         return times
 

@@ -19,7 +19,10 @@ _PARTS = {
     "evaluation": ("evaluation", "evaluate less often"),
     "checkpoints": ("checkpoints", "save less often"),
     "start": ("the start", "a longer job gains more"),
-    "end": ("the end", "the machines wait for each other's weights only once, so a longer job gains more"),
+    "last_wait": (
+        "the end",
+        "the machines wait for each other's weights only once, so a longer job gains more",
+    ),
 }
 
 

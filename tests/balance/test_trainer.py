@@ -255,7 +255,8 @@ def too_many_shares_are_refused(rank, folder):
 def fixed_passes_keep_equal_shares(rank, folder):
     take_warnings = record_fallback_warnings()
     static = {"ddp_static_graph": True, "ddp_find_unused_parameters": False}
-    for reason, more in {"static_graph": static, "auto": {"topology": "auto"}}.items():
+    measuring = {"topology": "auto", "write_cluster": f"{folder}/cluster.json"}
+    for reason, more in {"static_graph": static, "write_cluster": measuring}.items():
         trainer = make_trainer(
             folder, cases.SumOverLabels, cases.Rows, more | {"max_steps": 2}, balance="3,1"
         )
@@ -263,6 +264,13 @@ def fixed_passes_keep_equal_shares(rank, folder):
         assert list(map(len, trainer.model.batches)) == [4, 4], reason
         said = take_warnings()
         assert len(said) == (not rank) and all(reason in line for line in said), reason
+
+
+def the_topology_auto_takes_unequal_shares(rank, folder):
+    more = {"topology": "auto", "max_steps": 2}
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, balance="3,1")
+    trainer.train()
+    assert sum(map(len, trainer.model.batches)) == (12, 4)[rank]
 
 
 class RunsOutOfMemory:
@@ -298,6 +306,7 @@ def run_scenarios(rank, folder):
     quantized_runs_survive_branches_and_gathers(rank, folder)
     too_many_shares_are_refused(rank, folder)
     fixed_passes_keep_equal_shares(rank, folder)
+    the_topology_auto_takes_unequal_shares(rank, folder)
     the_final_loss_is_the_mean_of_all_workers(rank, folder)
     a_shuffled_stream_is_read_once(rank, folder)
     an_endless_sampler_is_read_in_step(rank, folder)

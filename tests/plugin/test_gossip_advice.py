@@ -34,7 +34,7 @@ def describe(transfer, waited, slowest=1.0, end=0.0, **more):
     times.spent.update(computing=1.0, waiting=waited)
     times.alone["computing"] = 2.0
     job = JobTimes.add_up(*[times] * 11)
-    job.spent["end"] = end
+    job.spent["last_wait"] = end
     totals = [[TrainingTotals(11, 10 + 10 * waited, 10 * waited, 8e7, 8e7, 1.0)]] * 2
     link, names = LinkBandwidth(64e6 / transfer, False), {0: "a", 1: "b"}
     summary = RunSummary("machine", totals, {0: 1.0, 1: slowest}, names, link, times=job, **more)
@@ -102,7 +102,7 @@ def test_a_wait_after_the_last_step_belongs_to_the_end(monkeypatch):
     clock.end_step(2, (), False)
     now[0] = 8.0
     spent = clock.read_job_times().spent
-    assert (spent["waiting"], spent["end"]) == (1, 7)
+    assert (spent["waiting"], spent["last_wait"]) == (1, 7)
 
 
 def _train_on_a_slow_link(rank, folder):
