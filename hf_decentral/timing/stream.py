@@ -18,10 +18,10 @@ _QUANTIZING_SHARE = 0.04  # of a step
 _MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
 
 # What the stream costs beyond the time of its steps. Every estimate of that derives from these.
-FURTHER_STEPS = 0.1  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
+FURTHER_STEPS = 0.2  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
 FURTHER_PERIODS = 0.7  # the least that any run needs, so a run of few periods has a higher ratio
 _MACHINES_EXPONENT = 1.5  # the further steps grow with log2(machines) to this power
-_OTHER_OPTIMIZER_FACTOR = 2.0  # on the further steps, as measured with AdamW
+_OTHER_OPTIMIZER_FACTOR = 1.25  # on the further steps, as measured with AdamW
 _CATCH_UP_ROUNDS = 1.0  # that a typical run ends with
 
 

@@ -9,6 +9,7 @@ each pass also sleeps, in place of a GPU's work. The job evaluates and saves twi
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 import time
 from itertools import pairwise
@@ -56,6 +57,7 @@ def main() -> None:
     loss = [entry["eval_loss"] for entry in trainer.state.log_history if "eval_loss" in entry][-1]
     if trainer.is_world_process_zero():
         print(f"{RESULT}{seconds:.1f} {step_seconds:.3f} {loss:.4f}", flush=True)
+    shutil.rmtree(arguments.output_dir, ignore_errors=True)  # or the launcher would download the checkpoints
 
 
 if __name__ == "__main__":
