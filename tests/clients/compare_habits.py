@@ -3,6 +3,7 @@
 import os
 from functools import partial
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 
@@ -30,6 +31,13 @@ TRAINERS = [name for name in SCRIPTS if name not in REFUSED]
 INEXACT = {"defaults": "", "gossip": "--same-batch --optim accumadam"}
 # Without --same-batch only the first worker gets the result of a search, as under DDP.
 DIRECTIONS = [case for case in product(INEXACT, TRAINERS) if case != ("defaults", "pitfall_search")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_hub_kernels():
+    """On a GPU the newest transformers downloads CUDA kernels, which a virtual GPU could not run."""
+    with patch.dict(os.environ, USE_HUB_KERNELS="0"):
+        yield
 
 
 @pytest.fixture(scope="module")
