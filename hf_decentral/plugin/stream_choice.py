@@ -36,8 +36,7 @@ from hf_decentral.workers.parameters import to_local
 _TIMED_FRAGMENTS = 16  # one of so many is quantized to time it
 _EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
 _MIN_REVIEWED_STEPS = 16
-# Of a step. It is low, since the gathers of log lines absorb a part of the backlog of a full link.
-_TOO_MUCH_WAITING = 0.03
+_TOO_MUCH_WAITING = 0.1  # of a step
 _CLEARLY_LESS = 2 / 3
 
 
