@@ -342,10 +342,8 @@ class Gossip(GossipStep):
         in_flight = state.get("under_way", {})
         for name, matters in (
             ("averaging", True),
-            (
-                "bucket_mb",
-                self.stream is None and (any(states) or in_flight),
-            ),  # the state is stored by bucket
+            # The state is stored by bucket, except that of a stream.
+            ("bucket_mb", self.stream is None and (any(states) or in_flight)),
             ("delay", in_flight),
         ):
             before, now = state.get(name, getattr(plan, name)), getattr(plan, name)

@@ -18,7 +18,7 @@ from typing import Any, cast
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral import averaging as methods
+from hf_decentral.averaging import is_stream
 from hf_decentral.codecs.gradients.formats import PLAIN
 from hf_decentral.config.settings import Settings
 from hf_decentral.config.sources import LAUNCHER
@@ -246,8 +246,9 @@ class TopologyChooser:
         if self._settings.is_explicitly_set("averaging") or self.chosen is None:
             return
         if trial.handle.plan.averaging == self.chosen.averaging:  # else another optimizer has changed it
-            review = self._reviews.setdefault(trial, StreamReview())
-            if (choice := review.record_step(trial.handle)) is not None:
+            if trial not in self._reviews:
+                self._reviews[trial] = StreamReview()
+            if (choice := self._reviews[trial].record_step(trial.handle)) is not None:
                 self._set_chosen_topology(_describe_stream(choice))
         if trial.handle.plan.averaging != self.chosen.averaging:
             self._switch_to_choice(trial, self.chosen, trial.handle.release_shared_model())
@@ -256,7 +257,7 @@ class TopologyChooser:
         self, trial: StepTimingTrial, choice: AutoTopologyChoice, shared: SharedModel | None
     ) -> None:
         """Switch an optimizer to a choice; a stream continues from ``shared`` without an exact mean."""
-        continues = shared is not None and methods.build(choice.averaging).stream is not None
+        continues = shared is not None and is_stream(choice.averaging)
         hosts = self._get_host_of_each_worker(trial)
         switch_topology(trial.handle, choice.topology, choice.averaging, hosts=hosts, average=not continues)
         if shared is not None and continues:
@@ -276,7 +277,7 @@ class TopologyChooser:
 
     def _end_trial(self, trial: StepTimingTrial, choice: AutoTopologyChoice) -> None:
         shared, trial.initial_weights = trial.initial_weights, None
-        if shared is None and methods.build(choice.averaging).stream is not None and self._first:
+        if shared is None and is_stream(choice.averaging) and self._first:
             print_status("topology auto: the workers began with different weights, so all are sent once")
         self._switch_to_choice(trial, choice, shared)
 
@@ -329,12 +330,12 @@ class TopologyChooser:
     def _measure_and_ask_planner(self, trial: StepTimingTrial) -> AutoTopologyChoice:
         """Measure the network, and return the topology and averaging that worker 0 picks. Collective."""
         transport, hosts = trial.handle.transport, self._get_host_of_each_worker(trial)
-        names = self._get_candidate_topologies(trial)[1] or AVERAGINGS
+        methods = self._get_candidate_topologies(trial)[1] or AVERAGINGS
         writes = self._settings.write_cluster is not None
         if writes:
-            names = METHODS  # whoever plans from the file may use any of them
+            methods = METHODS  # whoever plans from the file may use any of them
         measurements = measure_cluster_after_trial(
-            trial, hosts, [name for name in names if name in METHODS], time_all_reduce_codecs=writes
+            trial, hosts, [name for name in methods if name in METHODS], time_all_reduce_codecs=writes
         )
 
         def make() -> AutoTopologyChoice | None:
