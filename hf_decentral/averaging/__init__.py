@@ -179,8 +179,8 @@ TABLE = NameRegistry(
         ),
         "stream": Entry(
             ".averaging.stream.stream",
-            "differences from a shared model in one bit, a fragment in each step: stream(period, delay)",
-            (25, 2),
+            "differences from a shared model, a fragment in each step: stream(period, delay, interval)",
+            (25, 2, 0),
         ),
         "streaming_diloco": Entry(
             ".averaging.outer.streaming_diloco",

@@ -69,6 +69,7 @@ class StreamSchedule(NamedTuple):
 
     period: int
     delay: int
+    interval: int = 0  # between two turns of a matrix, if that is less than the period
 
 
 class ResumeOnMainThread:

@@ -16,6 +16,10 @@ fragment's next turn, so there is no separate residual. For the same reason a me
 discard loses nothing. CocktailSGD (Wang et al., ICML 2023) also sends parts of the difference from a shared
 model while it computes.
 
+With an ``interval``, a matrix has its turn every so many steps, in as many bytes per step. ``Q`` then keeps
+only its leading directions. The machines' differences in those directions cost the most loss, so it pays to
+average them early. Vectors and thin matrices keep their one turn in a period.
+
 This module says what is sent when. ``engine/stream.py`` sends it.
 """
 
@@ -32,24 +36,31 @@ from hf_decentral.averaging.base import (
     combine_plan_checks,
     require_order,
 )
-from hf_decentral.codecs import signs
+from hf_decentral.codecs import factors, signs
 from hf_decentral.errors import SettingsError, out_of_range_error
 from hf_decentral.rounds import Round
 
 _MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
+_MIN_RANK = 2  # below it, most of a payload would be the factors' units
 
 
 class Chunk(NamedTuple):
-    """Consecutive rows of one parameter, which is seen as a matrix with its first axis as the rows."""
+    """Consecutive rows of one parameter, which is seen as a matrix with its first axis as the rows.
+
+    It is sent as factors of its ``rank``, or as signs if that is 0.
+    """
 
     parameter: int
     first_row: int
     rows: int
     columns: int
+    rank: int = 0
 
     @property
     def payload_bytes(self) -> int:
         """The size of this chunk in a message."""
+        if self.rank:
+            return factors.count_payload_bytes(self.rows, self.columns, self.rank)
         return signs.count_payload_bytes(self.rows, self.columns)
 
 
@@ -57,7 +68,7 @@ Fragment = list[Chunk]
 """The chunks of one message."""
 
 
-def stream(period: int, delay: int) -> Averaging:
+def stream(period: int, delay: int, interval: int = 0) -> Averaging:
     """Return streamed gossip, which sends a machine's difference from a shared model in fragments.
 
     A machine sends about ``1.1 / period`` bits per parameter and step to each other machine.
@@ -65,14 +76,20 @@ def stream(period: int, delay: int) -> Averaging:
     Args:
         period: the steps in which every parameter is sent once.
         delay: the steps for which a fragment is in flight.
+        interval: the steps between two turns of a matrix, which then sends low-rank factors; 0 for one turn
+            in a period, with signs.
     """
     if period < 1:
         raise out_of_range_error("period", period, "1 or more", "write 'stream(25)', or use topology 'auto'")
     if not 1 <= delay <= period:
         advice = f"write 'stream({period}, {min(period, 2)})': a fragment must arrive before its next turn"
         raise out_of_range_error("the stream's delay", delay, f"1 to its period, {period}", advice)
+    if interval and not delay <= interval < period:
+        expected = f"0, or from its delay, {delay}, to less than its period, {period}"
+        advice = f"write 'stream({period}, {delay})', or use topology 'auto'"
+        raise out_of_range_error("the stream's interval", interval, expected, advice)
     check = combine_plan_checks(require_order("awc"), _check_topology, _check_no_other_delay)
-    return Averaging(check=check, stream=StreamSchedule(period, delay), joins=False)
+    return Averaging(check=check, stream=StreamSchedule(period, delay, interval), joins=False)
 
 
 def _check_topology(plan: GossipPlan) -> None:
@@ -95,12 +112,41 @@ def _check_no_other_delay(plan: GossipPlan) -> None:
         )
 
 
+class Turns:
+    """The chunks that parameters of some shapes send after each step."""
+
+    def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule) -> None:
+        share = schedule.interval / schedule.period
+        chunks = list(_iterate_chunks(shapes))
+        matrices = [chunk for chunk in chunks if _factorize(chunk, share).rank]
+        others = [chunk for chunk in chunks if not _factorize(chunk, share).rank]
+        self._in_factors: list[Fragment] = []
+        for fragment in _split_chunks(matrices, schedule.interval or 1):
+            parts = [_factorize(chunk, share) for chunk in fragment]
+            self._in_factors.append([part for part in parts if part.rank])
+            others += [part for part in parts if not part.rank]  # a few rows that a cut has left
+        self._in_signs = _split_chunks(others, schedule.period)
+
+    def get_fragment(self, step: int) -> Fragment:
+        """Return what is sent once so many steps are taken."""
+        return self._in_factors[step % len(self._in_factors)] + self._in_signs[step % len(self._in_signs)]
+
+
+def _factorize(chunk: Chunk, share: float) -> Chunk:
+    """Return the chunk with the rank that takes a share of its signs' bytes; unchanged if that is too low."""
+    rank = factors.choose_rank(chunk.rows, chunk.columns, share * chunk.payload_bytes)
+    return chunk._replace(rank=rank) if rank >= _MIN_RANK else chunk
+
+
 def split_into_fragments(shapes: Sequence[Sequence[int]], count: int) -> list[Fragment]:
     """Cut parameters into ``count`` fragments of nearly equal payloads; a large one spans several.
 
     A model with fewer rows than that leaves some fragments empty.
     """
-    chunks = list(_iterate_chunks(shapes))
+    return _split_chunks(list(_iterate_chunks(shapes)), count)
+
+
+def _split_chunks(chunks: Fragment, count: int) -> list[Fragment]:
     total = count_message_bytes(chunks)
     fragments: list[Fragment] = [[] for _ in range(count)]
     before = 0  # the bytes of all earlier chunks

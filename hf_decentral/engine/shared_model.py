@@ -11,9 +11,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging.stream import Chunk, Fragment, split_into_fragments
+from hf_decentral.averaging.base import StreamSchedule
+from hf_decentral.averaging.stream import Chunk, Fragment, Turns, split_into_fragments
 from hf_decentral.averaging.vectors import get_state_dtype
-from hf_decentral.codecs import signs
+from hf_decentral.codecs import factors, signs
 from hf_decentral.codecs.base import add_scaled_without_fma_
 from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.transport import Transport
@@ -52,11 +53,17 @@ class SharedModel:
         """Return these parameters, cut into so many fragments."""
         return split_into_fragments([z.shape for z in self.values], count)
 
+    def plan_turns(self, schedule: StreamSchedule) -> Turns:
+        """Return when these parameters are sent under a schedule."""
+        if schedule.interval and self.device.type == "cuda":
+            torch.cuda.empty_cache()  # factors need cuSOLVER, whose handles take memory outside torch's cache
+        return Turns([z.shape for z in self.values], schedule)
+
     # ---- one fragment ----
 
     def encode(self, fragment: Fragment) -> Tensor:
         """Return each local worker's quantized difference from this model, ``[local workers, bytes]``."""
-        payloads = [signs.encode(difference) for difference in self._iterate_differences(fragment)]
+        payloads = map(_encode_chunk, fragment, self._iterate_differences(fragment))
         return torch.cat([payload.to(self.device) for payload in payloads], 1)
 
     def apply(
@@ -75,7 +82,7 @@ class SharedModel:
             mean = torch.zeros(x.shape[1:], dtype=stored.dtype, device=x.device)
             sent = {}
             for machine, payload in enumerate(payloads.to(x.device)):
-                difference = signs.decode(payload, chunk.rows, chunk.columns, stored.dtype).view_as(mean)
+                difference = _decode_chunk(chunk, payload, stored.dtype).view_as(mean)
                 if machine in machines:
                     sent[machine] = difference.clone()
                 add_scaled_without_fma_(mean, difference, shares[machine])
@@ -167,6 +174,16 @@ def view_chunk_of_weights(param: Tensor, chunk: Chunk, transport: Transport) -> 
     """Return a chunk's part of a parameter, ``[local workers, rows, ...]``."""
     x = view_with_worker_axis(param, transport)
     return x[:, None] if x.dim() == 1 else x.narrow(1, chunk.first_row, chunk.rows)
+
+
+def _encode_chunk(chunk: Chunk, differences: Tensor) -> Tensor:
+    return factors.encode(differences, chunk.rank) if chunk.rank else signs.encode(differences)
+
+
+def _decode_chunk(chunk: Chunk, payload: Tensor, dtype: torch.dtype) -> Tensor:
+    if chunk.rank:
+        return factors.decode(payload, chunk.rows, chunk.columns, chunk.rank, dtype)
+    return signs.decode(payload, chunk.rows, chunk.columns, dtype)
 
 
 def _copy_to_host(values: Tensor, weights: Tensor) -> Tensor:

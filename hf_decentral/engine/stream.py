@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral.averaging.base import StreamSchedule
-from hf_decentral.averaging.stream import Fragment, group_chunks
+from hf_decentral.averaging.stream import Fragment, Turns, group_chunks
 from hf_decentral.engine import consensus
 from hf_decentral.engine.bucket import BucketTransfer, defer_interrupt
 from hf_decentral.engine.machines import MachineGroups
@@ -49,7 +49,7 @@ class Stream:
     """The streamed gossip of one optimizer. Its methods that take ``params`` are collective.
 
     Attributes:
-        schedule: the period and the delay.
+        schedule: the period, the delay and the interval.
         machines: the workers by machine.
         stopwatch: the time that steps have waited for other machines' fragments.
         model: the shared model; None before the first step, after :meth:`settle`, and on one machine.
@@ -61,7 +61,7 @@ class Stream:
         self.model: SharedModel | None = None
         self.stopwatch = Stopwatch()
         self._transport = transport
-        self._fragments: list[Fragment] = []
+        self._turns = Turns([], schedule)
         self._in_flight: dict[int, _Message] = {}  # by the step after which each was encoded
         self._loaded: dict[str, Any] = {}  # from a checkpoint, until the parameters are known
         self._has_caught_up = False
@@ -83,7 +83,7 @@ class Stream:
         """Continue from a shared model that all workers hold."""
         self.model = model
         self.stopwatch.on_gpu = model.device.type == "cuda"
-        self._fragments = model.split_into_fragments(self.schedule.period)
+        self._turns = model.plan_turns(self.schedule)
 
     # ---- a step ----
 
@@ -111,7 +111,7 @@ class Stream:
         for sent in self.wait_for_due_messages(step):
             self._apply(self._in_flight.pop(sent))
         self.model.record_weights()
-        if not (fragment := self._fragments[step % self.schedule.period]):
+        if not (fragment := self._turns.get_fragment(step)):
             return []
         self._in_flight[step] = self._send(fragment, self.model.encode(fragment), step, is_held)
         return [self._in_flight[step].transfer]
@@ -258,7 +258,7 @@ class Stream:
         self.adopt(model)
         self._has_caught_up = state["has_caught_up"]
         for step, payload in state["sent"].items():
-            fragment = self._fragments[step % self.schedule.period]
+            fragment = self._turns.get_fragment(step)
             self._in_flight[step] = self._send(fragment, payload.to(model.device), step)
 
 

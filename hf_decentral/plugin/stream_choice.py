@@ -33,7 +33,12 @@ from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_seconds, format_with_unit
 from hf_decentral.workers.parameters import to_local
 
-_TIMED_FRAGMENTS = 16  # one of so many is quantized to time it
+# A typical schedule with signs, and one with factors. One fragment of each is encoded to time it.
+_TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
+_DECODING_SIGNS, _DECODING_FACTORS = (
+    0.5,
+    0.15,
+)  # the time to apply a machine's message, over that to encode one
 _EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
 _MIN_REVIEWED_STEPS = 16
 _TOO_MUCH_WAITING = 0.1  # of a step
@@ -69,6 +74,7 @@ class _Measurement(NamedTuple):
     model_bytes: int
     payload_bytes: int
     quantizing_seconds: float
+    factorizing_seconds: float
 
 
 def measure_conditions(
@@ -83,7 +89,7 @@ def measure_conditions(
     transport = trial.handle.transport
     local = [to_local(p) for each in trials for p in each.handle.exchanged_params]
     sizes = sum(p.nbytes for p in local), count_model_payload_bytes([p.shape for p in local])
-    measurement = (trial.step_seconds, *sizes, _time_quantizing(trial, machines))
+    measurement = (trial.step_seconds, *sizes, *_time_quantizing(trial, machines))
     # A lower bound on the bandwidth already includes the latency.
     round_trip = 0.0 if state.link is None or state.link.is_lower_bound else state.round_trip
     gathered = gather_from_all_processes(transport, (measurement, state.get_link_rate(), round_trip))
@@ -101,22 +107,30 @@ def measure_conditions(
         round_trip,
         harmonic_mean(steps) if state.shares.is_balanced else max(steps),
         max(each.quantizing_seconds for each in every),
+        max(each.factorizing_seconds for each in every),
         is_relayed=bool(read_launch_info().tunnel_port),
     )
 
 
 @torch.no_grad()
-def _time_quantizing(trial: StepTimingTrial, machines: int) -> float:
-    """Estimate a period's quantizing from one fragment. Decoding takes about half as long as encoding."""
+def _time_quantizing(trial: StepTimingTrial, machines: int) -> list[float]:
+    """Estimate the time for one turn of all parameters, as signs and as factors."""
     handle = trial.handle
     model = trial.initial_weights or SharedModel(handle.exchanged_params, handle.transport)
-    fragment = max(model.split_into_fragments(_TIMED_FRAGMENTS), key=count_message_bytes)
+    return [_time_turn(model, schedule, machines) for schedule in _TIMED_SCHEDULES]
+
+
+def _time_turn(model: SharedModel, schedule: StreamSchedule, machines: int) -> float:
+    """Estimate the time for one turn of all parameters from the turn's largest fragment."""
+    steps = schedule.interval or schedule.period
+    fragment = max(map(model.plan_turns(schedule).get_fragment, range(steps)), key=count_message_bytes)
     seconds = []
     for _ in range(3 if fragment else 0):
         began = read_clock_after_device_sync(model.device)
         model.encode(fragment)
         seconds.append(read_clock_after_device_sync(model.device) - began)
-    return min(seconds, default=0.0) * _TIMED_FRAGMENTS * (1 + machines / 2)
+    decoding = _DECODING_FACTORS if schedule.interval else _DECODING_SIGNS
+    return min(seconds, default=0.0) * steps * (1 + machines * decoding)
 
 
 def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_steps: int) -> StreamChoice:
@@ -126,11 +140,12 @@ def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_
     ratio = estimate_step_ratio(conditions.machines, schedule.period, planned_steps, with_accumadam)
     transfer = 8 * conditions.model_bytes / conditions.bandwidth
     sent = (conditions.machines - 1) * conditions.payload_bytes / schedule.period
+    interval = schedule.interval or schedule.period
     why = (
         f"the weights would need {format_seconds(transfer)} at "
         f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
         f"{format_seconds(conditions.step_seconds)}. So each machine sends {format_with_unit(sent, 'B')} a "
-        f"step, overlapped with compute, and each weight has its turn every {schedule.period} steps. Expect "
+        f"step, overlapped with compute, and each matrix has its turn every {interval} steps. Expect "
         f"about {ratio:.2f} times the steps for All-Reduce's loss"
     )
     return StreamChoice(schedule, why)

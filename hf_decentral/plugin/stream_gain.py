@@ -41,7 +41,9 @@ class StreamCosts:
     def explain_further_steps(self) -> str:
         """Return the advice for a run whose steps are fast enough, but too many."""
         if self.step_ratio > estimate_step_ratio(self.machines, with_accumadam=self.with_accumadam):
-            cure = f"each weight is sent only once in {self.period} steps, so a longer job gains more"
+            cure = (
+                f"the link carries one bit of each weight in {self.period} steps, so a longer job gains more"
+            )
         elif not self.with_accumadam:
             cure = "--optim accumadam needs fewer"
         else:

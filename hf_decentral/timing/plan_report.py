@@ -268,7 +268,7 @@ def _describe_stream(rows: Sequence[Prediction]) -> list[str]:
         return []
     note = (
         f"{AUTO}+stream is streamed gossip, which hf-decentral launch takes with --optim {row.optim}; other "
-        f"launchers also need --topology {AUTO}. It sends each weight once in {schedule.period:,} steps"
+        f"launchers also need --topology {AUTO}. It sends one bit of each weight in {schedule.period:,} steps"
     )
     if row.hours is None:
         steps = count_steps_of_long_run(schedule.period)

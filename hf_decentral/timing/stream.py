@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import ceil, log2
+from math import ceil, log2, sqrt
 
 from hf_decentral.averaging.base import StreamSchedule
 from hf_decentral.averaging.stream import count_message_bytes, split_into_fragments
@@ -16,6 +16,7 @@ TOPOLOGY = "complete"
 _LINK_SHARE = 0.8
 _QUANTIZING_SHARE = 0.04  # of a step
 _MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
+_MIN_TURNS = 2  # of a matrix in a period; with fewer, signs keep more of it than factors
 
 # What the stream costs beyond the time of its steps. Every estimate of that derives from these.
 FURTHER_STEPS = 0.2  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
@@ -35,6 +36,7 @@ class StreamConditions:
         bandwidth: the bits per second that a machine can send, and receive at the same time.
         step_seconds: a step's time without communication.
         quantizing_seconds: the time to encode all parameters once, and to apply every machine's result.
+        factorizing_seconds: the same for one turn of all matrices as low-rank factors.
         is_relayed: whether the first machine passes on all traffic between the others, as through ssh.
     """
 
@@ -45,6 +47,7 @@ class StreamConditions:
     round_trip: float
     step_seconds: float
     quantizing_seconds: float = 0.0
+    factorizing_seconds: float = 0.0
     is_relayed: bool = False
 
     @property
@@ -67,7 +70,7 @@ def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
 
 
 def fit_stream(conditions: StreamConditions) -> StreamSchedule:
-    """Return the shortest period, and then delay, at which streamed gossip overlaps with compute."""
+    """Return the shortest period, delay and interval at which streamed gossip overlaps with compute."""
     step, transfer = conditions.step_seconds, conditions.period_transfer_seconds
     period = max(
         _MIN_DELAY,
@@ -75,7 +78,16 @@ def fit_stream(conditions: StreamConditions) -> StreamSchedule:
         ceil(conditions.quantizing_seconds / (_QUANTIZING_SHARE * step)),
     )
     delay = 1 + ceil((transfer / period + conditions.round_trip) / step)
-    return StreamSchedule(max(period, delay), delay)
+    return add_interval(
+        max(period, delay), delay, conditions.factorizing_seconds / (_QUANTIZING_SHARE * step)
+    )
+
+
+def add_interval(period: int, delay: int, shortest: float = 0.0) -> StreamSchedule:
+    """Return the schedule with several turns of a matrix in a period, if there is room for them."""
+    # Still more turns gained nothing in our runs, since their ranks are then very low.
+    interval = ceil(max(2 * sqrt(period), delay, shortest))
+    return StreamSchedule(period, delay, interval if _MIN_TURNS * interval <= period else 0)
 
 
 def lengthen_stream(schedule: StreamSchedule, step_seconds: float, waited_seconds: float) -> StreamSchedule:
@@ -84,12 +96,15 @@ def lengthen_stream(schedule: StreamSchedule, step_seconds: float, waited_second
     A link for which all machines wait is busy throughout the step, which tells its present bandwidth.
     """
     busy = max(step_seconds - waited_seconds, step_seconds / 100)
-    return StreamSchedule(ceil(schedule.period * step_seconds / (_LINK_SHARE * busy)), schedule.delay + 1)
+    period = ceil(schedule.period * step_seconds / (_LINK_SHARE * busy))
+    # Steps have had the time to encode this often.
+    return add_interval(period, schedule.delay + 1, schedule.interval or schedule.period)
 
 
 def format_stream(schedule: StreamSchedule) -> str:
     """Return the value of ``averaging`` for a schedule."""
-    return f"stream({schedule.period}, {schedule.delay})"
+    interval = f", {schedule.interval}" if schedule.interval else ""
+    return f"stream({schedule.period}, {schedule.delay}{interval})"
 
 
 def estimate_step_ratio(machines: int, period: int = 1, steps: int = 0, with_accumadam: bool = True) -> float:

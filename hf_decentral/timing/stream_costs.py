@@ -26,6 +26,7 @@ from hf_decentral.transport.processes import compute_ring_traffic_factor
 
 _MAX_MACHINES = 8  # no step ratio is known for more
 _SIMILAR_CODEC = "int4"  # a calibration times it, but not the stream's
+_FACTORIZING_COST = 2.0  # of a turn with factors, over one with signs
 
 
 def find_schedule(topology: str, averaging: str) -> StreamSchedule | None:
@@ -41,6 +42,7 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
     shapes = work.shapes or guess_transformer_shapes(numel)
     passes = [cluster.distribution.mean * cluster.slow.get(worker, 1.0) for worker in range(profile.workers)]
     codec = _estimate_codec_cost(profile)
+    quantizing_seconds = codec.before_seconds + machines * codec.after_seconds
     return StreamConditions(
         machines,
         work.parameter_bytes,
@@ -48,7 +50,8 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
         (parse_bit_rate(cluster.link) or math.inf) / (2 if cluster.half_duplex else 1),
         2 * cluster.latency,
         max(passes) + work.local_seconds,
-        codec.before_seconds + machines * codec.after_seconds,
+        quantizing_seconds,
+        _FACTORIZING_COST * quantizing_seconds,
     )
 
 
@@ -72,10 +75,11 @@ def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> Sy
     # The simulation has a message from every worker to every other, and the stream one for two machines.
     messages = (workers / conditions.machines) ** 2
     encoding = _estimate_codec_cost(profile).before_seconds
+    turns_per_step = _FACTORIZING_COST / schedule.interval if schedule.interval else 1 / schedule.period
     cost = CompressionCost(
         conditions.payload_bytes / (schedule.period * messages * conditions.model_bytes),
-        encoding / schedule.period,
-        (conditions.quantizing_seconds - encoding) / (schedule.period * (workers - 1)),
+        encoding * turns_per_step,
+        (conditions.quantizing_seconds - encoding) * turns_per_step / (workers - 1),
     )
     return SyncMethodSpec(complete(workers), cost, conditions.model_bytes, "awc", schedule.delay - 1)
 

@@ -51,6 +51,7 @@ from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.accum_adam import AccumAdamW
+from hf_decentral.timing.stream import add_interval, format_stream
 from hf_decentral.transport import InMemoryTransport
 
 METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
@@ -83,7 +84,7 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
     shapes = [p.shape[1:] for p in replicas]
     payload = count_message_bytes(split_into_fragments(shapes, 1)[0])
     period = math.ceil(8 * payload / sum(map(math.prod, shapes)) / bits)
-    return {"topology": "complete", "averaging": f"stream({period}, {min(period, DELAY)})"}
+    return {"topology": "complete", "averaging": format_stream(add_interval(period, min(period, DELAY)))}
 
 
 def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:

@@ -58,10 +58,10 @@ def order_of(averaging: str) -> str:
     return "atc" if works(averaging, "complete", "atc", kind=torch.optim.SGD) else "awc"
 
 
-def parameters(dtype: torch.dtype = torch.float32) -> list[Tensor]:
+def parameters(dtype: torch.dtype = torch.float32, shapes=SHAPES) -> list[Tensor]:
     """Starting values, the same everywhere."""
     generator = torch.Generator().manual_seed(0)
-    return [torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) for shape in SHAPES]
+    return [torch.randn(shape, generator=generator, dtype=torch.float64).to(dtype) for shape in shapes]
 
 
 @cache

@@ -2,6 +2,7 @@
 
 import copy
 import math
+from collections import defaultdict
 
 import numpy as np
 import pytest
@@ -10,25 +11,33 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_decentral import decentralize, gossip, simulate
-from hf_decentral.averaging.stream import count_message_bytes, split_into_fragments
+from hf_decentral.averaging.base import StreamSchedule
+from hf_decentral.averaging.stream import Turns, count_message_bytes, split_into_fragments
 from hf_decentral.codecs import signs
 from hf_decentral.engine.attach import switch_topology
 from hf_decentral.errors import MismatchError, SettingsError
+from hf_decentral.timing.stream import format_stream
 from hf_decentral.transport import InMemoryTransport
+from tests.codecs.oracles import approximate_by_factors, approximate_by_signs
 from tests.engine.cases import OPTIMIZERS, SHAPES, gradient, parameters
 from tests.processes import run
 
 LR = 0.05
 CLOSE_ENOUGH = math.sqrt(0.1)  # the shared model's distance from the mean, over the distance trained
+LARGER_SHAPES = ((70, 40), (40,), (24, 4, 15), ())  # with matrices that are worth factors
+GPT2_SHAPES = [(50257, 768), *[(768, 2304), (2304,), (768, 3072), (3072, 768), (768,)] * 12]
+WITH_FACTORS = {"averaging": "stream(5, 2, 2)", "shapes": LARGER_SHAPES}
 
 
 class Training:
     """The workers of `hosts` in this process, or, with `worker`, one of them in its own."""
 
-    def __init__(self, hosts, averaging="stream(3, 2)", optimizer=None, dtype=torch.float64, worker=None):
+    def __init__(
+        self, hosts, averaging="stream(3, 2)", optimizer=None, dtype=torch.float64, worker=None, shapes=SHAPES
+    ):
         self.workers = range(len(hosts)) if worker is None else [worker]
         self.is_stacked = worker is None
-        start = [p.expand(len(hosts), *p.shape) if self.is_stacked else p for p in parameters(dtype)]
+        start = [p.expand(len(hosts), *p.shape) if self.is_stacked else p for p in parameters(dtype, shapes)]
         self.model = torch.nn.ParameterList(p.clone() for p in start)
         params = list(self.model)
         self.optimizer = OPTIMIZERS[optimizer](params) if optimizer else torch.optim.SGD(params, lr=LR)
@@ -72,36 +81,44 @@ def means(weights):
     return [x.mean(0) for x in weights]
 
 
-def quantize(d):
-    """Signs times the rows' mean magnitudes times the columns' mean ratios to those, both in bfloat16."""
-    rows = np.abs(d).mean(1, keepdims=True)
-    columns = (np.abs(d) / rows).mean(0, keepdims=True)
-    rows, columns = (torch.from_numpy(scale).bfloat16().double().numpy() for scale in (rows, columns))
-    return np.where(d >= 0, 1.0, -1.0) * rows * columns
+def quantize(d, rank):
+    return approximate_by_factors(d, rank) if rank else approximate_by_signs(d)
 
 
-def follow_rule(hosts, period, delay, steps):
+def follow_rule(hosts, schedule, steps, shapes):
     """Return each worker's weights and the shared model after SGD, by the formulas of the manual."""
     machines = [[w for w, host in enumerate(hosts) if host == m] for m in dict.fromkeys(hosts)]
-    z = [p.numpy().reshape(math.prod(p.shape[:1]), -1).copy() for p in parameters(torch.float64)]
+    z = [p.numpy().reshape(math.prod(p.shape[:1]), -1).copy() for p in parameters(torch.float64, shapes)]
     x = [np.stack([matrix] * len(hosts)) for matrix in z]
-    last = len(SHAPES) - 1  # parameters are sent in the order of the backward pass
-    fragments, in_flight = split_into_fragments(SHAPES[::-1], period), {}
+    last = len(shapes) - 1  # parameters are sent in the order of the backward pass
+    turns = Turns(shapes[::-1], schedule)
+    in_flight = defaultdict(list)
     for t in range(1, steps + 1):
-        for k, shape in enumerate(SHAPES):
+        for k, shape in enumerate(shapes):
             for w, weights in enumerate(x[k]):
                 g = gradient(torch.from_numpy(weights).view(shape), w, t - 1, k)
                 weights -= LR * g.numpy().reshape(weights.shape)
             for machine in machines:
                 x[k][machine] = x[k][machine].mean(0)
-        for k, rows, sent in in_flight.pop(t - delay, ()):
+        for k, rows, sent in in_flight.pop(t - schedule.delay, ()):
             mean = sum(len(machine) / len(hosts) * q for machine, q in zip(machines, sent, strict=True))
             z[k][rows] += mean
             for machine, q in zip(machines, sent, strict=True):
                 x[k][machine, rows] += mean - q
-        turn = [(last - c.parameter, slice(c.first_row, c.first_row + c.rows)) for c in fragments[t % period]]
-        in_flight[t] = [(k, r, [quantize(x[k][m[0], r] - z[k][r]) for m in machines]) for k, r in turn]
+        for chunk in turns.get_fragment(t):
+            k, rows = last - chunk.parameter, slice(chunk.first_row, chunk.first_row + chunk.rows)
+            sent = [quantize(x[k][m[0], rows] - z[k][rows], chunk.rank) for m in machines]
+            in_flight[t].append((k, rows, sent))
     return x, z
+
+
+def check_against_rule(hosts, schedule, shapes=SHAPES):
+    training = Training(hosts, format_stream(schedule), shapes=shapes).train(30)
+    x, z = follow_rule(hosts, schedule, 30, shapes)
+    for k, (weights, shared) in enumerate(zip(training.weights(), training.evaluated(), strict=True)):
+        np.testing.assert_allclose(weights.numpy().reshape(x[k].shape), x[k], rtol=0, atol=1e-12)
+        for worker in shared:
+            np.testing.assert_allclose(worker.numpy().reshape(z[k].shape), z[k], rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -109,12 +126,42 @@ def follow_rule(hosts, period, delay, steps):
 )
 @pytest.mark.parametrize(("period", "delay"), [(1, 1), (3, 2), (5, 5), (25, 2)])
 def test_weights_and_shared_model_follow_the_rule(hosts, period, delay):
-    training = Training(hosts, f"stream({period}, {delay})").train(30)
-    x, z = follow_rule(hosts, period, delay, 30)
-    for k, (weights, shared) in enumerate(zip(training.weights(), training.evaluated(), strict=True)):
-        np.testing.assert_allclose(weights.numpy().reshape(x[k].shape), x[k], rtol=0, atol=1e-12)
-        for worker in shared:
-            np.testing.assert_allclose(worker.numpy().reshape(z[k].shape), z[k], rtol=0, atol=1e-12)
+    check_against_rule(hosts, StreamSchedule(period, delay))
+
+
+@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 0, 2, 3)], ids=str)
+@pytest.mark.parametrize("schedule", [StreamSchedule(7, 2, 3), StreamSchedule(6, 4, 4)], ids=format_stream)
+def test_they_follow_it_with_factors(hosts, schedule):
+    turns = Turns(LARGER_SHAPES, schedule)
+    assert {bool(chunk.rank) for t in range(7) for chunk in turns.get_fragment(t)} == {True, False}
+    check_against_rule(hosts, schedule, LARGER_SHAPES)
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(
+    st.lists(st.lists(st.integers(0, 150), max_size=2), min_size=1, max_size=5),
+    st.integers(1, 9),
+    st.integers(1, 9),
+)
+def test_every_row_has_its_turns_at_equal_distances(shapes, interval, more):
+    period = interval + more
+    turns = Turns(shapes, StreamSchedule(period, 1, interval))
+    steps = {(k, r): [] for k, s in enumerate(shapes) if math.prod(s) for r in range(math.prod(s[:1]))}
+    distances = {}
+    for step in range(3 * period):
+        for chunk in turns.get_fragment(step):
+            for row in range(chunk.first_row, chunk.first_row + chunk.rows):
+                steps[chunk.parameter, row].append(step)
+                distances[chunk.parameter, row] = interval if chunk.rank else period
+    assert all(set(np.diff(steps[row])) == {distances[row]} for row in steps)
+
+
+@pytest.mark.parametrize(("period", "interval"), [(16, 8), (25, 10), (75, 18), (300, 35)])
+def test_more_turns_take_no_more_bytes_and_fill_the_link_evenly(period, interval):
+    with_signs = sum(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, period))) / period
+    turns = Turns(GPT2_SHAPES, StreamSchedule(period, 2, interval))
+    sizes = [count_message_bytes(turns.get_fragment(step)) for step in range(period)]
+    assert 0.85 * with_signs < min(sizes) and max(sizes) < 1.05 * with_signs  # ranks are rounded down
 
 
 def test_the_mean_is_that_of_exact_gossip_on_a_quadratic():
@@ -133,10 +180,9 @@ def test_fragments_hold_every_row_once(shapes, count):
 
 
 def test_an_embedding_is_spread_over_equally_large_messages():
-    shapes = [(50257, 768), *[(768, 2304), (2304,), (768, 3072), (3072, 768), (768,)] * 12]
-    sizes = list(map(count_message_bytes, split_into_fragments(shapes, 25)))
+    sizes = list(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, 25)))
     assert max(sizes) < 1.02 * min(sizes)
-    assert 8 * sum(sizes) / sum(map(math.prod, shapes)) < 1.05
+    assert 8 * sum(sizes) / sum(map(math.prod, GPT2_SHAPES)) < 1.05
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (9, 1), (1, 17), (13, 7), (64, 64)])
@@ -145,7 +191,8 @@ def test_a_payload_decodes_to_signs_and_scales(shape):
     payloads = signs.encode(d)
     assert payloads.shape == (2, signs.count_payload_bytes(*shape))
     for matrix, payload in zip(d, payloads, strict=True):
-        assert np.array_equal(signs.decode(payload, *shape, torch.float32).numpy(), quantize(matrix.numpy()))
+        found = signs.decode(payload, *shape, torch.float32)
+        assert np.array_equal(found.numpy(), approximate_by_signs(matrix.numpy()))
 
 
 def test_unused_rows_stay_zero_and_nan_is_not_hidden():
@@ -181,8 +228,11 @@ def test_the_end_is_close_to_the_mean_and_is_the_model_last_evaluated(steps):
 
 @pytest.mark.parametrize("stop", [1, 2, 5])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_resume_is_exact(stop, dtype):
-    whole, first, resumed = (Training((0, 0, 1), optimizer="accumadamw", dtype=dtype) for _ in range(3))
+@pytest.mark.parametrize("how", [{}, WITH_FACTORS], ids=["signs", "factors"])
+def test_a_resume_is_exact(stop, dtype, how):
+    whole, first, resumed = (
+        Training((0, 0, 1), optimizer="accumadamw", dtype=dtype, **how) for _ in range(3)
+    )
     resumed.train(1).load(first.train(stop).save())
     assert are_equal(resumed.evaluated(), first.evaluated())
     for training, steps in ((whole, 9), (resumed, 9 - stop)):
@@ -261,6 +311,8 @@ def test_a_run_switches_to_streamed_gossip_and_back():
         ({"delay": 3}, r"stream\(PERIOD, 3\)"),
         ({"averaging": "stream(0)"}, "period"),
         ({"averaging": "stream(4, 5)"}, r"stream\(4, 2\)"),
+        ({"averaging": "stream(8, 3, 2)"}, "from its delay, 3"),
+        ({"averaging": "stream(8, 3, 8)"}, "less than its period, 8"),
         ({"averaging": "plain; 0: stream"}, "rules"),
     ],
 )
@@ -282,7 +334,7 @@ HOSTS = [(0, 1, 2, 3), (0, 0, 1, 1), (0, 1, 1, 1), (0, 0, 0, 0)]
 
 
 def train_save_and_end(hosts, worker=None):
-    training = Training(hosts, optimizer="accumadamw", worker=worker).train(4)
+    training = Training(hosts, optimizer="accumadamw", worker=worker, **WITH_FACTORS).train(4)
     with training.handle.postpone_exchange():
         saved = training.train(1).save()
         shared = training.evaluated()

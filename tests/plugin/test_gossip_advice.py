@@ -89,7 +89,7 @@ def test_the_advice_of_a_streamed_run_names_its_real_cause():
     assert "the end took 50% of the time" in report and "log less" not in report
     assert "delivers the stream late" in report_stream(1.0, waited_seconds=1.0)[1]
     assert "round trips" in report_stream(1.0)[1]
-    assert "only once in 25 steps, so a longer job" in report_stream(planned_steps=11)[1]
+    assert "one bit of each weight in 25 steps, so a longer job" in report_stream(planned_steps=11)[1]
     assert "advice" not in report_stream()[1]
 
 

@@ -15,6 +15,7 @@ from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.trial import TRIAL_STEPS
 from hf_decentral.run.loop import UnmodifiedScriptPlugin
+from hf_decentral.timing.stream import format_stream
 from tests.plugin.loops import Run, accelerator, same
 from tests.processes import run_cases
 from tests.streamed import FAST, forbid_exact_means, launched
@@ -133,7 +134,7 @@ def _review(rank, is_link_slower):
             _step(plugin, pairs, 0.01 if is_link_slower or rank else 0.04)
     after = plugin.handles[0].stream.schedule
     assert after.period > before.period if is_link_slower else after == before
-    assert plugin.gather(plugin.averaging) == [f"stream({after.period}, {after.delay})"] * 2
+    assert plugin.gather(plugin.averaging) == [format_stream(after)] * 2
     plugin.average_parameters()
     assert _are_equal(plugin, pairs)
 

@@ -21,7 +21,7 @@ ROWS = (288, *[128] * 5)  # the first has 31 % of the weights, as GPT-2's embedd
 @patch("hf_decentral.engine.machines._AVERAGE_ELEMENTS", 1 << 12)
 @patch("hf_decentral.engine.stream._CATCH_UP_BYTES", 1 << 13)
 @patch("hf_decentral.transport.pinned._PAGE", 1 << 12)
-def check(hosts, dtype):
+def check(hosts, dtype, averaging="stream(8, 2)"):
     torch.manual_seed(RANK)
     model = nn.ParameterList(torch.randn(rows, 128).to(GPU, dtype) for rows in ROWS)
     for p in model:
@@ -29,7 +29,7 @@ def check(hosts, dtype):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     gc.collect()
     before, size = torch.cuda.memory_allocated(), sum(p.nbytes for p in model)
-    handle = gossip(decentralize(optimizer, "complete", averaging="stream(8, 2)", hosts=hosts, model=model))
+    handle = gossip(decentralize(optimizer, "complete", averaging=averaging, hosts=hosts, model=model))
     copies = {}
 
     def record_peak(name):
@@ -57,4 +57,5 @@ if __name__ == "__main__":
     dist.init_process_group("nccl")
     check((0, 1), torch.float32)
     check((0, 1), torch.bfloat16)
+    check((0, 1), torch.float32, "stream(5, 2, 3)")
     check((0, 0), torch.float32)

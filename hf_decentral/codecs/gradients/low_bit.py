@@ -185,12 +185,13 @@ def orthonormalize(rows: Tensor) -> Tensor:
     It uses shifted Cholesky QR, which GPUs run on a whole batch at once; they run the usual Householder QR
     one matrix at a time.
     """
+    dtype = rows.dtype
     rows = rows.double()
     gram = rows @ rows.mT
     gram.diagonal(dim1=1, dim2=2).mul_(1 + 1e-10).add_(1e-30)
     # Transposed, since LAPACK stores columns: neither the rows nor the result are rearranged then.
     rows = torch.linalg.solve_triangular(torch.linalg.cholesky_ex(gram).L.mT, rows.mT, upper=True, left=False)
-    return rows.mT.float()
+    return rows.mT.to(dtype)
 
 
 def multiply_factors(left: Tensor, right: Tensor) -> Tensor:

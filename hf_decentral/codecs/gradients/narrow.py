@@ -144,7 +144,7 @@ class NarrowQuantizer:
         gram.diagonal(dim1=1, dim2=2).add_(_RIDGE * self._rank)
         basis, squared = self._start.double(), gram.double() @ gram.double()
         for _ in range(_ITERATIONS):
-            basis = low_bit.orthonormalize(basis.double() @ squared)
+            basis = low_bit.orthonormalize(basis.double() @ squared).float()
         # Halfway to equal strengths, so that a column's gain suits its weaker directions too.
         strengths = (basis @ gram).mul_(basis).sum(2, keepdim=True).clamp_(min=_RIDGE).pow_(1 / 4)
         return basis / (rows * strengths), basis.mul_(exact_rows).mul_(strengths)
