@@ -49,7 +49,7 @@ from hf_decentral.utils.combinations import FSDP2, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_patched_names
-from hf_decentral.workers.presence import check_all_workers_present
+from hf_decentral.workers.presence import announce_worker
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -133,7 +133,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             )
         check_patched_names()
         launch.check_world_size(accelerator)
-        check_all_workers_present(self.settings.comm_timeout)
+        announce_worker()
         self.axis = launch.get_replica_mesh(accelerator)
         self.lifecycle = self._make_lifecycle(accelerator)
         self._handler = self.lifecycle.handler

@@ -54,7 +54,7 @@ def check_workers_agree(
 
     Workers on several hosts then shorten their small collectives, which all must begin at the same call.
     """
-    check_all_workers_present(config.comm_timeout)
+    check_all_workers_present()
     own: dict[str, object] = {
         **config.list_shared_settings(topology),
         "the hosts": config.hosts,

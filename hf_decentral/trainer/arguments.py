@@ -23,7 +23,6 @@ from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, 
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
-from hf_decentral.workers.presence import announce_worker
 
 STOCK = tuple(name.value for name in OptimizerNames)
 _OPTIM_HELP = (
@@ -69,7 +68,6 @@ class DecentralizedArguments(SettingFlags):
         # Transformers would refuse a name that it does not know.
         self.optim = "adamw_torch" if ours else name
         super().__post_init__()  # TrainingArguments comes next in the classes below
-        announce_worker()  # that call has made the process group
         if ours:
             self.optim = name
 

@@ -24,7 +24,24 @@ accelerator = Accelerator(cpu=True)
 model = torch.nn.Linear(2, 2)
 accelerator.prepare(model, torch.optim.AdamW(model.parameters()))
 """
-SHORT_WAITS = "import hf_decentral.workers.presence as p; p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5\n"
+TRAINER = """
+import torch
+from transformers import Trainer, TrainingArguments
+
+class Model(torch.nn.Linear):
+    def forward(self, x):
+        return (super().forward(x).square().mean(),)
+
+settings = {"output_dir": "out", "use_cpu": True, "max_steps": 2, "save_strategy": "no"}
+args = TrainingArguments(**settings)
+model = Model(2, 2)
+Trainer(model, args, train_dataset=[{"x": x} for x in torch.randn(32, 2)]).train()
+print("weights", model.bias.tolist())
+"""
+SHORT_WAITS = """
+import hf_decentral.workers.presence as p
+p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
+"""
 
 
 def start_node(machines, node, script, lines, words, *launcher_flags):
@@ -91,6 +108,35 @@ def test_a_first_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
         assert first.end() and "accumadam" in first.output
         (machines.folders[1] / "gate").touch()
         assert second.end() and "The launcher of node 0" in second.output, second.output
+
+
+@needs_namespaces
+@pytest.mark.processes
+def test_another_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
+    with Machines(tmp_path) as machines:
+        first = start_node(machines, 0, SHORT_WAITS + EXAMPLE, TWO_LINES, LAUNCHES[0], "--num_processes=2")
+        second = start_node(machines, 1, EXAMPLE, "", LAUNCHES[1], "--num_processes=2")
+        assert second.end() and "accumadam" in second.output
+        assert first.end() and "has ended while the job waited for node 1 (worker 1)" in first.output
+
+
+@needs_namespaces
+@pytest.mark.processes
+def test_a_node_that_attaches_the_plugin_late_trains_with_the_others(tmp_path):
+    ours = (
+        "import time; time.sleep(3)\n"
+        "from hf_decentral import DecentralizedTrainer as Trainer, DecentralizedTrainingArguments\n"
+        "args = DecentralizedTrainingArguments(**settings, topology='aer')\n"
+    )
+    late = TRAINER.replace("model = Model", ours + "model = Model")
+    with Machines(tmp_path) as machines:
+        nodes = [
+            start_node(machines, node, *given, LAUNCHES[node][:7], "--num_processes=2")
+            for node, given in enumerate([(SHORT_WAITS + TRAINER, TWO_LINES), (late, "")])
+        ]
+        assert [node.end() for node in nodes] == [0, 0], nodes[0].output + nodes[1].output
+    assert "still waiting for node 1" in nodes[0].output
+    assert nodes[0].expect("weights .*") == nodes[1].expect("weights .*")
 
 
 def test_the_readme_has_the_same_two_lines():
