@@ -19,6 +19,7 @@ from hf_decentral.checkpoint.folder import (
     SHARDS,
     TRAINER_STATE,
     WORKER,
+    get_saved_world_size,
     is_checkpoint_complete,
     parse_file_rank,
     read_manifest,
@@ -119,7 +120,7 @@ def _is_foreign(plugin: CheckpointablePlugin, held: dict[int, _LocalCopy]) -> bo
 
 def _lacks_worker_files(held: dict[int, _LocalCopy]) -> bool:
     """Return whether some workers' files, but not all, are on none of the disks."""
-    saved = range(workers.get_saved_world_size(held[min(held)].manifest)[1])
+    saved = range(get_saved_world_size(held[min(held)].manifest)[1])
     return len({any(copy.includes(WORKER.format(k)) for copy in held.values()) for k in saved}) > 1
 
 

@@ -15,11 +15,12 @@ from torch import Tensor
 
 from hf_decentral.checkpoint import edits, mean_state, replicas, workers
 from hf_decentral.checkpoint import folder as layout
+from hf_decentral.checkpoint.clipping import read_headroom
 from hf_decentral.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
 from hf_decentral.checkpoint.shards import place_shards, read_state
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.checkpoint.state import drop_tied_duplicates, get_weights_filename
-from hf_decentral.checkpoint.switch import Method, Switch, read_headroom
+from hf_decentral.checkpoint.switch import Method, Switch
 from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import CheckpointError
 from hf_decentral.optimizers import conversion

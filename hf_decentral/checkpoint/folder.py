@@ -374,6 +374,12 @@ def read_manifest(folder: Path) -> dict[str, Any]:
     return content if isinstance(content, dict) else {}
 
 
+def get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
+    """Return the numbers of workers and of processes that saved a checkpoint."""
+    workers = manifest.get("workers", 0)
+    return workers, manifest.get("processes", workers)
+
+
 def lacks_averaged_weights(folder: Path) -> bool:
     """Return whether a checkpoint holds each worker's own weights, but not their average.
 

@@ -17,6 +17,7 @@ from hf_decentral.checkpoint.folder import (
     WORKER,
     compute_checksum,
     describe_unreadable_checkpoint,
+    get_saved_world_size,
     read_manifest,
     run_on_all_ranks,
 )
@@ -44,9 +45,10 @@ class _Entry(NamedTuple):
 
 def list_replica_files(folder: Path) -> dict[int, list[Path]]:
     """Return the files of each saved worker for which this disk has all."""
-    manifest = read_manifest(folder)
-    workers = manifest.get("workers", 1)
-    shards = manifest.get("processes", workers) // workers
+    workers, processes = get_saved_world_size(read_manifest(folder))
+    if not workers:  # a stock checkpoint
+        return {}
+    shards = processes // workers
     files = {k: [folder / WORKER.format(k * shards + j) for j in range(shards)] for k in range(workers)}
     return {k: paths for k, paths in files.items() if all(path.is_file() for path in paths)}
 

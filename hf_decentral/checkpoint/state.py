@@ -26,7 +26,7 @@ from accelerate.utils import load as load_plain
 from safetensors.torch import load_file, save_file
 
 from hf_decentral.averaging import is_stream
-from hf_decentral.checkpoint import replicas, snapshot
+from hf_decentral.checkpoint import clipping, replicas, snapshot
 from hf_decentral.checkpoint.directory import ACCELERATE_PREFIX, CheckpointDir
 from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.checkpoint.folder import (
@@ -100,6 +100,7 @@ def save_state(
         )
     metadata = _write_checkpoint_files(plugin, saving, safe_serialization)
     metadata["fingerprint"] = snapshot.build_compatibility_fingerprint(accelerator)
+    metadata |= clipping.describe_loop_clipping(accelerator, plugin.handler.gather)
     saving.commit(build_manifest(plugin, target, plugin.handler.gather) | metadata)
     if project.automatic_checkpoint_naming and saving.is_writer:
         declare_checkpoint_folder(target.parent, project.total_limit)
@@ -209,7 +210,8 @@ def load_state(
     from hf_decentral.checkpoint.switch import Switch, convert_loaded_states  # it loads AccumAdam
 
     folder = _find_and_share_checkpoint(plugin, input_dir)
-    with convert_loaded_states(plugin.accelerator._optimizers, Switch.read(folder, plugin)):
+    switch = Switch.read(folder, plugin, clipping.read_headroom(folder))
+    with convert_loaded_states(plugin.accelerator._optimizers, switch):
         if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
             _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)
         else:

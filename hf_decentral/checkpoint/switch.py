@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 import torch
@@ -16,18 +16,18 @@ from torch.optim import Adam, AdamW, Optimizer
 from hf_decentral.averaging import is_stream
 from hf_decentral.checkpoint.edits import FSDP_OPTIMIZER
 from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.checkpoint.position import read_state_entry
 from hf_decentral.checkpoint.snapshot import State
 from hf_decentral.checkpoint.workers import CheckpointablePlugin
 from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
 from hf_decentral.engine.registry import STATE_KEY, find_gossip_handle
-from hf_decentral.optimizers import STEP_SCALE, conversion, describe_window
+from hf_decentral.optimizers import DECOUPLED, STEP_SCALE, conversion, describe_window
 from hf_decentral.optimizers.accum_adam import AccumAdam
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patching import temporarily_set_attributes
 from hf_decentral.workers.parameters import get_params, is_dtensor
 
-_LOGGED_NORMS = 5  # how many of the last ones show whether gradients are clipped
+_OPTIONAL_KEYS = (DECOUPLED, STEP_SCALE)  # of AccumAdam's param groups
+_INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
 
 
 class Method(NamedTuple):
@@ -66,7 +66,7 @@ class Switch(NamedTuple):
     headroom: float = math.inf
 
     @classmethod
-    def read(cls, folder: Path, plugin: CheckpointablePlugin, headroom: float = math.inf) -> Switch:
+    def read(cls, folder: Path, plugin: CheckpointablePlugin, headroom: float) -> Switch:
         """Return the change from a checkpoint to this run."""
         saved, current = Method.read(folder), Method(plugin.topology, plugin.handler.config.workers)
         if plugin.handler.state.has_other_launches:  # this host does not know how many workers they have
@@ -134,15 +134,6 @@ def _describe(method: Method, state: State) -> str:
     return f"{text} with Adam" if "amsgrad" in group else text
 
 
-def read_headroom(folder: Path, max_grad_norm: float | None) -> float:
-    """Return the clipping threshold over the last gradient norms in a Trainer's log; infinity without any."""
-    logged = (line.get("grad_norm") for line in read_state_entry(folder, "log_history") or ())
-    norms = [norm for norm in logged if isinstance(norm, float) and 0 < norm < math.inf]
-    if not norms or max_grad_norm is None or max_grad_norm <= 0:
-        return math.inf
-    return max_grad_norm / median(norms[-_LOGGED_NORMS:])
-
-
 @contextmanager
 def convert_loaded_states(optimizers: Sequence[Any], switch: Switch) -> Iterator[None]:
     """Return a context in which prepared optimizers convert the state that they load."""
@@ -156,7 +147,7 @@ def convert_loaded_states(optimizers: Sequence[Any], switch: Switch) -> Iterator
 
 @contextmanager
 def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterator[None]:
-    """Return a context in which an AdamW stands in for each AccumAdam that is to load Adam's FSDP files.
+    """Return a context in which each AccumAdam has the form of the FSDP files that it is to load.
 
     FSDP reads only the entries that the optimizer already has, and demands each of them.
     """
@@ -165,22 +156,27 @@ def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterato
             optimizer = getattr(prepared, "optimizer", None)
             if not isinstance(optimizer, AccumAdam):
                 continue
-            if _has_sharded_adam_state(optimizer, folder, index):
+            is_fsdp2 = any(map(is_dtensor, get_params(optimizer)))
+            saved = _read_group_keys(folder, index, is_fsdp2)
+            if "accum" in saved:
+                stack.enter_context(_hide_unsaved_keys(optimizer, saved))
+            elif "amsgrad" in saved and is_fsdp2:
                 stack.enter_context(temporarily_set_attributes(prepared, optimizer=_make_stand_in(optimizer)))
-            elif (names := _read_shard_index(folder, index)) and STEP_SCALE.encode() not in names:
-                stack.enter_context(_hide_step_scale(optimizer))
         yield
 
 
 @contextmanager
-def _hide_step_scale(optimizer: AccumAdam) -> Iterator[None]:
-    """Return a context in which FSDP can load the files of an AccumAdam that took whole steps."""
-    scales = [(group, group.pop(STEP_SCALE)) for group in optimizer.param_groups if STEP_SCALE in group]
+def _hide_unsaved_keys(optimizer: AccumAdam, saved: set[str]) -> Iterator[None]:
+    """Return a context without the optional group keys that the files lack, so that the saved run decides."""
+    unsaved = [key for key in _OPTIONAL_KEYS if key not in saved]
+    hidden = [
+        (group, key, group.pop(key)) for group in optimizer.param_groups for key in unsaved if key in group
+    ]
     try:
         yield
     finally:
-        for group, scale in scales:  # still in use only if no state was loaded
-            group[STEP_SCALE] = scale
+        for group, key, value in hidden:  # still in use only if no state was loaded
+            group[key] = value
 
 
 def _make_stand_in(optimizer: AccumAdam) -> AdamW:
@@ -198,18 +194,11 @@ def _make_stand_in(optimizer: AccumAdam) -> AdamW:
     return stand_in
 
 
-def _read_shard_index(folder: Path, index: int) -> bytes:
-    """Return the index of an optimizer's sharded state, which names its entries; empty if there is none."""
-    path = folder / f"optimizer_{index}" / ".metadata"
-    return path.read_bytes() if path.is_file() else b""
-
-
-def _has_sharded_adam_state(optimizer: Optimizer, folder: Path, index: int) -> bool:
-    """Return whether FSDP2 will load this optimizer from files that Adam has written."""
-    if not any(map(is_dtensor, get_params(optimizer))):
-        return False
-    if names := _read_shard_index(folder, index):
-        return b"amsgrad" in names and b"accum_grad" not in names
+def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
+    """Return the keys of the param groups in an optimizer's FSDP files; none if it loads a whole state."""
+    if (path := folder / f"optimizer_{index}" / ".metadata").is_file():
+        return {key.decode() for key in _INDEXED_GROUP_KEY.findall(path.read_bytes())}  # without unpickling
     path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)
-    groups = torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"] if path.is_file() else ()
-    return any("amsgrad" in group and "accum" not in group for group in groups)
+    if not is_fsdp2 or not path.is_file():
+        return set()
+    return set().union(*torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"])

@@ -16,6 +16,7 @@ from hf_decentral.checkpoint.folder import (
     REPLICAS,
     WORKER,
     describe_unreadable_checkpoint,
+    get_saved_world_size,
     read_manifest,
     run_on_all_ranks,
     verify_file_checksums,
@@ -130,12 +131,6 @@ def has_differing_replicas(manifest: dict[str, Any]) -> bool:
     """Return whether several gossiping workers saved the checkpoint with this manifest."""
     gossiped = manifest.get("topology", ALLREDUCE) != ALLREDUCE and manifest.get("workers", 1) > 1
     return gossiped or REPLICAS in manifest
-
-
-def get_saved_world_size(manifest: dict[str, Any]) -> tuple[int, int]:
-    """Return the numbers of workers and of processes that saved a checkpoint."""
-    workers = manifest.get("workers", 0)
-    return workers, manifest.get("processes", workers)
 
 
 def can_resume_from_any_rank_file(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:

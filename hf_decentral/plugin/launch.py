@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 import torch
 from accelerate import Accelerator
-from accelerate.utils import DDPCommunicationHookType, DistributedType
+from accelerate.parallelism_config import ParallelismConfig
+from accelerate.state import AcceleratorState, is_initialized
+from accelerate.utils import DDPCommunicationHookType, DistributedType, parse_flag_from_env
 
 from hf_decentral.errors import LaunchError
 from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
@@ -85,6 +87,20 @@ def get_sharding_backend_name(accelerator: Accelerator) -> str:
     if getattr(accelerator, "parallelism_config", None) is not None:
         return "parallelism_config"
     return ""
+
+
+def count_workers(processes: int, declared: ParallelismConfig | None = None) -> int:
+    """Return how many replicas of the model the processes train: one each, unless FSDP2 shards them.
+
+    Args:
+        declared: the layout that the script will give to Accelerate. It counts until there is an Accelerator.
+    """
+    if is_initialized():
+        state = AcceleratorState()
+        declared = state.parallelism_config if state.is_fsdp2 else None
+    elif declared is None and parse_flag_from_env("ACCELERATE_USE_PARALLELISM_CONFIG"):
+        declared = ParallelismConfig()  # from the launcher's variables
+    return int(declared.dp_replicate_size) if declared and declared.dp_replicate_enabled else processes
 
 
 def get_replica_mesh(accelerator: Accelerator) -> DeviceMesh | None:

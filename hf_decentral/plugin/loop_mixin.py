@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
 
+from hf_decentral.checkpoint.clipping import record_clip
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import warn_if_custom_method_is_skipped
 from hf_decentral.utils.log import warn_once
@@ -109,6 +110,14 @@ class TrainingLoopHelpersMixin:
             warn_once("plugin.shard(loader) was not called, so all machines may read the same samples.")
         steps = self.steps(total, start, same)
         return iterate_step_batches(loader, steps, self.accelerator, self.progress.seeds)
+
+    @wraps_method(AcceleratorLayer.PLUGIN, "clip_grad_norm_")
+    def _clip_and_record_norm(
+        self: Plugin, original: Method, parameters: Any, max_norm: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        norm = original(parameters, max_norm, *args, **kwargs)
+        record_clip(self.accelerator, max_norm, norm)
+        return norm
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_loop_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:

@@ -163,7 +163,9 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             accelerator, self.lifecycle, self.average_parameters, self.check_agreement, self.auto
         )
         if self.axis is not None or not launch.get_sharding_backend_name(accelerator):
-            install_wrappers(accelerator, self._save_loop_state, self._load_loop_state)
+            install_wrappers(
+                accelerator, self._save_loop_state, self._load_loop_state, self._clip_and_record_norm
+            )
         self._preemption = AccelerateLoopSignalHandler(accelerator)
         if accelerator.is_main_process and self.handler.replicas_differ:
             asked_for = self._topology_object is not None or self.settings.is_explicitly_set("topology")
@@ -172,8 +174,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     def _make_lifecycle(self, accelerator: Accelerator) -> RunLifecycle:
         """Return what starts this run, with the handler that synchronizes its workers."""
         run, processes = replace(self.settings, topology=self.topology), accelerator.num_processes
-        workers = processes if self.axis is None else int(self.axis.size())
-        config = build_sync_config(self.settings, processes, workers, self.axis)
+        config = build_sync_config(self.settings, processes, launch.count_workers(processes), self.axis)
         if run.lighthouse:
             from hf_decentral.plugin import elastic
 
@@ -302,7 +303,7 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     @property
     def workers(self) -> int:
         """The number of workers, that is, of replicas of the model."""
-        return self.processes if self.axis is None else int(self.axis.size())
+        return self.handler.config.workers
 
     @property
     def handles(self) -> list[Gossip]:

@@ -7,12 +7,10 @@ from functools import partial, wraps
 from types import MethodType
 from typing import Any
 
-import torch.distributed as dist
 from torch.optim import Adam, AdamW, Optimizer
 
 from hf_decentral.checkpoint.switch import Method, Switch
 from hf_decentral.config.settings import Settings
-from hf_decentral.engine.registry import find_gossip_handle
 from hf_decentral.optimizers import choose_horizon, conversion, describe_window
 from hf_decentral.optimizers.accum_adam import (
     AccumAdam,
@@ -50,7 +48,9 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings, workers: int 
     optimizer.defaults.update(window, fused=None)
     for group in groups:
         group.update(window, fused=None)
-    optimizer.register_load_state_dict_pre_hook(partial(_convert_adam_state, settings))
+    optimizer.register_load_state_dict_pre_hook(
+        partial(_convert_adam_state, Method(settings.topology, workers))
+    )
     optimizer.register_load_state_dict_post_hook(_warn_of_loaded_window)
     if loaded["state"]:  # the script has resumed before prepare()
         optimizer.load_state_dict(loaded)
@@ -63,14 +63,11 @@ def convert_to_accumadam(optimizer: Optimizer, settings: Settings, workers: int 
     )
 
 
-def _convert_adam_state(settings: Settings, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+def _convert_adam_state(method: Method, optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
     """Convert Adam's state if the script loads it by itself, and not with ``load_state``."""
     if not conversion.changes_kind(state, optimizer.param_groups):
         return state
-    workers = dist.get_world_size() if dist.is_initialized() else 1
-    if (handle := find_gossip_handle(optimizer)) is not None:
-        workers = handle.workers
-    return Switch(Method(), Method(settings.topology, workers)).convert(optimizer, state)
+    return Switch(Method(), method).convert(optimizer, state)
 
 
 def _warn_of_loaded_window(optimizer: Optimizer) -> None:

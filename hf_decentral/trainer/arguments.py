@@ -21,6 +21,7 @@ from hf_decentral.config.sources import default_to_all_reduce, default_to_auto_t
 from hf_decentral.errors import SettingsError, unknown_name_error
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.plugin.launch import count_workers
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 
@@ -166,11 +167,6 @@ def is_our_optimizer(optim: Any) -> bool:
     return _get_optimizer_name(optim) not in STOCK
 
 
-def _count_workers(args: TrainingArguments) -> int:
-    """Return the run's workers; for an optimizer that is built before ``train()``, its processes."""
-    return getattr(args, "_workers", dist.get_world_size() if dist.is_initialized() else 1)
-
-
 def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str, Any]]:
     """Return the class and constructor arguments of the hf_decentral optimizer that ``--optim`` names.
 
@@ -187,7 +183,8 @@ def get_optimizer_cls_and_kwargs(args: TrainingArguments) -> tuple[Any, dict[str
         if horizon := getattr(args, "default_horizon", None):  # its rate was chosen for AccumAdam, too
             values |= run.choose_window(horizon)
         else:
-            workers = 1 if "accum" in given else _count_workers(args)
+            processes = dist.get_world_size() if dist.is_initialized() else 1
+            workers = 1 if "accum" in given else count_workers(processes, args.parallelism_config)
             values |= run.choose_window(choose_horizon(steps), workers)
     values = {setting: value for setting, value in values.items() if setting in known}
     values |= given

@@ -37,7 +37,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     """Prepare for training in this context, and say which optimizer runs if ``--optim`` names one of ours.
 
     Only the built optimizer tells: a script may pass its own, or override any method that builds it.
-    While it is built, the arguments also hold the run's steps and workers, which choose AccumAdam's defaults.
+    While it is built, the arguments also hold the run's steps, which choose AccumAdam's horizon.
     """
     if not arguments.is_our_optimizer(trainer.args.optim):
         yield
@@ -46,8 +46,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
     windows: list[dict[str, Any]] = []
 
     def create_and_announce(*args: Any, **kwargs: Any) -> Any:
-        declared = {"_declared_steps": trainer.state.max_steps, "_workers": trainer.plugin.workers}
-        with temporarily_set_attributes(trainer.args, **declared):
+        with temporarily_set_attributes(trainer.args, _declared_steps=trainer.state.max_steps):
             optimizer = create(*args, **kwargs)
         _warn_if_flags_unused(trainer)
         _add_to_start_line(trainer, describe_optimizer(trainer, resumes))
@@ -74,6 +73,12 @@ def _list_wrapped(optimizer: Any) -> list[Any]:
     """Return an optimizer and those inside it, outermost first. Accelerate's wrapper is one example."""
     inner = getattr(optimizer, "optimizer", None)
     return [optimizer] if inner is None or inner is optimizer else [optimizer, *_list_wrapped(inner)]
+
+
+def declare_steps(optimizer: Any, steps: int) -> None:
+    """Tell the run's length to an AccumAdam, however it is wrapped."""
+    if isinstance(inner := _list_wrapped(optimizer)[-1], AccumAdam):
+        inner.declare_steps(steps)
 
 
 def _list_windows(optimizer: Any) -> list[dict[str, Any]]:
@@ -158,30 +163,16 @@ def _list_differences_from_adamw(args: Any, name: str) -> list[str]:
 
 
 @contextmanager
-def keep_saved_decay(optimizer: Any, folder: Path) -> Iterator[None]:
-    """Load an optimizer's state in this context; keep its kind of weight decay, and warn if that differs."""
-    if type(getattr(optimizer, "optimizer", optimizer)) not in (Adam, AccumAdam, TrainerAccumAdam):
+def warn_of_saved_decay(optimizer: Any, folder: Path) -> Iterator[None]:
+    """Load an optimizer's state in this context, and warn if it brings another kind of weight decay."""
+    if type(_list_wrapped(optimizer)[-1]) not in (Adam, AccumAdam, TrainerAccumAdam):
         yield  # the others have only one kind
         return
-    groups = [group for group in optimizer.param_groups if group.get(DECOUPLED)]
-    wanted = bool(groups)
-    # AccumAdam with an L2 penalty saves no such key, and FSDP would demand it or keep this run's value.
-    hidden = groups if wanted and "accum" in groups[0] and not _has_sharded_decay_key(folder) else []
-    for group in hidden:
-        del group[DECOUPLED]
-    try:
-        yield
-    finally:
-        for group in hidden:  # still in use only if no state was loaded
-            group[DECOUPLED] = True
+    wanted = any(group.get(DECOUPLED) for group in optimizer.param_groups)
+    yield
     if any(g.get("weight_decay") and bool(g.get(DECOUPLED)) != wanted for g in optimizer.param_groups):
         kinds = ("an L2 penalty", "decoupled, as in AdamW")
         warn_once(
             f"In {folder}, weight_decay is {kinds[not wanted]}. This run keeps that; in a new run it is "
             f"{kinds[wanted]}."
         )
-
-
-def _has_sharded_decay_key(folder: Path) -> bool:
-    """Return whether the index of FSDP's sharded optimizer state lists the kind of weight decay."""
-    return any(DECOUPLED.encode() in path.read_bytes() for path in folder.glob("optimizer_*/.metadata"))

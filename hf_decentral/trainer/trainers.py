@@ -217,8 +217,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: str | None
     ) -> Any:
         """Prepare the model and optimizer, restore quantization residuals, and reset traffic counters."""
-        from hf_decentral.optimizers.accum_adam import AccumAdam
-        from hf_decentral.trainer.optimizer import announce_optimizer  # it loads AccumAdam
+        from hf_decentral.trainer.optimizer import announce_optimizer, declare_steps  # it loads AccumAdam
 
         data.state_global_batch(cast(PluginTrainer, self), train_dataloader)
         keep_stream_position(
@@ -231,8 +230,7 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
         with announce_optimizer(cast(PluginTrainer, self), resumes=resume_from_checkpoint is not None):
             prepared = super()._prepare_for_training(max_steps, train_dataloader, resume_from_checkpoint)
         self.plugin.handler.state.planned_steps = max_steps
-        if isinstance(inner := getattr(self.optimizer, "optimizer", self.optimizer), AccumAdam):
-            inner.declare_steps(max_steps)
+        declare_steps(self.optimizer, max_steps)
         self.plugin.lifecycle.start(self.model, self.accelerator.device)  # a second train() prepares nothing
         data.compare_data_between_machines(self)
         losses.warn_if_loss_scaled_by_world_size(cast(PluginTrainer, self))
@@ -459,9 +457,9 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         if checkpoint is not None:
-            from hf_decentral.trainer.optimizer import keep_saved_decay
+            from hf_decentral.trainer.optimizer import warn_of_saved_decay
 
-            with keep_saved_decay(self.optimizer, Path(checkpoint)):
+            with warn_of_saved_decay(self.optimizer, Path(checkpoint)):
                 self._decentral_loader.load_optimizer(super()._load_optimizer_and_scheduler, checkpoint)
 
     @_skip_override_under_plain_ddp

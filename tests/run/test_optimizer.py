@@ -122,6 +122,13 @@ def test_a_checkpoint_of_adam_continues_with_the_runs_window(caplog, loads_first
     assert f"with AccumAdam (accum={accum}, horizon=steps). The moments are kept" in caplog.text
 
 
+def test_adams_state_is_converted_for_the_workers_of_the_run(caplog):
+    stock = start(torch.optim.AdamW)
+    train(*stock)
+    convert_to_accumadam(stock[1], Settings(), workers=8)
+    assert "gossip on 8 workers" in caplog.text and "scaled by 2." in caplog.text
+
+
 def test_another_optimizer_stays_with_a_warning(caplog):
     _, optimizer, _ = start(torch.optim.Adam, amsgrad=True)
     convert_to_accumadam(optimizer, Settings())

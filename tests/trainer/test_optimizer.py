@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,13 +14,14 @@ from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
 from hf_decentral.checkpoint.folder import MANIFEST, SHARDS, CheckpointWriter
+from hf_decentral.checkpoint.switch import load_sharded_adam_states
 from hf_decentral.config.sources import resolve_settings
 from hf_decentral.optimizers import LONG_RUN_STEPS
 from hf_decentral.optimizers.accum_adam import AccumAdam, TrainerAccumAdam
 from hf_decentral.plugin.start_line import describe_run
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.trainer.checkpoints import rescued_shards
-from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer, keep_saved_decay
+from hf_decentral.trainer.optimizer import announce_optimizer, describe_optimizer
 from hf_decentral.utils.log import warn_once
 from tests.fixtures.write_runs import SCRIPTS
 from tests.fixtures.write_states import Net
@@ -239,14 +241,14 @@ def test_a_resumed_run_keeps_its_kind_of_decay(tmp_path, caplog, choice, decoupl
 def test_a_sharded_state_keeps_its_kind_of_decay_and_its_horizon(tmp_path, decoupled):
     model, folder = torch.nn.Linear(2, 2), tmp_path / "optimizer_0"
     saved = (TrainerAccumAdam if decoupled else AccumAdam)(model.parameters())
-    new = TrainerAccumAdam(model.parameters(), horizon="steps")
+    new = TrainerAccumAdam(model.parameters(), horizon="steps", step_scale=0.5)
     dcp.save(get_optimizer_state_dict(model, saved), checkpoint_id=folder, no_dist=True)
-    with keep_saved_decay(new, tmp_path):
+    with load_sharded_adam_states([SimpleNamespace(optimizer=new)], tmp_path):
         state = get_optimizer_state_dict(model, new)
         dcp.load(state, checkpoint_id=folder, no_dist=True)
         set_optimizer_state_dict(model, new, state)
     assert new.param_groups[0].get("decoupled_weight_decay", False) == decoupled
-    assert list_horizons(new) == {"windows"}
+    assert list_horizons(new) == {"windows"} and new.param_groups[0]["step_scale"] == 1
 
 
 @pytest.mark.parametrize(

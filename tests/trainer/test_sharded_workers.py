@@ -94,6 +94,7 @@ def sharded(folder: Path, whole_workers: tuple[Tensor, float]) -> dict[str, list
     cases["balanced"] = _train_with_unequal_shares, f"{folder}/balanced"
     cases["look-ahead"] = _resume_with_look_ahead, f"{folder}/look-ahead"
     cases["switch"] = _switch_methods, f"{folder}/switch"
+    cases["early optimizer"] = _read_early_step_scales, f"{folder}/early"
     cases["two disks"] = _on_two_disks, str(folder), int4  # last, since it changes the working folder
     return run_cases(4, _call, cases, timeout=400)
 
@@ -230,6 +231,23 @@ def test_sharded_workers_switch_methods_with_their_moments(sharded, folder: Path
     state = torch.load(folder / "switch/stock/optimizer.pt")["state"]
     exported = torch.cat([entry["exp_avg"].flatten() for entry in state.values()]) / (1 - 0.9**2)
     torch.testing.assert_close(exported, results["gossip"][0], rtol=1e-4, atol=1e-8)
+
+
+def _read_early_step_scales(rank: int, folder: str) -> list[float | None]:
+    """Return AccumAdam's scale if it is chosen before ``train()``, and before there is a Trainer."""
+    run = trainer(folder, optim="accumadam")
+    scales = [run.create_optimizer().param_groups[0].get("step_scale")]
+    os.environ.update(ACCELERATE_USE_PARALLELISM_CONFIG="true", PARALLELISM_CONFIG_DP_REPLICATE_SIZE="3")
+    for config in (run.args.parallelism_config, None):
+        args = DecentralizedTrainingArguments(
+            **runs.settings(folder, optim="accumadam", parallelism_config=config)
+        )
+        scales.append(DecentralizedTrainer.get_optimizer_cls_and_kwargs(args)[1].get("step_scale"))
+    return scales
+
+
+def test_an_optimizer_that_is_built_early_counts_workers_and_not_processes(sharded):
+    assert sharded["early optimizer"] == [[0.5**0.5, 0.5**0.5, 0.75**0.5]] * 4
 
 
 def _on_two_disks(rank: int, root: str, how: dict[str, Any]) -> list[Tensor]:

@@ -13,6 +13,7 @@ from transformers import Trainer
 
 from hf_decentral.averaging import is_stream
 from hf_decentral.checkpoint import copies, snapshot
+from hf_decentral.checkpoint.clipping import read_headroom
 from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
 from hf_decentral.checkpoint.folder import SURVIVOR, has_rescued_shards, lacks_averaged_weights, read_manifest
@@ -176,7 +177,7 @@ class CheckpointLoader:
 
         trainer, plugin = self._trainer, self._trainer.plugin
         # Each disk has its own log, and all must convert alike.
-        headroom = plugin.handler.gather(switch.read_headroom(folder, trainer.args.max_grad_norm))[0]
+        headroom = plugin.handler.gather(read_headroom(folder, trainer.args.max_grad_norm))[0]
         return switch.convert_loaded_states([trainer.optimizer], switch.Switch.read(folder, plugin, headroom))
 
     def _load_worker_states(self, original: Method, folder: Path) -> None:

@@ -19,6 +19,7 @@ from hf_decentral.checkpoint.folder import (
     SURVIVOR,
     UnusableCheckpointError,
     describe_unreadable_checkpoint,
+    get_saved_world_size,
     has_manifest,
     is_checkpoint_complete,
     lacks_averaged_weights,
@@ -159,7 +160,7 @@ def _share_checkpoint_and_best(plugin: DecentralizedPlugin, folder: Path, compar
 def _count_saved_processes(folder: Path) -> int:
     """Return how many processes saved a checkpoint, as far as this disk shows; 0 if it does not."""
     if manifest := read_manifest(folder):
-        return checkpoint.get_saved_world_size(manifest)[1]
+        return get_saved_world_size(manifest)[1]
     try:
         return int((folder / WORLD_SIZE_FILE).read_bytes())
     except (OSError, ValueError):
