@@ -313,7 +313,8 @@ def check_accumadam(environment: Mapping[str, str], compile_kernels: bool = Fals
         yield _make_check_result("AccumAdam", times.describe() + hint)
 
 
-CHECKS: tuple[Callable[[Mapping[str, str]], Iterator[CheckResult]], ...] = (
+_COMPILING_CHECKS = (check_collectives_are_accurate, check_accumadam)  # they take ``compile_kernels``
+CHECKS: tuple[Callable[..., Iterator[CheckResult]], ...] = (
     check_torch_build,
     check_dependencies_installed,
     check_distributed_env,
@@ -321,8 +322,7 @@ CHECKS: tuple[Callable[[Mapping[str, str]], Iterator[CheckResult]], ...] = (
     check_host_name,
     check_shared_memory,
     check_settings,
-    check_collectives_are_accurate,
-    check_accumadam,
+    *_COMPILING_CHECKS,
 )
 
 
@@ -332,13 +332,9 @@ def run_checks(
     """Run all checks; one that raises an exception is reported as failed."""
     checks: list[CheckResult] = []
     for check in CHECKS:
+        options = {"compile_kernels": compiled} if check in _COMPILING_CHECKS else {}
         try:
-            if check is check_collectives_are_accurate:
-                checks += check_collectives_are_accurate(environment, compiled)
-            elif check is check_accumadam:
-                checks += check_accumadam(environment, compiled)
-            else:
-                checks += check(environment)
+            checks += check(environment, **options)
         except Exception as error:  # one broken check must not hide the others
             cause = f"{type(error).__name__}: {error}"
             checks.append(
