@@ -27,6 +27,7 @@ MODELS: NameRegistry[tuple[int, ...]] = NameRegistry(
 """For each GPT-2: layers, width, heads, vocabulary size and minimum number of positions."""
 
 SHAPES = ("uniform", "real", "scaled")
+_DEFAULT_VARIANTS = "none,ddp,ddp_tuned,aer,complete"
 
 
 @dataclass
@@ -186,7 +187,7 @@ class BenchmarkSettings(WorkloadSettings):
         "(the best of some buckets, found first), ddp_fp16, ddp_bf16, hsdp, ddp_powersgd, post_local_sgd, "
         f"decent_dp:TOPOLOGY, allreduce+FORMAT ({', '.join(QUANTIZED)}), and any topology of this package, "
         "optionally followed by +AVERAGING, +whole or +fsdp: aer,'every(8, ring)',aer+int4.",
-        "none,ddp,ddp_tuned,aer,complete",
+        _DEFAULT_VARIANTS,
         metavar="LIST",
     )
     blocks: int = option("Blocks of each variant; they alternate.", 9)
@@ -201,7 +202,8 @@ class BenchmarkSettings(WorkloadSettings):
     )
     accumadam: bool = option(
         "Let gossip and decent_dp train with their own AccumAdamW, and time the updates. Ours is compiled, "
-        "unless a variant ends in +unfused. All others keep torch's fused AdamW.",
+        "unless a variant ends in +unfused; the default variants then include complete+unfused. All others "
+        "keep torch's fused AdamW.",
         False,
         kw_only=True,
     )
@@ -236,7 +238,8 @@ class BenchmarkSettings(WorkloadSettings):
         communicate.
         """
         asked = ("none" if name == "local" else name for name in split_outside_parentheses(self.variants))
-        return list(dict.fromkeys(["none", *asked]))
+        unfused = ["complete+unfused"] if self.accumadam and self.variants == _DEFAULT_VARIANTS else []
+        return list(dict.fromkeys(["none", *asked, *unfused]))
 
 
 @dataclass

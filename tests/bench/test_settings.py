@@ -114,3 +114,9 @@ def test_rates_of_no_host():
             WorkloadSettings(link="1gbit", rate_of=given).get_link_rates(3)
     with pytest.raises(SettingsError, match="--link"):  # loopback has no slow host
         WorkloadSettings(rate_of="1=50mbit").get_link_rates(3)
+
+
+def test_accumadam_is_also_timed_unfused_unless_variants_are_named():
+    plain = BenchmarkSettings().variant_names
+    assert BenchmarkSettings(accumadam=True).variant_names == [*plain, "complete+unfused"]
+    assert BenchmarkSettings(accumadam=True, variants="aer").variant_names == ["none", "aer"]
