@@ -31,7 +31,7 @@ class AverageDeferral:
 
     def __init__(self) -> None:
         self._averages: dict[int, DeferredAverage] = {}  # by the parameter's id; the optimizer empties it
-        self._receive_buffers: dict[Bucket, Tensor] = {}
+        self._copied_to: dict[Bucket, Tensor | None] = {}  # each deferred bucket's :attr:`Send.copied_to`
         self._is_collecting = False
 
     @contextmanager
@@ -54,26 +54,27 @@ class AverageDeferral:
         total = bucket.transfer.wait_for_unscaled_sum()
         if total is None:
             return False
+        # An All-Reduce is mostly followed by another. Without this copy the transport makes or converts it.
+        fills_received = total.is_summed_in_place and total.received.dtype == bucket.dtype
         views = zip(bucket.views, bucket.iterate_param_views(total.received), strict=True)
         for sent, ((parameter,), received) in views:
-            average = DeferredAverage(to_local(parameter), sent, received, total.weight, total.adds_payload)
-            self._averages[id(parameter)] = average
+            self._averages[id(parameter)] = DeferredAverage(
+                to_local(parameter), sent, received, total.weight, total.adds_payload, fills_received
+            )
         bucket.transfer = None
-        self._receive_buffers[bucket] = total.received
+        self._copied_to[bucket] = total.received if fills_received else None
         return True
 
     def apply(self) -> None:
         """Apply the collected averages now, because the parameters are needed before the optimizer's step."""
         apply_without_update(self._averages)
-        self._receive_buffers.clear()
+        self._copied_to.clear()
 
     def has_copied(self, bucket: Bucket) -> bool:
         """Return whether the optimizer's step, which must have ended, has filled this bucket for sending."""
-        return bucket in self._receive_buffers
+        return bucket in self._copied_to
 
     def exchange_copies(self, bucket: Bucket, round: Round) -> Exchange:
         """Return the plain exchange of such a bucket."""
-        buffer = self._receive_buffers[bucket]
-        copied_to = buffer if buffer.dtype == bucket.dtype else None
-        average: Tensor = yield Send(round, bucket.x, into=bucket.x, copied_to=copied_to)
+        average: Tensor = yield Send(round, bucket.x, into=bucket.x, copied_to=self._copied_to[bucket])
         return average

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -26,7 +27,7 @@ from torch.optim.optimizer import Optimizer, ParamsT
 from hf_decentral.engine.bucket import defer_interrupt
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
 from hf_decentral.optimizers import DECOUPLED, HORIZONS, STEP_SCALE, describe_window
-from hf_decentral.optimizers.accum_kernel import is_large_enough, repays_compiling, try_compiled_step
+from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.optimizers.accum_sliced import KERNEL_DEVICES, step_any_tensor, step_in_slices
 from hf_decentral.utils.log import warn_once
@@ -34,6 +35,8 @@ from hf_decentral.workers.deferred import APPLIES_AVERAGES, AVERAGES, DeferredAv
 from hf_decentral.workers.parameters import get_params
 
 _BUFFERS = ("exp_avg", "exp_avg_sq", "accum_grad")
+_get_buffers = itemgetter(*_BUFFERS)
+_ONE = torch.ones((), dtype=torch.int64, device="cpu")  # faster to add than a number
 
 
 class AccumAdam(Optimizer):
@@ -136,30 +139,33 @@ class AccumAdam(Optimizer):
         """Update the parameters, and apply and remove the averages that gossip has left to this step."""
         with defer_interrupt() if averages else nullcontext():
             try:
+                fused_from = self._find_first_fused_step()
                 for group in self.param_groups:
-                    self._update_group(group, averages)
+                    self._update_group(group, averages, fused_from)
             finally:
                 apply_without_update(averages)
 
-    def _update_group(self, group: dict[str, Any], averages: dict[int, DeferredAverage]) -> None:
+    def _update_group(
+        self, group: dict[str, Any], averages: dict[int, DeferredAverage], fused_from: float
+    ) -> None:
         params = [parameter for parameter in group["params"] if parameter.grad is not None]
         states = [self._get_state(parameter) for parameter in params]
         by_step: dict[int, list[Operands]] = {}
         for parameter, state in zip(params, states, strict=True):
-            buffers = [state[name] for name in _BUFFERS]
             average = averages.pop(id(parameter), None)
-            operands = Operands._make((parameter, parameter.grad, *buffers, average))
-            by_step.setdefault(int(state["step"].add_(1)), []).append(operands)
+            operands = Operands._make((parameter, parameter.grad, *_get_buffers(state), average))
+            by_step.setdefault(int(state["step"].add_(_ONE)), []).append(operands)
         for step, parameters in by_step.items():
             rule = StepRule.for_step(step, group, self._decoupled or group.get(DECOUPLED, False))
-            _step_parameters(rule, parameters, group["foreach"] is not False, self._is_fused(step))
+            _step_parameters(rule, parameters, group["foreach"] is not False, step >= fused_from)
         increment_version(params)  # Adam's kernel does not tell autograd that it has written
 
-    def _is_fused(self, step: int) -> bool:
-        """Return whether to compile. No clock decides it, so a resumed run rounds as the original does."""
+    def _find_first_fused_step(self) -> float:
+        """Return when to compile. No clock decides it, so a resumed run rounds as the original does."""
         if self.fused is not None:
-            return self.fused
-        return repays_compiling(get_params(self), max(step, self._declared_steps))
+            return 1 if self.fused else float("inf")
+        steps = count_repaying_steps(get_params(self))
+        return 1 if self._declared_steps >= steps else steps
 
     def _get_state(self, parameter: Tensor) -> dict[str, Tensor]:
         """Return the state of a parameter that has a gradient; it is created as zeros on first use."""
@@ -240,6 +246,7 @@ def _step_parameters(rule: StepRule, parameters: list[Operands], foreach: bool, 
             mixing = flat.average and (
                 flat.average.weight,
                 flat.average.adds_sent,
+                flat.average.fills_received,
                 flat.average.received.dtype,
             )
             is_compiled = fused and is_large_enough(flat.parameter)

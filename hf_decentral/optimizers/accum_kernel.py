@@ -1,15 +1,17 @@
-"""AccumAdam's step as one kernel of ``torch.compile``, which reads and writes each tensor once.
+"""AccumAdam's step as one compiled kernel, which reads and writes each tensor once.
 
 It includes a deferred average, the copy for sending, and the commit of a window. Its tensors are flat and its
 scalars come in a tensor, so that neither a new shape nor a new learning rate compiles it again.
+
+The step goes straight to Inductor, the backend of ``torch.compile``. That saves the frontend's checks in each
+call, which take a tenth of the update's time. :class:`_Variant` and ``Operands.flatten`` stand in for them.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache
-from types import FunctionType
+from functools import cache, partial
 from typing import NamedTuple
 
 import torch
@@ -26,7 +28,10 @@ MIN_ELEMENTS = {"cpu": 1 << 15, "cuda": 1 << 18}
 REPAYING_UPDATES = {"cpu": 2e10, "cuda": 5e11}
 """The steps times elements from which the kernel saves more time than compiling it takes."""
 _MAX_ELEMENTS = 1 << 30  # a GPU's kernel is compiled for indices of 32 bits
-_SAMPLE_ELEMENTS = (1 << 20) + 5  # the compiler tunes for the first size that it sees
+_SAMPLE_ELEMENTS = (1 << 20) + 5  # the compiler tunes for the size that it is shown
+_CHECKED_ELEMENTS = (1 << 18) + 3  # another size, since the kernel must take any
+
+_Kernel = Callable[..., object]
 
 failures: dict[torch.device, str] = {}
 """Why compiling has failed, for each device on which it has."""
@@ -38,6 +43,7 @@ class _Variant(NamedTuple):
     device: torch.device
     dtype: torch.dtype
     received_dtype: torch.dtype | None  # None without an average
+    fills_received: bool
 
 
 def is_large_enough(tensor: Tensor) -> bool:
@@ -45,30 +51,28 @@ def is_large_enough(tensor: Tensor) -> bool:
     return tensor.numel() >= MIN_ELEMENTS.get(tensor.device.type, float("inf"))
 
 
-def repays_compiling(params: Iterable[Tensor], steps: int) -> bool:
-    """Return whether the kernel saves its compile time in so many updates of these parameters."""
+def count_repaying_steps(params: Iterable[Tensor]) -> float:
+    """Return in how many updates of these parameters the kernel saves its compile time."""
     trained = [p for p in params if p.requires_grad and is_large_enough(p)]
-    return sum(steps * p.numel() / REPAYING_UPDATES[p.device.type] for p in trained) >= 1
+    share = sum(p.numel() / REPAYING_UPDATES[p.device.type] for p in trained)
+    return 1 / share if share else float("inf")
 
 
 def try_compiled_step(rule: StepRule, parts: Sequence[Operands]) -> bool:
     """Update flat operands of one device, dtype and kind of average; return False if compiling fails."""
     first, average = parts[0].parameter, parts[0].average
     received_dtype = None if average is None else average.received.dtype
-    kernel = _compile_kernel(_Variant(first.device, first.dtype, received_dtype))
-    if kernel is not None:
-        _run_kernel(kernel, rule, parts)
-    return kernel is not None
+    fills_received = average is not None and average.fills_received
+    kernels = _compile_kernels(_Variant(first.device, first.dtype, received_dtype, fills_received))
+    if kernels is not None:
+        _run_kernel(kernels[rule.commits], rule, parts)
+    return kernels is not None
 
 
-def _run_kernel(kernel: Callable[..., bool], rule: StepRule, parts: Sequence[Operands]) -> bool:
-    """Run the kernel on each part, and return whether it ran in compiled form."""
+def _run_kernel(kernel: _Kernel, rule: StepRule, parts: Sequence[Operands]) -> None:
     scalars = _pack_scalars(rule, parts[0])
-    pieces = [piece for part in parts for piece in part.split(_MAX_ELEMENTS)]
-    with torch.autocast(scalars.device.type, enabled=False):
-        # `.data` hides whether a tensor is a parameter or a view, which the compiler would specialize on.
-        compiled = [kernel(scalars, rule.commits, *(x.data for x in piece)) for piece in pieces]
-    return all(compiled)
+    for piece in [piece for part in parts for piece in part.split(_MAX_ELEMENTS)]:
+        kernel(scalars, *piece)
 
 
 def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
@@ -96,8 +100,8 @@ def _pack_scalars(rule: StepRule, operands: Operands) -> Tensor:
     return scalars.to(parameter.device, non_blocking=True)
 
 
-def _step(scalars: Tensor, commits: bool, *tensors: Tensor) -> bool:
-    """Update the :attr:`Operands.tensors` in place, and return whether this is the compiled function."""
+def _step(commits: bool, fills_received: bool, scalars: Tensor, *tensors: Tensor) -> tuple[()]:
+    """Update the :attr:`Operands.tensors` in place."""
     weight, adds_sent, l2, shrink, step_size, unbias, eps, share = (scalars[k] for k in range(8))
     beta1, rest1, beta2, rest2 = (scalars[k] for k in range(8, 12))
     parameter, _, mean, square, window, *buffers = tensors
@@ -114,54 +118,69 @@ def _step(scalars: Tensor, commits: bool, *tensors: Tensor) -> bool:
         square.copy_(beta2 * v + rest2 * total * total)
     window.copy_(torch.zeros_like(total) if commits else total)
     # See copy_for_sending().
-    for target in (parameter, *(buffer for buffer in buffers if buffer.dtype == parameter.dtype)):
+    for target in (parameter, *(buffers if fills_received else buffers[:1])):
         target.copy_(x)
-    return torch.compiler.is_compiling()
+    return ()  # Inductor demands a sequence of outputs
 
 
 @cache
-def _compile_kernel(variant: _Variant) -> Callable[..., bool] | None:
-    """Return a compiled and checked kernel, or None after one warning for the device."""
+def _compile_kernels(variant: _Variant) -> dict[bool, _Kernel] | None:
+    """Return checked kernels by whether they commit a window, or None after one warning for the device."""
     if variant.device in failures:
         return None
+    kernels = {}
     try:
-        # torch keeps only eight compiled forms of a code object.
-        function = FunctionType(_step.__code__.replace(), _step.__globals__)
-        kernel = torch.compile(function, dynamic=True)
         for commits in (False, True):
-            _check_kernel(kernel, variant, commits)
+            rule = StepRule(0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=commits)
+            with torch.inference_mode(False), torch.no_grad():
+                kernels[commits] = _compile_step(variant, rule)
+                _check_kernel(kernels[commits], variant, rule)
     except Exception as error:  # a missing or broken compiler fails in many ways
         reason = failures[variant.device] = str(error).strip().partition("\n")[0]
         logger.warning("AccumAdam steps without torch.compile, which is slower: %s", reason)
         return None
+    return kernels
+
+
+def _compile_step(variant: _Variant, rule: StepRule) -> _Kernel:
+    """Return :func:`_step` compiled for tensors of any length; it takes the scalars and the tensors."""
+    from torch import _inductor
+    from torch.fx.experimental.proxy_tensor import make_fx
+
+    if not torch.compile(lambda: torch.compiler.is_compiling(), backend="eager")():
+        raise RuntimeError("torch.compile is disabled")
+    sample = _make_sample(variant, _SAMPLE_ELEMENTS)
+    step = partial(_step, rule.commits, variant.fills_received)
+    trace = make_fx(lambda *inputs: step(*inputs), tracing_mode="symbolic")  # it reads a function's code
+    graph = trace(_pack_scalars(rule, sample), *sample.tensors)
+    inputs = [node.meta["val"] for node in graph.graph.find_nodes(op="placeholder")]
+    kernel: _Kernel = _inductor.compile(graph, inputs)
     return kernel
 
 
-def _check_kernel(kernel: Callable[..., bool], variant: _Variant, commits: bool) -> None:
-    """Compile a kernel on random tensors, so that a failure harms no weights, and compare its result."""
-    rule = StepRule(0.5, 0.9, 0.8, 1e-3, l2=0.1, decay=0.2, share=0.5, windows=2, commits=commits)
-    compiled, sliced = _make_sample(variant), _make_sample(variant)
-    if not _run_kernel(kernel, rule, [compiled]):
-        raise RuntimeError("torch.compile is disabled, or has suppressed an error")
+def _check_kernel(kernel: _Kernel, variant: _Variant, rule: StepRule) -> None:
+    """Run a kernel on random tensors, so that a failure harms no weights, and compare its result."""
+    compiled, sliced = (_make_sample(variant, _CHECKED_ELEMENTS) for _ in range(2))
+    _run_kernel(kernel, rule, [compiled])
     step_in_slices(rule, [sliced], foreach=True)
     tolerance = 16 * torch.finfo(variant.dtype).eps
-    pairs = zip(compiled.tensors, sliced.tensors, strict=True)
+    results = slice(7 if variant.fills_received else 6)  # otherwise `received` is scratch space
+    pairs = zip(compiled.tensors[results], sliced.tensors[results], strict=True)
     if not all((ours - expected).abs().max() <= tolerance for ours, expected in pairs):
         raise ArithmeticError("the compiled kernel disagrees with eager torch")
 
 
-def _make_sample(variant: _Variant) -> Operands:
+def _make_sample(variant: _Variant, elements: int) -> Operands:
     """Return operands with values from 0.5 to 1.5, the same in every call."""
     draw = torch.Generator(variant.device).manual_seed(0)
 
     def make(dtype: torch.dtype) -> Tensor:
-        return torch.rand(_SAMPLE_ELEMENTS, generator=draw, dtype=dtype, device=variant.device).add_(0.5)
+        return torch.rand(elements, generator=draw, dtype=dtype, device=variant.device).add_(0.5)
 
     parameter, gradient, mean, square, window = (make(variant.dtype) for _ in range(5))
     average = None
     if variant.received_dtype is not None:
         adds_sent = variant.received_dtype == variant.dtype
-        average = DeferredAverage(
-            parameter, make(variant.dtype), make(variant.received_dtype), 0.5, adds_sent
-        )
+        buffers = make(variant.dtype), make(variant.received_dtype)
+        average = DeferredAverage(parameter, *buffers, 0.5, adds_sent, variant.fills_received)
     return Operands(parameter, gradient, mean, square, window, average)

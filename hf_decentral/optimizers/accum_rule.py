@@ -12,6 +12,8 @@ from hf_decentral.optimizers import STEP_SCALE
 from hf_decentral.workers.deferred import DeferredAverage
 from hf_decentral.workers.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
 
+_PLAIN_CLASSES = frozenset((Tensor, nn.Parameter))
+
 
 class StepRule(NamedTuple):
     """The scalars of a param group's step."""
@@ -69,21 +71,27 @@ class Operands(NamedTuple):
                 return None
             tensors = tuple(map(to_local, tensors))
         first = tensors[0]
-        if any(type(tensor) not in (Tensor, nn.Parameter) for tensor in tensors):
+        if not _PLAIN_CLASSES.issuperset(map(type, tensors)):
             return None
-        if any(tensor.dtype != first.dtype or tensor.shape != first.shape for tensor in tensors[1:5]):
-            return None
+        dtype = first.dtype
+        shape = first.shape
+        for tensor in tensors[1:5]:
+            if tensor.dtype != dtype or tensor.shape != shape:
+                return None
         if not all(map(torch.Tensor.is_contiguous, tensors)):
             is_alike = all(tensor.stride() == first.stride() for tensor in tensors)  # as in channels-last
             if not (is_alike and is_non_overlapping_and_dense(first)):
                 return None
-        if first.ndim != 1:
-            tensors = tuple(tensor.as_strided((first.numel(),), (1,)) for tensor in tensors)
+        if len(shape) != 1:
+            size = (first.numel(),)
+            tensors = tuple([tensor.as_strided(size, (1,)) for tensor in tensors])
+        elif first is self.parameter:
+            return self
         parameter, gradient, mean, square, window, *exchanged = tensors
         average = self.average
         if average is not None:
             sent, received = exchanged
-            average = DeferredAverage(parameter, sent, received, average.weight, average.adds_sent)
+            average = DeferredAverage(parameter, sent, received, *average[3:])
         return Operands(parameter, gradient, mean, square, window, average)
 
     def split(self, length: int) -> Iterable[tuple[Tensor, ...]]:

@@ -8,7 +8,6 @@ memory, and on a CPU keeps the slices in the cache.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import cache
 from typing import NamedTuple
 
 import torch
@@ -19,7 +18,7 @@ from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.workers.deferred import Tensors, add_averages, copy_for_sending
 
 KERNEL_DEVICES = ("cpu", "cuda")
-_CPU_BATCH = 1 << 16  # elements for each thread
+_CPU_BATCH = 1 << 17  # elements for each thread
 _GPU_BATCH = 1 << 24  # elements; enough to hide the time that launching a kernel takes
 _VECTOR = 32  # the most elements in a CPU's vector register
 
@@ -44,24 +43,24 @@ def step_in_slices(rule: StepRule, parts: Sequence[Operands], foreach: bool) -> 
     """
     first, average = parts[0].parameter, parts[0].average
     limit = _CPU_BATCH * torch.get_num_threads() if first.is_cpu else _GPU_BATCH
-    scratch = first.new_empty(2, min(limit, sum(part.parameter.numel() for part in parts)))
+    # Once the average is applied its buffers are free, and they are in the cache.
+    borrows_buffers = average is not None and average.received.dtype == first.dtype
+    elements = 0 if borrows_buffers else sum(part.parameter.numel() for part in parts)
+    scratch = first.new_empty(2 * min(limit, elements))
     step = torch.full((), rule.windows, dtype=torch.float32, device=first.device)
-
-    @cache  # most batches are one whole slice
-    def split_scratch(*lengths: int) -> list[Tensors]:
-        return [row[: sum(lengths)].split_with_sizes(lengths) for row in scratch]
-
     for batch in _iterate_batches(parts, limit, foreach):
         if average is not None:
             add_averages(batch.params, batch.sent, batch.received, average.weight, average.adds_sent)
         gradients = batch.gradients
         if rule.l2:
             gradients = torch._foreach_add(gradients, batch.params, alpha=rule.l2)
-        means, squares = split_scratch(*map(Tensor.numel, gradients))
-        torch._foreach_copy_((*means, *squares), (*batch.means, *batch.squares))
-        _run_adam(rule, [batch.params, gradients, means, squares], step)
+        moments = (*batch.means, *batch.squares)
+        copies = (*batch.sent, *batch.received) if borrows_buffers else _split_like(scratch, moments)
+        torch._foreach_copy_(copies, moments)
+        count = len(gradients)
+        _run_adam(rule, [batch.params, gradients, copies[:count], copies[count:]], step)
         if average is not None:
-            copy_for_sending(batch.params, batch.sent, batch.received)
+            copy_for_sending(batch.params, batch.sent, batch.received, average.fills_received)
         _add_to_window(rule, batch, gradients)
 
 
@@ -86,11 +85,18 @@ def step_any_tensor(rule: StepRule, operands: Operands) -> None:
     _add_to_window(rule, _Batch(*zip(operands.tensors)), (gradient,))
 
 
+def _split_like(scratch: Tensor, tensors: Tensors) -> Tensors:
+    """Return a part of ``scratch`` for each of these flat tensors."""
+    lengths = [tensor.numel() for tensor in tensors]
+    return scratch.split_with_sizes([*lengths, scratch.numel() - sum(lengths)])[:-1]
+
+
 def _iterate_batches(parts: Sequence[Operands], limit: int, foreach: bool) -> Iterator[_Batch]:
     """Yield batches of at most ``limit`` elements."""
     rows: list[tuple[Tensor, ...]] = []
     filled = 0
-    for part in parts:
+    # By size, since a small tensor between two large ones would take a batch of its own.
+    for part in sorted(parts, key=lambda part: part.parameter.numel()):
         for row in part.split(limit):
             length = row[0].numel()
             if rows and (filled + length > limit or not foreach):

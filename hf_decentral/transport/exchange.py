@@ -44,6 +44,7 @@ class UnscaledSum(NamedTuple):
     received: Tensor  # a receive buffer, which may be overwritten
     weight: float
     adds_payload: bool = False
+    is_summed_in_place: bool = False  # an All-Reduce: `received` held the payload when it began
 
 
 class PendingExchange:

@@ -246,7 +246,8 @@ class ProcessTransport:
         self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
         answer = partial(divide_sum_by_workers, request, buffer, len(group))
         arrive = cache(partial(self._wait_for_work, [(others, work)], step, payload))
-        return PendingExchange(request.round, arrive, answer, partial(UnscaledSum, buffer, 1.0 / len(group)))
+        unscaled = partial(UnscaledSum, buffer, 1.0 / len(group), is_summed_in_place=True)
+        return PendingExchange(request.round, arrive, answer, unscaled)
 
     def _start_point_to_point(
         self, request: Send, peers: _RoundPeers, step: int, bucket: int

@@ -22,8 +22,9 @@ class DeferredAverage(NamedTuple):
     """What a parameter's exchange has delivered. The average is ``weight * received``, or with ``adds_sent``
     it is ``weight * (received + sent)``.
 
-    The parameter must change by ``average - sent`` before its update. After it, it is copied to ``sent``,
-    and to ``received`` too, which the next All-Reduce then sums in place.
+    The parameter must change by ``average - sent`` before its update. After it, it is copied to ``sent``.
+    With ``fills_received`` it is copied to ``received`` too, which the next All-Reduce then sums in place.
+    Between the two, both buffers may serve as scratch space.
     """
 
     parameter: Tensor  # the local shard
@@ -31,6 +32,7 @@ class DeferredAverage(NamedTuple):
     received: Tensor
     weight: float
     adds_sent: bool
+    fills_received: bool = False
 
     def add_to_parameter(self) -> None:
         """Change the parameter by ``average - sent``."""
@@ -38,7 +40,7 @@ class DeferredAverage(NamedTuple):
 
     def copy_from_parameter(self) -> None:
         """Copy the parameter for the next exchange."""
-        copy_for_sending([self.parameter], [self.sent], [self.received])
+        copy_for_sending([self.parameter], [self.sent], [self.received], self.fills_received)
 
 
 def add_averages(params: Tensors, sent: Tensors, received: Tensors, weight: float, adds_sent: bool) -> None:
@@ -49,10 +51,10 @@ def add_averages(params: Tensors, sent: Tensors, received: Tensors, weight: floa
     torch._foreach_add_(params, received, alpha=weight)
 
 
-def copy_for_sending(params: Tensors, sent: Tensors, received: Tensors) -> None:
+def copy_for_sending(params: Tensors, sent: Tensors, received: Tensors, fills_received: bool) -> None:
     """Copy updated parameters to the buffers of their deferred averages."""
     torch._foreach_copy_(sent, params)
-    if received[0].dtype == params[0].dtype:  # or the transport converts them
+    if fills_received:
         torch._foreach_copy_(received, params)
 
 

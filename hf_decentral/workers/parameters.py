@@ -132,9 +132,9 @@ def drop_gradients(optimizer: Optimizer) -> None:
 def all_finite(tensors: list[Tensor]) -> bool:
     """Return whether all elements of these tensors are finite."""
     dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
-    # The Euclidean norm is nine times faster than the maximum norm, but may overflow on finite values.
-    norms = torch._foreach_norm(dense) if dense else ()
-    finite = (isfinite(n.item()) if type(n) is Tensor else bool(n.isfinite()) for n in norms)
+    # A sum is the fastest pass over a tensor, but may overflow on finite values.
+    totals = [t.sum() for t in dense]
+    finite = (isfinite(s.item()) if type(s) is Tensor else bool(s.isfinite()) for s in totals)
     return all(ok or bool(t.isfinite().all()) for ok, t in zip(finite, dense, strict=True))
 
 

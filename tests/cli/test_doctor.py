@@ -222,7 +222,7 @@ def test_the_tested_versions_are_those_that_pip_installs():
 def test_accumadam_is_timed_and_compiled_on_a_cpu_only_if_asked(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.setattr(accum_kernel, "failures", {torch.device("cpu"): "no compiler"})
-    monkeypatch.setattr(accum_kernel, "_compile_kernel", accum_kernel._compile_kernel.__wrapped__)
+    monkeypatch.setattr(accum_kernel, "_compile_kernels", accum_kernel._compile_kernels.__wrapped__)
     check = only(doctor.check_accumadam({}, compile_kernels=True))
     assert check.status == "warn" and "not fused: no compiler" in check.found and "C++" in check.fix
     accum_kernel.failures.clear()

@@ -1,6 +1,7 @@
 """AccumAdam applies gossip's average itself, and ends with the weights that the engine's averaging gives."""
 
 from copy import deepcopy
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from torch import nn
 
 from hf_decentral import AccumAdamW, decentralize, gossip
 from hf_decentral.engine.bucket import Bucket
+from hf_decentral.optimizers import accum_adam
 from tests.engine.launches import run_among
 
 pytestmark = pytest.mark.processes
@@ -66,9 +68,15 @@ def train(rank, kind, topology, dtype, habit):
 
 
 def compare(rank, topology, dtype, habit):
-    deferred, by_engine = train(rank, AccumAdamW, topology, dtype, habit)
+    """Return whether the weights agree, the engine's share of the averages, and if `received` was filled."""
+    step = Mock(wraps=accum_adam.step_in_slices)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(accum_adam, "step_in_slices", step)
+        deferred, by_engine = train(rank, AccumAdamW, topology, dtype, habit)
+    averages = [part.average for call in step.call_args_list for part in call.args[1] if part.average]
     expected, all_buckets = train(rank, Subclass, topology, dtype, habit)
-    return all(torch.equal(a, b) for a, b in zip(deferred, expected, strict=True)), by_engine / all_buckets
+    is_equal = all(torch.equal(a, b) for a, b in zip(deferred, expected, strict=True))
+    return is_equal, by_engine / all_buckets, any(average.fills_received for average in averages)
 
 
 TOPOLOGIES = "complete", "ring", "hypercube"  # an All-Reduce, two neighbours, and pairs
@@ -82,4 +90,6 @@ CASES = [
 @pytest.mark.parametrize(("topology", "dtype", "habit"), CASES, ids=str)
 def test_a_deferred_average_gives_the_same_bits(topology, dtype, habit):
     share_of_engine = 1 if "hook" in habit else 0
-    assert run_among(CASES, 4, compare, topology, dtype, habit) == [(True, share_of_engine)] * 4
+    sums_in_place = (topology, dtype) == ("complete", torch.float32)
+    results = run_among(CASES, 4, compare, topology, dtype, habit)
+    assert results == [(True, share_of_engine, sums_in_place)] * 4

@@ -1,15 +1,19 @@
 """AccumAdam's compiled kernel and its slices: equal results, and when it is compiled."""
 
+import logging
 import shutil
 from copy import deepcopy
 
 import pytest
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_adam, accum_kernel
+from hf_decentral.workers.deferred import AVERAGES, DeferredAverage
 from tests.processes import run
 from tests.trainer import runs
 
@@ -124,36 +128,38 @@ def compile_quickly():
     return config.patch({"cpp.vec_isa_ok": True, "cpp.simdlen": 256, "compile_threads": 1})
 
 
-def lack_compiler(function, **_):
+def lack_compiler(graph, inputs):
     raise OSError("no compiler\nand a long trace")
 
 
 @pytest.mark.parametrize(
-    ("compiler", "reason"),
+    ("compiler", "stance", "reason"),
     [
-        (lack_compiler, "no compiler"),
-        (lambda function, **_: function, "torch.compile is disabled"),
-        (lambda function, **_: lambda *args: True, "disagrees with eager torch"),
+        (lack_compiler, "default", "no compiler"),
+        (lack_compiler, "force_eager", "torch.compile is disabled"),
+        (lambda graph, inputs: lambda *args: (), "default", "disagrees with eager torch"),
     ],
 )
-def test_a_failure_to_compile_costs_one_line_and_no_weights(compiler, reason, monkeypatch, caplog):
+def test_a_failure_to_compile_costs_one_line_and_no_weights(compiler, stance, reason, monkeypatch, caplog):
     monkeypatch.setattr(accum_kernel, "failures", {})
-    monkeypatch.setattr(accum_kernel, "_compile_kernel", accum_kernel._compile_kernel.__wrapped__)
-    monkeypatch.setattr(torch, "compile", compiler)
-    weights = [train(AccumAdamW(make_params(), fused=fused), range(5)) for fused in (True, False)]
+    monkeypatch.setattr(accum_kernel, "_compile_kernels", accum_kernel._compile_kernels.__wrapped__)
+    monkeypatch.setattr("torch._inductor.compile", compiler)
+    with torch.compiler.set_stance(stance):
+        weights = [train(AccumAdamW(make_params(), fused=fused), range(5)) for fused in (True, False)]
     torch.testing.assert_close(*weights, rtol=0, atol=0)
-    (line,) = caplog.messages
+    (line,) = (record.message for record in caplog.records if record.levelno > logging.DEBUG)
     assert reason in line and "\n" not in line
 
 
 @needs_compiler
 @pytest.mark.slow
 @pytest.mark.timeout(900)  # an empty compiler cache on busy cores
-def test_the_kernel_compiles_once_and_agrees_with_the_slices():
+def test_the_kernel_compiles_once_and_agrees_with_the_slices(monkeypatch):
     with compile_quickly():
         train(AccumAdamW(make_params(), fused=True), range(1))
     assert not accum_kernel.failures
-    with torch.compiler.set_stance("fail_on_recompile"):
+    with monkeypatch.context() as patch:
+        patch.setattr("torch._inductor.compile", lack_compiler)
         for kind in (AccumAdam, AccumAdamW):
             settings = {"accum": 3, "weight_decay": 0.3, "horizon": "steps"}
             fused, unfused = (kind(make_params(), fused=on, **settings) for on in (True, False))
@@ -163,6 +169,24 @@ def test_the_kernel_compiles_once_and_agrees_with_the_slices():
             expected = train(fused, range(4, 8))
             for optimizer, tolerance in zip(resumed, (0, 1e-12, 1e-12, 1e-12), strict=True):
                 torch.testing.assert_close(train(optimizer, range(4, 8)), expected, rtol=0, atol=tolerance)
+    assert not accum_kernel.failures
+
+
+@needs_compiler
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_kernel_only_reads_the_message_of_a_pair():
+    results = []
+    for fused in (True, False):
+        p, sent, received = (x.data for x in make_params(shapes=[SHAPES[0]] * 3))
+        message, optimizer = received.clone(), AccumAdamW([p], accum=2, fused=fused)
+        for step in range(2):
+            vars(optimizer)[AVERAGES] = {id(p): DeferredAverage(p, sent, received.copy_(message), 0.5, True)}
+            with compile_quickly():
+                train(optimizer, [step])
+            assert not fused or torch.equal(received, message)
+        results.append([p, sent])
+    torch.testing.assert_close(*results, rtol=0, atol=1e-12)
 
 
 def train_with_gossip(rank):
@@ -182,14 +206,61 @@ def train_with_gossip(rank):
         results[dtype] = [train(optimizer, steps, rank) for optimizer, steps in plans]
         for optimizer, _ in plans:
             gossip(optimizer).remove()
-    return results, list(accum_kernel.failures.values()), accum_kernel._compile_kernel.cache_info().currsize
+    return results, list(accum_kernel.failures.values()), accum_kernel._compile_kernels.cache_info().currsize
+
+
+def train_with_fsdp(rank, workers, fused):
+    """Return a layer's weights after training, and the kernel's elements in each step."""
+    torch.manual_seed(0)
+    mesh = init_device_mesh("cpu", (workers, 2 // workers), mesh_dim_names=("replicate", "shard"))
+    model = fully_shard(nn.Linear(256, 301), mesh=mesh["shard"])
+    optimizer = AccumAdamW(model.parameters(), lr=0.01, accum=2, fused=fused)
+    decentralize(optimizer, "complete", model=model, mesh=mesh["replicate"])
+    elements = []
+
+    def count_elements(rule, parts):
+        has_run = accum_kernel.try_compiled_step(rule, parts)
+        elements.append(has_run * sum(part.parameter.numel() for part in parts))
+        return has_run
+
+    with compile_quickly(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(accum_adam, "try_compiled_step", count_elements)
+        for step in range(3):
+            x = torch.randn(4, 256, generator=torch.Generator().manual_seed(10 * step + rank))
+            model(x).sum().backward()  # its gradients do not depend on how the weights are rounded
+            optimizer.step()
+            optimizer.zero_grad()
+    gossip(optimizer).remove()
+    return model.weight.full_tensor().detach(), elements
+
+
+def train_in_all_ways(rank):
+    with_gossip = train_with_gossip(rank)
+    with_fsdp = {workers: [train_with_fsdp(rank, workers, on) for on in (True, False)] for workers in (1, 2)}
+    return with_gossip, with_fsdp
+
+
+@pytest.fixture(scope="module")
+def two_processes():
+    return run(2, train_in_all_ways, timeout=850)
 
 
 @needs_compiler
 @pytest.mark.processes
 @pytest.mark.timeout(900)
-def test_the_kernel_averages_and_resumes_exactly_under_gossip():
-    for results, failures, kernels in run(2, train_with_gossip, timeout=850):
+@pytest.mark.parametrize(("workers", "rows"), [(1, (151, 150)), (2, (301, 301))], ids=["shards", "gossip"])
+def test_the_kernel_updates_the_shards_of_fsdp2(two_processes, workers, rows):
+    for rank, (_, results) in enumerate(two_processes):
+        (fused, elements), (unfused, _) = results[workers]
+        assert elements == [256 * rows[rank]] * 3
+        torch.testing.assert_close(fused, unfused, rtol=0, atol=1e-6)
+
+
+@needs_compiler
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_the_kernel_averages_and_resumes_exactly_under_gossip(two_processes):
+    for (results, failures, kernels), _ in two_processes:
         assert (failures, kernels) == ([], 2)
         for dtype, (fused, resumed, unfused) in results.items():
             torch.testing.assert_close(resumed, fused, rtol=0, atol=0)

@@ -1,6 +1,7 @@
 """Gossip with AccumAdam on virtual GPUs: fp16 with an overflow, and a kernel that cannot be compiled."""
 
 import os
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -44,8 +45,8 @@ assert accum_kernel.failures
 
 # Triton is missing, so run the kernel's function as it is, with its scalars on the GPU.
 accum_kernel.failures.clear()
-accum_kernel._compile_kernel.cache_clear()
-torch.compile = lambda function, **_: lambda *args: function(*args) or True
+accum_kernel._compile_kernels.cache_clear()
+accum_kernel._compile_step = lambda kind, rule: partial(accum_kernel._step, rule.commits, kind.fills_received)
 torch.testing.assert_close(train(AccumAdamW, fused=True), expected, rtol=0, atol=1e-4)
 assert not accum_kernel.failures
 dist.destroy_process_group()
