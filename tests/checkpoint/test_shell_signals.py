@@ -15,6 +15,7 @@ SBATCH = Path(__file__).parents[2] / "scripts/slurm/train.sbatch"
 # Saves only after the test has answered, so a shell that does not wait for it is seen.
 LAUNCHER = """#!/bin/sh
 trap 'echo signalled; read answer <answer; touch saved; exit 1' TERM
+echo "$@" >flags
 echo started
 while :; do sleep 0.05; done
 """
@@ -99,3 +100,4 @@ def test_the_batch_script_outlives_its_step(launcher):
         assert shell.stdout.readline() == "started\n"
         os.killpg(shell.pid, signal.SIGTERM)  # as scancel does
         check_it_waits(shell, status=1)  # no worker has reported a save
+    assert "--cpu-bind=none" in Path("flags").read_text().split()

@@ -6,10 +6,12 @@ import shlex
 import pytest
 from safetensors.torch import load_file
 
+from hf_decentral.config.sources import resolve_settings
 from hf_decentral.experiments.paper import PUBLISHED
+from hf_decentral.optimizers import choose_horizon
 from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
-from tests.manual import ROOT, read_blocks, read_page
+from tests.manual import ROOT, find_example, read_blocks, read_page
 
 PAGE = "cluster.md"
 TWO_LINES, DDP_FILE = read_blocks(PAGE, "yaml")
@@ -113,11 +115,15 @@ def test_a_first_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
 @needs_namespaces
 @pytest.mark.processes
 def test_another_node_that_refuses_the_flag_leaves_nobody_waiting(tmp_path):
-    with Machines(tmp_path) as machines:
-        first = start_node(machines, 0, SHORT_WAITS + EXAMPLE, TWO_LINES, LAUNCHES[0], "--num_processes=2")
-        second = start_node(machines, 1, EXAMPLE, "", LAUNCHES[1], "--num_processes=2")
-        assert second.end() and "accumadam" in second.output
-        assert first.end() and "has ended while the job waited for node 1 (worker 1)" in first.output
+    nodes = []
+    with Machines(tmp_path, count=3) as machines:
+        for node in range(3):
+            given = (EXAMPLE, "") if node == 1 else (SHORT_WAITS + EXAMPLE, TWO_LINES)
+            words = [str(node) if word == "0" else word for word in LAUNCHES[0]]
+            nodes.append(start_node(machines, node, *given, words, "--num_machines=3", "--num_processes=3"))
+        assert all(node.end() for node in nodes)
+    assert "accumadam" in nodes[1].output
+    assert re.search(r"has ended while the job waited for nodes? 1\b", nodes[0].output), nodes[0].output
 
 
 @needs_namespaces
@@ -141,6 +147,21 @@ def test_a_node_that_attaches_the_plugin_late_trains_with_the_others(tmp_path):
 
 def test_the_readme_has_the_same_two_lines():
     assert read_blocks(ROOT / "README.md", "yaml") == [TWO_LINES] and len(TWO_LINES.splitlines()) == 2
+
+
+def test_the_readme_has_the_papers_losses_and_an_example_for_a_short_run():
+    readme = read_page(ROOT / "README.md")
+    assert "a loss of {1} against {0}".format(*re.findall(r"2\.8\d{3}", read_page(PAGE))) in readme
+    assert f'horizon="{choose_horizon(100)}")' in find_example(ROOT / "README.md", "DecentralizedPlugin")
+
+
+def test_the_last_table_gives_the_method_of_every_config_file():
+    rows = [line for line in read_page(PAGE).splitlines() if re.match(r"\| `\w+\.yaml`", line)]
+    methods = {name: row.split("|")[3] for row in rows for name in re.findall(r"\w+\.yaml", row)}
+    assert methods.keys() == {path.name for path in (ROOT / "accelerate_configs").glob("*.yaml")}
+    for name, method in methods.items():
+        run = resolve_settings({}, {"DECENTRAL_CONFIG": str(ROOT / "accelerate_configs" / name)})
+        assert ("gossip" in method, "4 bits" in method) == (run.strategy.uses_gossip, run.averaging == "int4")
 
 
 def test_the_table_has_the_papers_figures():

@@ -188,3 +188,4 @@ def test_a_loop_with_its_own_flags_under_the_launch_file(tmp_path):
     name, accum, loss = ended.stdout.split()
     assert (name, accum) == ("AccumAdamW", "2") and float(loss) < 0.1
     assert "gossip on aer" in ended.stderr and "no effect" not in ended.stderr
+    assert "AdamW trains as AccumAdamW" in ended.stderr and "own optimizer" not in ended.stderr
