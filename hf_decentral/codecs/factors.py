@@ -97,7 +97,8 @@ def _solve(gram: Tensor, projected: Tensor) -> Tensor:
     damped.diagonal(dim1=1, dim2=2).mul_(1 + _RIDGE).add_(_TINY)
     lower = torch.linalg.cholesky_ex(damped).L
     half = torch.linalg.solve_triangular(lower, projected, upper=False)
-    return torch.linalg.solve_triangular(lower.mT, half, upper=True)
+    coefficients: Tensor = torch.linalg.solve_triangular(lower.mT, half, upper=True)
+    return coefficients
 
 
 def _round_factor(factor: Tensor) -> tuple[Tensor, Tensor]:

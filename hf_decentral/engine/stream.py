@@ -30,9 +30,10 @@ from hf_decentral.utils.log import warn_once
 from hf_decentral.workers.checksums import compute_tensor_checksum
 from hf_decentral.workers.parameters import to_local, view_with_worker_axis
 
-# The shared model has caught up once no worker's squared distance from it exceeds this part of its progress.
+# The shared model has caught up once no worker's squared distance from it exceeds this part of its progress,
+# times the number of machines: their differences are mostly noise, which cancels in their mean.
 # A round takes as long as a period's steps, and beyond this point it gains less loss than those steps would.
-_CLOSE_ENOUGH = 0.1
+_CLOSE_ENOUGH = 0.05
 _MAX_CATCH_UP_ROUNDS = 4
 _CATCH_UP_BYTES = 1 << 23  # of all machines' messages at once, which a GPU must hold
 
@@ -188,7 +189,7 @@ class Stream:
             (model.measure_squared_distance(), float(model.progress))
         )
         distance, progress = map(sum, zip(*shards, strict=True))
-        return not any(self._transport.gather(distance > _CLOSE_ENOUGH * progress))
+        return not any(self._transport.gather(distance > _CLOSE_ENOUGH * len(self.machines) * progress))
 
     @contextmanager
     def show_shared_model(self, params: Sequence[Tensor]) -> Iterator[None]:

@@ -215,15 +215,18 @@ def test_an_evaluation_sends_nothing_and_does_not_change_training():
 
 
 @pytest.mark.parametrize("steps", [1, 4, 30])
-def test_the_end_is_close_to_the_mean_and_is_the_model_last_evaluated(steps):
-    training = Training((0, 1), "stream(25, 2)").train(steps)
+@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 2, 3)], ids=str)
+@pytest.mark.parametrize("averaging", ["stream(25, 2)", "stream(25, 2, 10)"])
+def test_the_end_is_close_to_the_mean_and_is_the_model_last_evaluated(steps, hosts, averaging):
+    training = Training(hosts, averaging, shapes=LARGER_SHAPES).train(steps)
     mean = means(training.weights())
     training.handle.catch_up()
     evaluated = training.evaluated()
     training.handle.average_parameters(training.model)
     assert are_equal(training.weights(), evaluated)
     assert all(torch.equal(x[0], x[1]) for x in evaluated)
-    assert distance(means(evaluated), mean) < CLOSE_ENOUGH * distance(parameters(torch.float64), mean)
+    trained = distance(parameters(torch.float64, LARGER_SHAPES), mean)
+    assert distance(means(evaluated), mean) < CLOSE_ENOUGH * trained
 
 
 @pytest.mark.parametrize("stop", [1, 2, 5])
