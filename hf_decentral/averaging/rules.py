@@ -18,12 +18,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.utils.wrappers import unwrap_compiled
+from hf_decentral.workers.local_tensors import IGNORED_MARK, RULE_MARK
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-_RULE = "_hf_decentral_rule"  # an attribute of the parameter, so that no lookup table is needed
-_IGNORED = "_hf_decentral_ignored"
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module)\.")  # torch's wrappers, in parameter names
 
 
@@ -97,7 +96,7 @@ def assign_averaging_rules_to_tensors(
     free = [tensor for _, tensor in named if id(tensor) not in other_param_ids]
     alone = len(free) == len(named)  # else untrained tensors may carry another optimizer's rules
     for tensor in (*trained_params, *(free if alone else ())):
-        vars(tensor).pop(_RULE, None)
+        vars(tensor).pop(RULE_MARK, None)
     tied: dict[object, list[Tensor]] = {}  # tensors that share memory get the same rule
     for tensor in (*trained_params, *free) if rules else ():
         tied.setdefault(_get_tied_tensor_key(tensor), []).append(tensor)
@@ -108,7 +107,7 @@ def assign_averaging_rules_to_tensors(
             if fnmatchcase(name, rule.names)
         )
         for tensor in chain(*chosen):
-            setattr(tensor, _RULE, number if rule.steps else -number)
+            setattr(tensor, RULE_MARK, number if rule.steps else -number)
 
 
 def mark_ddp_ignored_tensors(model: nn.Module) -> None:
@@ -122,7 +121,7 @@ def mark_ddp_ignored_tensors(model: nn.Module) -> None:
         ignored = {_WRAPPERS.sub("", name) for name in names}
         for name, tensor in _list_named_tensors(model):
             if name in ignored:
-                setattr(tensor, _IGNORED, True)
+                setattr(tensor, IGNORED_MARK, True)
     elif isinstance(model, nn.ModuleList):  # several models; like DDP, ignore the lists of their submodules
         for each in model:
             mark_ddp_ignored_tensors(each)
@@ -179,9 +178,4 @@ def get_tensor_averaging_rule_index(tensor: Tensor) -> int:
     """Return the 1-based number of the per-parameter averaging rule that a tensor is tagged with; 0 means the
     default averaging.
     """
-    return abs(int(getattr(tensor, _RULE, 0)))
-
-
-def is_worker_local(tensor: Tensor) -> bool:
-    """Return whether a tensor stays on its worker and is never averaged."""
-    return bool(getattr(tensor, _RULE, 0) < 0 or getattr(tensor, _IGNORED, False))
+    return abs(int(getattr(tensor, RULE_MARK, 0)))

@@ -20,7 +20,6 @@ import torch
 from accelerate import Accelerator
 from torch import Tensor, nn
 
-from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.folder import (
     NO_MODEL_NOTE,
     REPLICAS,
@@ -38,6 +37,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.handlers.base import SyncHandler
 from hf_decentral.transport.link import rings
 from hf_decentral.transport.processes import get_comm_device
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import is_dtensor
 
 _NOTE_TEXT = """A signal stopped this run. This folder holds each worker's own weights, but not their mean.

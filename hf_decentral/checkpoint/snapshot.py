@@ -13,8 +13,8 @@ from accelerate import Accelerator
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine.registry import STATE_KEY
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import is_dtensor, to_local
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
-from hf_decentral.averaging.rules import is_worker_local
+from hf_decentral.workers.local_tensors import is_worker_local
 
 
 class PersistentBuffers:

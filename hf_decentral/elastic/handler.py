@@ -17,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.codecs.gradients.formats import is_quantized
 from hf_decentral.elastic.config import ElasticConfig
@@ -32,6 +31,7 @@ from hf_decentral.handlers.base import SyncConfig, SyncHandler, make_loop_not_fa
 from hf_decentral.handlers.tally import HostFaultCounts, TrafficCounters
 from hf_decentral.transport.processes import compute_ring_traffic_factor
 from hf_decentral.utils.wrappers import unwrap_compiled
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import get_params
 
 logger = logging.getLogger(__name__)

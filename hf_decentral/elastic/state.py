@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.elastic.configs import compute_json_hash, describe_model_configs
 from hf_decentral.errors import CheckpointError, DecentralizedError, MismatchError, ParameterError
 from hf_decentral.transport import messages
 from hf_decentral.workers.checksums import compute_tensor_checksum
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import get_params
 from hf_decentral.workers.scales import add_scales
 

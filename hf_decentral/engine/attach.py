@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.rules import find_unused_rules, is_worker_local
+from hf_decentral.averaging.rules import find_unused_rules
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.engine.hooks import install_hooks
 from hf_decentral.engine.machines import MachineGroups
@@ -26,6 +26,7 @@ from hf_decentral.utils.network import COMM_TIMEOUT
 from hf_decentral.workers.checks import check_parameters, check_sharded_model
 from hf_decentral.workers.handshake import SettingRows, build_and_check_ranks_agree, describe_parameters
 from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_transport
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import (
     find_fsdp_modules,
     get_params,

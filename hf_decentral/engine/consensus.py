@@ -13,10 +13,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
-from hf_decentral.averaging.rules import is_worker_local
 from hf_decentral.engine.registry import list_gossip_handles
 from hf_decentral.transport import Transport
 from hf_decentral.transport.combine import HALF_DTYPES
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import (
     find_fsdp_modules,
     is_dtensor,

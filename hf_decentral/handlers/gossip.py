@@ -17,6 +17,7 @@ from hf_decentral.engine.attach import decentralize
 from hf_decentral.engine.handle import Gossip
 from hf_decentral.handlers.base import SyncConfig, SyncHandler
 from hf_decentral.workers.initial_weights import get_named_tensors, synchronize_over_transport
+from hf_decentral.workers.local_tensors import is_worker_local
 from hf_decentral.workers.parameters import find_trained_models
 
 # These may be prepared again; an optimizer that the script has decentralized itself is refused.
@@ -75,7 +76,7 @@ class GossipHandler(SyncHandler):
             model, (), rules.parse_per_parameter_rules(self.config.averaging)[1]
         )
         registry.notify_averaging_rules_changed()
-        tensors = {name: t for name, t in get_named_tensors(model).items() if not rules.is_worker_local(t)}
+        tensors = {name: t for name, t in get_named_tensors(model).items() if not is_worker_local(t)}
         synchronize_over_transport(tensors, self.transport, model)
 
     def close(self) -> None:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from hf_decentral.averaging.rules import is_worker_local
+from hf_decentral.workers.local_tensors import is_worker_local
 
 if TYPE_CHECKING:
     from torch.distributed.fsdp import FSDPModule
