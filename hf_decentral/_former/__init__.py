@@ -13,18 +13,34 @@ from collections.abc import Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from pkgutil import resolve_name
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
-from hf_decentral._former.moved import MODULES, NAMES
+from hf_decentral._former.moved import MODULES, NAMES, PATHS
 from hf_decentral._former.signatures import PATCHES
 
 _PACKAGE = "hf_decentral."
+_FORMER_PATHS = {new: old for old, new in PATHS.items()}
+
+
+def _replace_prefix(module: str, prefixes: dict[str, str]) -> str:
+    """Return a dotted path with its longest start that is in ``prefixes`` replaced; unchanged if none is."""
+    start = module
+    while start and start not in prefixes:
+        start = start.rpartition(".")[0]
+    return prefixes[start] + module.removeprefix(start) if start else module
+
+
+def _get_former_path(module: str) -> str:
+    """Return the path that a module had before a row of ``PATHS`` moved it; else its present one."""
+    return _replace_prefix(module, _FORMER_PATHS)
 
 
 def _list_names_moved_from(module: str, table: dict[str, Any]) -> list[str]:
-    return [old.rpartition(".")[2] for old in table if old.rpartition(".")[0] == module]
+    paths = (module, _get_former_path(module))
+    return [old.rpartition(".")[2] for old in table if old.rpartition(".")[0] in paths]
 
 
 def _warn_name_moved(old_name: str, new_locations: Sequence[str]) -> None:
@@ -35,17 +51,19 @@ def _warn_name_moved(old_name: str, new_locations: Sequence[str]) -> None:
 def _add_getattr_for_moved_names(module: ModuleType, successor_modules: Sequence[ModuleType] = ()) -> None:
     """Give a module a ``__getattr__`` that keeps names importable from it after they have moved elsewhere.
 
-    A name is looked up in ``moved.NAMES`` and ``moved.MODULES``, then in ``successor_modules``.
+    A name is looked up in the tables of ``moved``, then in ``successor_modules``.
     """
-    short, fallback = module.__name__.removeprefix(_PACKAGE), vars(module).get("__getattr__")
+    short = module.__name__.partition(".")[2]  # empty for the package itself
+    fallback = vars(module).get("__getattr__")
 
     def find(name: str) -> Any:
-        old = f"{short}.{name}"
-        if old in NAMES:
-            _warn_name_moved(old, [NAMES[old]])
-            return resolve_name(_PACKAGE + NAMES[old])
-        if old in MODULES:
-            return import_module(_PACKAGE + old)
+        for parent in (short, _get_former_path(short)):
+            old = f"{parent}.{name}" if parent else name
+            if old in NAMES:
+                _warn_name_moved(old, [NAMES[old]])
+                return resolve_name(_PACKAGE + NAMES[old])
+            if old in MODULES or old in PATHS:
+                return import_module(_PACKAGE + old)
         if name == "__all__" and successor_modules:
             exported = (item for home in successor_modules for item in getattr(home, name, dir(home)))
             return [
@@ -73,6 +91,36 @@ class _MovedModuleLoader(Loader):
         old = module.__name__.removeprefix(_PACKAGE)
         _warn_name_moved(old, MODULES[old])
         _add_getattr_for_moved_names(module, [import_module(_PACKAGE + home) for home in MODULES[old]])
+
+
+class _AliasLoader(Loader):
+    """An import loader for an old path of ``moved.PATHS``: the import gives the module at the new path."""
+
+    def __init__(self, target: ModuleSpec) -> None:
+        self._target = target
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        # Before the placeholder is in sys.modules, where another thread could find it meanwhile.
+        import_module(self._target.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        # Returning the target from create_module() would overwrite its __spec__.
+        sys.modules[module.__name__] = sys.modules[self._target.name]
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        """Return the module's code, for ``python -m``."""
+        loader: Any = self._target.loader
+        code: CodeType | None = loader.get_code(self._target.name)
+        return code
+
+
+def _make_alias_spec(old_name: str, new_name: str) -> ModuleSpec | None:
+    target = find_spec(new_name)
+    if target is None:
+        return None
+    spec = ModuleSpec(old_name, _AliasLoader(target), origin=target.origin)
+    spec.submodule_search_locations = target.submodule_search_locations
+    return spec
 
 
 class _BackwardCompatLoader(Loader):
@@ -106,9 +154,11 @@ class _LegacyImportFinder(MetaPathFinder):
         short = fullname.removeprefix(_PACKAGE)
         if short in MODULES:
             return ModuleSpec(fullname, _MovedModuleLoader())
+        if (new := _replace_prefix(short, PATHS)) != short:
+            return _make_alias_spec(fullname, _PACKAGE + new)
         if short in ("timing", "simulator"):
             import_module(f"{__name__}.timing_signatures")  # adds to PATCHES
-        if not (short in PATCHES or _list_names_moved_from(short, MODULES | NAMES)):
+        if not (short in PATCHES or _list_names_moved_from(short, MODULES | NAMES | PATHS)):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:
@@ -123,3 +173,4 @@ def install() -> None:
     """
     # Ahead of the path finder, to which a removed folder with a leftover __pycache__ is an empty package.
     sys.meta_path.insert(0, _LegacyImportFinder())
+    _add_getattr_for_moved_names(sys.modules["hf_decentral"])

@@ -1,9 +1,13 @@
 """Where released modules and names are now, relative to ``hf_decentral``. A move takes one row.
 
-A row may point to something that moved again later.
+A row of ``MODULES`` or ``NAMES`` may point to something that moved again later.
 """
 
 from __future__ import annotations
+
+# A folder or module that moved whole. Its old path, and that of each module in it, silently gives the same
+# module object as the new one.
+PATHS: dict[str, str] = {}
 
 # A module that no longer exists: the modules in which its names are looked up, in this order.
 MODULES: dict[str, tuple[str, ...]] = {
