@@ -19,14 +19,14 @@ from hf_decentral._former import install
 from hf_decentral.utils.lazy import make_lazy_getattr
 
 if TYPE_CHECKING:
-    from hf_decentral import averaging, topology
-    from hf_decentral.allreduce.hooks import QuantizedAllReduce
-    from hf_decentral.engine import decentralize, gossip
+    from hf_decentral import topology
     from hf_decentral.errors import DecentralizedError
+    from hf_decentral.job.planner import plan
     from hf_decentral.optimizers.accum_adam import AccumAdam, AccumAdamW
     from hf_decentral.plugin.plugin import DecentralizedPlugin
-    from hf_decentral.simulator import simulate
-    from hf_decentral.timing import plan
+    from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.gossip import averaging, decentralize, gossip
+    from hf_decentral.tools.simulator import simulate
     from hf_decentral.trainer import (
         DecentralizedSeq2SeqTrainer,
         DecentralizedSeq2SeqTrainingArguments,
@@ -63,19 +63,19 @@ __getattr__ = make_lazy_getattr(
     {
         "AccumAdam": "optimizers.accum_adam",
         "AccumAdamW": "optimizers.accum_adam",
-        "CodedAllReduce": "allreduce.hooks",  # the released name of the next
-        "QuantizedAllReduce": "allreduce.hooks",
+        "CodedAllReduce": "sync.allreduce.hooks",  # the released name of the next
+        "QuantizedAllReduce": "sync.allreduce.hooks",
         "DecentralizedError": "errors",
         "DecentralizedPlugin": "plugin.plugin",
         "DecentralizedSeq2SeqTrainer": "trainer",
         "DecentralizedSeq2SeqTrainingArguments": "trainer",
         "DecentralizedTrainer": "trainer",
         "DecentralizedTrainingArguments": "trainer",
-        "averaging": "",
-        "decentralize": "engine",
-        "gossip": "engine",
-        "plan": "timing",
-        "simulate": "simulator",
+        "averaging": "sync.gossip",
+        "decentralize": "sync.gossip",
+        "gossip": "sync.gossip",
+        "plan": "job.planner",
+        "simulate": "tools.simulator",
         "topology": "",
     },
 )

@@ -324,7 +324,7 @@ def _is_source_or_module(command: PythonCommand) -> bool:
 
 def _warn_if_settings_unread(places: Sequence[str]) -> None:
     """Warn at the end of a script that ran as written, unless it has read the settings or has failed."""
-    was_read = getattr(sys.modules.get("hf_decentral.config.sources"), "has_resolved_settings", False)
+    was_read = getattr(sys.modules.get("hf_decentral.job.config.sources"), "has_resolved_settings", False)
     if not was_read and not hasattr(sys, "last_value") and not {"-h", "--help"} & {*sys.argv}:
         sys.stderr.write(
             f"hf_decentral: the script ran as written, and did not read the settings in {', '.join(places)}. "

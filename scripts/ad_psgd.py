@@ -22,7 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral import topology
-from hf_decentral.simulator.members import Neighbours, find_neighbours, find_partners
+from hf_decentral.tools.simulator.members import Neighbours, find_neighbours, find_partners
 
 DEADLINE = timedelta(minutes=10)
 """The timeout for a message from another worker, which includes that worker's compute time."""

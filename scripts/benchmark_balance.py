@@ -48,16 +48,16 @@ from transformers import (
     set_seed,
 )
 
-from hf_decentral.bench.baseline import tune_ddp
-from hf_decentral.config.flag_values import parse_per_worker_values, parse_speeds
 from hf_decentral.errors import exit_without_traceback, out_of_range_error
-from hf_decentral.text import TextData, load_text
+from hf_decentral.job.config.flag_values import parse_per_worker_values, parse_speeds
+from hf_decentral.sync.transport import messages
+from hf_decentral.tools.bench.baseline import tune_ddp
+from hf_decentral.tools.text import TextData, load_text
 from hf_decentral.trainer import (
     DecentralizedTrainer,
     DecentralizedTrainingArguments,
 )
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
-from hf_decentral.transport import messages
 from hf_decentral.utils.files import write_json
 
 OPTIMIZERS: dict[str, Any] = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}

@@ -36,9 +36,9 @@ from benchmark_remote import STEP_LINE, TEXT, UNLIMITED, Output, Pair, open_pair
 from maintenance import thin_llama
 from transformers import AutoModelForCausalLM, AutoTokenizer, logging
 
-from hf_decentral.bench import sshd
-from hf_decentral.bench.launch import exit_on_signals
 from hf_decentral.errors import SettingsError, exit_without_traceback
+from hf_decentral.tools.bench import sshd
+from hf_decentral.tools.bench.launch import exit_on_signals
 from hf_decentral.utils.files import write_json
 from hf_decentral.utils.pictures import create_figure, save_figure
 

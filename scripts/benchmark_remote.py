@@ -41,15 +41,15 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 import hf_decentral
-from hf_decentral.bench import sshd
-from hf_decentral.bench.launch import exit_on_signals
-from hf_decentral.bench.namespaces import QUEUE_SECONDS, NamespaceHosts
 from hf_decentral.errors import LaunchError, exit_without_traceback
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.tools.bench import sshd
+from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.bench.namespaces import QUEUE_SECONDS, NamespaceHosts
 from hf_decentral.utils.files import write_json
-from hf_decentral.workers.checksums import compute_tensor_checksum
 
 SCRIPT = Path(__file__).resolve().parent / "examples" / "lora.py"
-TEXT = Path(hf_decentral.__file__).parent / "text" / "tiny" / "text.txt"
+TEXT = Path(hf_decentral.__file__).parent / "tools" / "text" / "tiny" / "text.txt"
 VARIABLES = {
     "OMP_NUM_THREADS": "1",
     "ACCELERATE_USE_CPU": "true",

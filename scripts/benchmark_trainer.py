@@ -41,15 +41,15 @@ from transformers import (
     set_seed,
 )
 
-from hf_decentral.allreduce.choice import TIMED_STEPS
-from hf_decentral.bench.baseline import tune_ddp
-from hf_decentral.bench.launch import exit_on_signals, run_workers
-from hf_decentral.codecs.gradients.formats import list_choices
 from hf_decentral.errors import LaunchError, exit_without_traceback, out_of_range_error
-from hf_decentral.experiments.launchers import emulate_hosts
 from hf_decentral.plugin.devices import should_use_cpu
+from hf_decentral.sync.allreduce.choice import TIMED_STEPS
+from hf_decentral.sync.codecs.gradients.formats import list_choices
+from hf_decentral.sync.transport import messages
+from hf_decentral.tools.bench.baseline import tune_ddp
+from hf_decentral.tools.bench.launch import exit_on_signals, run_workers
+from hf_decentral.tools.experiments.launchers import emulate_hosts
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.transport import messages
 from hf_decentral.utils.files import write_json
 
 EMULATED = "BENCHMARK_ON_EMULATED_HOST"  # set in the workers that --link starts

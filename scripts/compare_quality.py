@@ -41,19 +41,19 @@ from tqdm import tqdm
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser
 
 from hf_decentral import topology as topologies
-from hf_decentral.allreduce.look_ahead import OFFSET, LookAhead
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import build_format, is_quantized, resolve_look_ahead_setting
-from hf_decentral.codecs.gradients.tiles import compute_bits_per_element
-from hf_decentral.config.strategy import split_topology_and_switch_step
-from hf_decentral.engine import averaged, decentralize, gossip
-from hf_decentral.engine.consensus import average_optimizer_state
 from hf_decentral.errors import SettingsError, exit_without_traceback
-from hf_decentral.experiments.compare import time_to_loss
-from hf_decentral.handlers.switch import build_gossip_phase
+from hf_decentral.job.config.strategy import split_topology_and_switch_step
 from hf_decentral.optimizers.accum_adam import AccumAdamW
-from hf_decentral.text import TextData, load_text
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import build_format, is_quantized, resolve_look_ahead_setting
+from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element
+from hf_decentral.sync.gossip import averaged, decentralize, gossip
+from hf_decentral.sync.gossip.consensus import average_optimizer_state
+from hf_decentral.sync.handlers.switch import build_gossip_phase
+from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.tools.experiments.compare import time_to_loss
+from hf_decentral.tools.text import TextData, load_text
 from hf_decentral.utils.files import read_yaml_or_json
 
 VOCABULARY = 2048

@@ -18,13 +18,13 @@ from itertools import product
 from statistics import median
 
 from hf_decentral.errors import DecentralizedError, exit_without_traceback
+from hf_decentral.job.planner import Cluster
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import problems
-from hf_decentral.simulator.asynchronous import AsyncSimulation
-from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.results import SimulationSettings
-from hf_decentral.timing import Cluster
+from hf_decentral.tools.simulator import problems
+from hf_decentral.tools.simulator.asynchronous import AsyncSimulation
+from hf_decentral.tools.simulator.deadline import apply_compute_deadline
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation
+from hf_decentral.tools.simulator.results import SimulationSettings
 
 WORKERS, WIDTH, RECORD = 8, 32, 4
 COMPUTE, DEADLINE = "gaussian(0.1, 0.01)", 0.11

@@ -27,11 +27,11 @@ import sys
 from dataclasses import fields
 from pathlib import Path
 
-from hf_decentral.bench.drill.cluster import preload_libraries
-from hf_decentral.bench.drill.plan import KINDS, Fault, FaultDrillSettings
-from hf_decentral.bench.drill.runner import run_drill
-from hf_decentral.bench.drill.summary import Event
 from hf_decentral.errors import exit_without_traceback
+from hf_decentral.tools.bench.drill.cluster import preload_libraries
+from hf_decentral.tools.bench.drill.plan import KINDS, Fault, FaultDrillSettings
+from hf_decentral.tools.bench.drill.runner import run_drill
+from hf_decentral.tools.bench.drill.summary import Event
 from hf_decentral.utils.files import check_writable, write_json
 
 

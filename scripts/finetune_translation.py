@@ -26,20 +26,21 @@ import datasets
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 from transformers.utils.import_utils import is_torch_tf32_available
 
-from hf_decentral.bench.baseline import tune_ddp
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.folder import lacks_averaged_weights
-from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
-from hf_decentral.experiments import identity, kept_flags, step_timing
-from hf_decentral.experiments.preparing import wait_for_data_preparation
-from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
-from hf_decentral.experiments.script_output import describe_preparation
-from hf_decentral.experiments.trainer_log import MetricsLogCallback
-from hf_decentral.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
-from hf_decentral.experiments.translation_trainer import TranslationTrainer
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.folder import lacks_averaged_weights
+from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
 from hf_decentral.plugin.elastic import make_unsupported_error
-from hf_decentral.text import (
+from hf_decentral.sync.transport import messages
+from hf_decentral.tools.bench.baseline import tune_ddp
+from hf_decentral.tools.experiments import identity, kept_flags, step_timing
+from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
+from hf_decentral.tools.experiments.recipe import check_minimums, option, parse_flags_and_recipe
+from hf_decentral.tools.experiments.script_output import describe_preparation
+from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
+from hf_decentral.tools.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
+from hf_decentral.tools.experiments.translation_trainer import TranslationTrainer
+from hf_decentral.tools.text import (
     average_checkpoints,
     build_transformer,
     get_language_id,
@@ -48,12 +49,11 @@ from hf_decentral.text import (
     load_seq2seq_model_and_tokenizer,
     tokenize_pairs,
 )
-from hf_decentral.text.models import get_task_prefix, read_attention_ffn_dropout
-from hf_decentral.text.paper_protocol import VALIDATION_STRIDE, hold_out_training_pairs
+from hf_decentral.tools.text.models import get_task_prefix, read_attention_ffn_dropout
+from hf_decentral.tools.text.paper_protocol import VALIDATION_STRIDE, hold_out_training_pairs
 from hf_decentral.trainer import DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.trainer.arguments import resolve_training_settings
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
-from hf_decentral.transport import messages
 from hf_decentral.utils import files
 from hf_decentral.utils.log import warn_once
 
@@ -408,7 +408,7 @@ def main(arguments: list[str]) -> None:
     logging.basicConfig(format="%(message)s")
     logging.getLogger("hf_decentral").setLevel(logging.INFO)  # for the start line and the closing report
     if s.process_index > 0:  # all read the same pairs: only one logs them
-        logging.getLogger("hf_decentral.text").setLevel(logging.ERROR)
+        logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
         datasets.disable_progress_bars()
     s = restore_settings(s, arguments)
     if s.prepare_only:

@@ -31,25 +31,34 @@ from transformers import GPT2LMHeadModel
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.bench.allocator import keep_freed_memory
-from hf_decentral.bench.baseline import tune_ddp
-from hf_decentral.bench.cores import pin_to_one_core
-from hf_decentral.codecs.gradients.formats import is_quantized
-from hf_decentral.config.settings import SettingFlags, get_settings_from_flags
 from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error, unknown_name_error
-from hf_decentral.experiments import identity, kept_flags, run_folder
-from hf_decentral.experiments.preparing import wait_for_data_preparation
-from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
-from hf_decentral.experiments.results import read_run
-from hf_decentral.experiments.run_folder import RunFolder, can_resume, get_hyperparameters, mark_unfinished
-from hf_decentral.experiments.run_length import TrainingDuration
-from hf_decentral.experiments.script_output import complete_summary, create_progress_bar, describe_preparation
-from hf_decentral.gradients.wrapper import restore_torch_reducer
+from hf_decentral.job.config.settings import SettingFlags, get_settings_from_flags
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
-from hf_decentral.text.gpt2 import build_gpt2, copy_to_device
-from hf_decentral.text.pretraining import TextData, load_text
+from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.tools.bench.allocator import keep_freed_memory
+from hf_decentral.tools.bench.baseline import tune_ddp
+from hf_decentral.tools.bench.cores import pin_to_one_core
+from hf_decentral.tools.experiments import identity, kept_flags, run_folder
+from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
+from hf_decentral.tools.experiments.recipe import check_minimums, option, parse_flags_and_recipe
+from hf_decentral.tools.experiments.results import read_run
+from hf_decentral.tools.experiments.run_folder import (
+    RunFolder,
+    can_resume,
+    get_hyperparameters,
+    mark_unfinished,
+)
+from hf_decentral.tools.experiments.run_length import TrainingDuration
+from hf_decentral.tools.experiments.script_output import (
+    complete_summary,
+    create_progress_bar,
+    describe_preparation,
+)
+from hf_decentral.tools.text.gpt2 import build_gpt2, copy_to_device
+from hf_decentral.tools.text.pretraining import TextData, load_text
 
 
 @dataclass
@@ -251,7 +260,7 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
         kwargs_handlers=[InitProcessGroupKwargs(timeout=timedelta(seconds=plugin.settings.comm_timeout))],
     )
     if not accelerator.is_main_process:  # all read the same text
-        logging.getLogger("hf_decentral.text").setLevel(logging.ERROR)
+        logging.getLogger("hf_decentral.tools.text").setLevel(logging.ERROR)
     return plugin.attach(accelerator)
 
 

@@ -6,7 +6,7 @@ import torch
 from torch._C._profiler import _ExperimentalConfig
 from torch.profiler import ProfilerActivity, profile
 
-from hf_decentral.engine import Gossip
+from hf_decentral.sync.gossip import Gossip
 
 
 def of_exchanges(handle: Gossip, count: int = 5) -> int:

@@ -4,7 +4,7 @@ import os
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from hf_decentral.transport import ProcessTransport
+from hf_decentral.sync.transport import ProcessTransport
 from hf_decentral.utils.launched import LaunchInfo
 
 FAST = 1e12  # bits per second

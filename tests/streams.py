@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch.utils._python_dispatch import _disable_current_modes
 
-from hf_decentral.allreduce import hooks as all_reduce
-from hf_decentral.transport import background, exchange
+from hf_decentral.sync.allreduce import hooks as all_reduce
+from hf_decentral.sync.transport import background, exchange
 from tests.operations import Operations, launches, list_written
 
 COLLECTIVE_SECONDS = 0.02  # kernels take no time
@@ -38,7 +38,7 @@ def _called_by_us():
 def _called_above_the_link():
     """Beside NCCL, the link gets only tensors that are really on the CPU."""
     frame = sys._getframe(2)
-    return _ours(frame) and not frame.f_globals["__name__"].startswith("hf_decentral.transport.link.")
+    return _ours(frame) and not frame.f_globals["__name__"].startswith("hf_decentral.sync.transport.link.")
 
 
 def _place():

@@ -17,7 +17,7 @@ from hf_decentral import averaging, decentralize, gossip, topology
 from hf_decentral.cli.app import build_app
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, build
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 INDEX, ACCUMADAM, TOPOLOGIES = (
@@ -74,7 +74,7 @@ def test_the_table_has_every_algorithm_with_its_source_and_limits():
 
 def test_the_commands_parse_and_the_simulation_runs_with_every_algorithm(tmp_path: Path):
     from hf_decentral.cli.simulate import SimulateCommand
-    from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
+    from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore
 
     parsed = {
         verb: _build_commands()[verb].make_context(verb, words).params
@@ -90,7 +90,7 @@ def test_the_commands_parse_and_the_simulation_runs_with_every_algorithm(tmp_pat
 def test_the_trainer_flags_are_valid(tmp_path: Path):
     from transformers import HfArgumentParser
 
-    from hf_decentral.config.sources import resolve_settings
+    from hf_decentral.job.config.sources import resolve_settings
     from hf_decentral.trainer import DecentralizedTrainingArguments
 
     [words] = commands(INDEX, "torchrun")

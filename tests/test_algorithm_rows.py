@@ -13,10 +13,10 @@ from hf_decentral import DecentralizedPlugin, averaging, decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, Algorithm, build
-from hf_decentral.simulator.base import Problem
-from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.results import SimulationSettings
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.tools.simulator.base import Problem
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation
+from hf_decentral.tools.simulator.results import SimulationSettings
 from tests.engine.cases import works
 from tests.processes import run
 

@@ -16,13 +16,13 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import ChainDataset, DataLoader
 
 from hf_decentral import DecentralizedError, DecentralizedPlugin, topology
-from hf_decentral.balance.device import uses_cuda_graphs
-from hf_decentral.checkpoint.rescue import RescueFolder
-from hf_decentral.elastic.lighthouse import serve_lighthouse
+from hf_decentral.job.balance.device import uses_cuda_graphs
+from hf_decentral.job.checkpoint.rescue import RescueFolder
+from hf_decentral.job.elastic.lighthouse import serve_lighthouse
 from hf_decentral.plugin import balance
 from hf_decentral.plugin.report import finish_reports
-from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.patches import ScriptPatches
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.patches import ScriptPatches
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.combinations import (
     BALANCE,

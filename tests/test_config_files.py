@@ -9,11 +9,11 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from hf_decentral.config.launch_file import read_launch_file
 from hf_decentral.errors import SettingsError
-from hf_decentral.experiments import recipe
-from hf_decentral.timing import measured, prices
-from hf_decentral.timing.cluster import Cluster
+from hf_decentral.job.config.launch_file import read_launch_file
+from hf_decentral.job.planner import measured, prices
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.tools.experiments import recipe
 from hf_decentral.utils import files
 
 

@@ -22,29 +22,30 @@ ROOMS = (
     "utils",
     "rounds",
     "startup",
-    "codecs",
     "topology",
-    "transport",
-    "workers",
-    "averaging",
-    "engine",
-    "gradients",
-    "allreduce",
-    "handlers",
+    "sync.codecs",
+    "sync.transport",
+    "sync.replicas",
+    "sync.gossip.averaging",
+    "sync.gossip",
+    "sync.allreduce.reducer",
+    "sync.allreduce",
+    "sync.handlers",
     "optimizers",
-    "config",
-    "timing",
-    "text",
-    "simulator",
-    "checkpoint",
-    "balance",
-    "elastic",
+    "job.config",
+    "job.planner",
+    "job.checkpoint",
+    "job.balance",
+    "job.elastic",
     "plugin",
     "trainer",
+    "script_patches",
     "run",
     "launch",
-    "bench",
-    "experiments",
+    "tools.text",
+    "tools.simulator",
+    "tools.bench",
+    "tools.experiments",
     "cli",
 )
 MODULE_STATEMENTS, FUNCTION_STATEMENTS, ARGUMENTS = 325, 40, 7
@@ -144,33 +145,44 @@ def imported(path: Path) -> Iterator[str]:
             yield from (f"{node.module}.{item.name}" for item in node.names)
 
 
+def module_name(path: Path) -> str:
+    return name(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+def find_room(module: str) -> str | None:
+    """The innermost room that a module, or a name in it, stands in."""
+    return max((r for r in ROOMS if f"{module}.".startswith(f"hf_decentral.{r}.")), key=len, default=None)
+
+
+def list_rooms_imported_by(folder: str) -> set[str | None]:
+    return {find_room(module) for path in (PACKAGE / folder).rglob("*.py") for module in imported(path)}
+
+
 def test_imports_point_down():
     wrong = []
     for path in INSIDE:
-        room = path.relative_to(PACKAGE).parts[0].removesuffix(".py")
-        if room == "__init__" or room.startswith("_"):
+        if path == PACKAGE / "__init__.py" or path.is_relative_to(PACKAGE / "_former"):
             continue
-        assert room in ROOMS, f"{name(path)} stands in no room"
+        room = find_room(module_name(path))
+        if room is None:  # only the docstring of a folder of rooms
+            assert path.name == "__init__.py" and not [*imported(path)], f"{name(path)} stands in no room"
+            continue
         for module in imported(path):
-            other = module.split(".")[1]
-            if other in ROOMS and ROOMS.index(other) > ROOMS.index(room):
+            other = find_room(module)
+            if other and ROOMS.index(other) > ROOMS.index(room):
                 wrong.append(f"{name(path)} imports {module}")
     assert not wrong
 
 
 def test_all_reduce_does_not_import_gossip():
     """The order of the rooms rules out the reverse."""
-    needed = {
-        module.split(".")[1] for path in (PACKAGE / "allreduce").glob("*.py") for module in imported(path)
-    }
-    assert "codecs" in needed and not needed & {"engine", "averaging"}
+    needed = list_rooms_imported_by("sync/allreduce")
+    assert "sync.codecs" in needed and not needed & {"sync.gossip", "sync.gossip.averaging"}
 
 
 def test_no_module_needs_itself():
     """No circle of imports, also none that an import inside a function or for typing opens."""
-    paths = {
-        name(path).removesuffix(".py").removesuffix("/__init__").replace("/", "."): path for path in INSIDE
-    }
+    paths = {module_name(path): path for path in INSIDE}
     needs = {
         # a name that is no module stands in one
         module: {item if item in paths else item.rpartition(".")[0] for item in imported(path)}
@@ -180,7 +192,7 @@ def test_no_module_needs_itself():
 
 
 def test_no_collective_unpickles():
-    """Values from other hosts go through transport/messages.py; only a script's own gather() pickles."""
+    """Values from other hosts go through sync/transport/messages.py; only a script's own gather() pickles."""
     banned = {"all_gather_object", "gather_object", "Unpickler"}
     banned |= {f"{verb}_object_list" for verb in ("broadcast", "scatter", "send", "recv")}
     found = [place for place, node in places(PATHS, ast.alias) if node.name in banned]
@@ -189,12 +201,14 @@ def test_no_collective_unpickles():
         if node.attr in banned or (getattr(node.value, "id", "") == "pickle" and "load" in node.attr):
             found.append(place)
     found += [place for place, node in places(PATHS, ast.Attribute) if is_plugins_gather(node)]
-    as_torch = ["hf_decentral/transport/small_collectives.py"] * 2  # runs the banned functions for a script
+    as_torch = [
+        "hf_decentral/sync/transport/small_collectives.py"
+    ] * 2  # runs the banned functions for a script
     as_trl = "hf_decentral/trainer/trl/patches.py"  # joins four of GRPOTrainer's own calls into one
     assert [place.partition(":")[0] for place in found] == [
         "hf_decentral/plugin/objects.py",
-        as_trl,
         *as_torch,
+        as_trl,
     ]
 
 

@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
-from hf_decentral.allreduce.look_ahead import LookAhead
 from hf_decentral.errors import CheckpointError, LaunchError
-from hf_decentral.run import rendezvous
-from hf_decentral.run.followers import WeightCopyTracker
-from hf_decentral.run.passes import LoaderIteration
+from hf_decentral.script_patches import rendezvous
+from hf_decentral.script_patches.followers import WeightCopyTracker
+from hf_decentral.script_patches.passes import LoaderIteration
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.utils.log import warn_once
 from tests.processes import run
 from tests.test_house import INSIDE, PACKAGE, TEXTS
@@ -27,12 +27,12 @@ INSPECTING = re.compile(
 )
 # Add none: use what a library promises, or let the user declare it.
 REMAINING = {
-    "allreduce/hooks.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
-    "workers/steps.py": "_getframe _getframe _getframe f_locals",
-    "run/followers.py": "get_objects",
-    "run/passes.py": "_getframe co_code co_code",
-    "run/rendezvous.py": "_getframe walk_stack",
-    "simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
+    "sync/allreduce/hooks.py": "_getframe f_locals",  # FSDP2's gradients; raises if they are not there
+    "sync/replicas/steps.py": "_getframe _getframe _getframe f_locals",
+    "script_patches/followers.py": "get_objects",
+    "script_patches/passes.py": "_getframe co_code co_code",
+    "script_patches/rendezvous.py": "_getframe walk_stack",
+    "tools/simulator/base.py": "co_code co_names",  # a function's fingerprint, which is only compared
 }
 
 

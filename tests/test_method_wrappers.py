@@ -13,11 +13,11 @@ import torch
 from accelerate import Accelerator
 from transformers import Trainer
 
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.loop import UnmodifiedScriptPlugin
-from hf_decentral.run.patches import ScriptPatches
-from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
+from hf_decentral.script_patches.patches import ScriptPatches
+from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, TrainerLayer, WrappedMethod, add_wrapper
 from tests.declarations import load_declarations

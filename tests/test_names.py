@@ -41,7 +41,8 @@ def test_expressions() -> None:
 def test_names_are_checked_without_torch_and_numpy() -> None:
     program = """
 import sys
-from hf_decentral import averaging, codecs, topology
+from hf_decentral import averaging, topology
+from hf_decentral.sync import codecs
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms, table
 from hf_decentral.rounds import Order

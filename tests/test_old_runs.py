@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.checkpoint.position import read_position
-from hf_decentral.checkpoint.user_files import list_received_files
+from hf_decentral.job.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.user_files import list_received_files
 from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import run_script
 from tests.processes import run

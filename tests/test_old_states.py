@@ -15,8 +15,8 @@ from torch.utils._pytree import tree_leaves
 from transformers import GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.allreduce.mean import HostMean
-from hf_decentral.checkpoint.shards import place_shards, read_state
+from hf_decentral.job.checkpoint.shards import place_shards, read_state
+from hf_decentral.sync.allreduce.mean import HostMean
 from tests.fixtures import write_states
 from tests.fixtures.write_states import CASES, in_memory, train
 from tests.processes import run

@@ -14,10 +14,10 @@ from typer.testing import CliRunner
 
 from hf_decentral import averaging, errors
 from hf_decentral.cli.app import VERBS, build_app
-from hf_decentral.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS
-from hf_decentral.config.settings import NAMES, Settings, parse_setting
-from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
+from hf_decentral.job.config.settings import NAMES, Settings, parse_setting
+from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.launch.settings import make_settings_environment
+from hf_decentral.sync.codecs.gradients.formats import ADAPTER_CHOICES, FORMATS
 from hf_decentral.trainer.arguments import DecentralizedArguments
 from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table

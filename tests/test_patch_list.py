@@ -84,7 +84,7 @@ def test_a_missing_name_of_torch_is_a_warning(monkeypatch, caplog):
     warn_once.cache_clear()
     monkeypatch.delattr(DistributedDataParallel, "_pre_forward")
     check_patched_names()
-    assert "has no _pre_forward, so hf_decentral.workers.ddp may fail" in caplog.text
+    assert "has no _pre_forward, so hf_decentral.sync.replicas.ddp may fail" in caplog.text
 
 
 def test_a_missing_method_of_the_trainer_stops_only_those_who_load_ours(monkeypatch):

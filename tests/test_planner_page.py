@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 from hf_decentral import topology
 from hf_decentral.cli.app import build_app
 from hf_decentral.cli.calibrate import CalibrateCommand
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.timing.links import NetworkCostModel
-from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.links import NetworkCostModel
+from hf_decentral.job.planner.measured import ClusterProfile, ModelWorkload
 from tests import warm
 from tests.manual import ROOT, read_blocks, read_commands
 from tests.scripts.launches import environment

@@ -6,8 +6,8 @@ import runpy
 
 import pytest
 
-from hf_decentral.config import variables
-from hf_decentral.config.settings import NAMES
+from hf_decentral.job.config import variables
+from hf_decentral.job.config.settings import NAMES
 from hf_decentral.launch.remote.agent.environment import DIGEST_FILE
 from hf_decentral.launch.settings import make_settings_environment
 from tests.manual import ROOT
@@ -29,12 +29,12 @@ def test_the_generated_page_is_current(page, monkeypatch):
 def test_the_table_has_exactly_the_variables_that_the_package_uses():
     texts = [*(TEXTS[path] for path in INSIDE), (ROOT / "startup/hf_decentral_startup.py").read_text("utf-8")]
     used = {name for text in texts for name in re.findall(r"\b(?:HF_)?DECENTRAL_[A-Z]\w*", text)}
-    listing = TEXTS[ROOT / "hf_decentral/config/variables.py"]
+    listing = TEXTS[ROOT / "hf_decentral/job/config/variables.py"]
     elsewhere = "".join(text for text in texts if text is not listing)
     listed = {*variables.PUBLIC, *variables.INTERNAL}
     settings = set(map(variables.get_setting_variable, NAMES))
     missing = (used | make_settings_environment({}).keys()) - listed - settings - {DIGEST_FILE}
-    assert not missing, "list these in hf_decentral/config/variables.py"
+    assert not missing, "list these in hf_decentral/job/config/variables.py"
     assert not [name for name in listed if not re.search(rf"\b{name}\b", elsewhere)]
     assert not variables.PUBLIC.keys() & variables.INTERNAL.keys()
 

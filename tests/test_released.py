@@ -116,7 +116,7 @@ def test_every_row_of_the_tables_resolves():
 
 
 def test_a_moved_name_warns_at_the_import_and_an_unknown_one_fails():
-    with pytest.warns(FutureWarning, match="moved to hf_decentral.codecs.half.Half") as caught:
+    with pytest.warns(FutureWarning, match="moved to hf_decentral.sync.codecs.half.Half") as caught:
         from hf_decentral.codecs import Half  # noqa: F401
     assert caught[-1].filename == __file__
     for module in ("codecs", "errors", "cluster"):

@@ -2,8 +2,8 @@
 
 import pytest
 
+from hf_decentral.sync.replicas.initial_weights import advise_seeding
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
-from hf_decentral.workers.initial_weights import advise_seeding
 
 
 @pytest.mark.parametrize(

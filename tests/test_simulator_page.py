@@ -10,7 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
-from hf_decentral.simulator import plots
+from hf_decentral.tools.simulator import plots
 from tests.simulator.test_problems import DIGITS
 
 TEXT = (Path(__file__).resolve().parent.parent / "docs" / "simulator.md").read_text(encoding="utf-8")

@@ -8,8 +8,8 @@ from dataclasses import fields
 import pytest
 
 from hf_decentral import DecentralizedTrainingArguments
-from hf_decentral.codecs.gradients.formats import FORMATS
-from hf_decentral.config.settings import NAMES, SettingsKwargs
+from hf_decentral.job.config.settings import NAMES, SettingsKwargs
+from hf_decentral.sync.codecs.gradients.formats import FORMATS
 from tests.test_house import INSIDE, PACKAGE, PATHS, TEXTS, name, places
 from tests.warm import PYTHON
 
@@ -30,7 +30,7 @@ def test_a_setting_is_declared_twice_in_one_file():
         for place, node in places(PATHS, ast.AnnAssign)
         if getattr(node.target, "id", "") == "write_cluster"
     ]
-    assert declared == ["hf_decentral/config/settings.py"] * 2
+    assert declared == ["hf_decentral/job/config/settings.py"] * 2
 
 
 def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
@@ -40,7 +40,7 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
             for place, node in places(INSIDE, ast.Constant)
             if node.value in (averaging, f"allreduce+{averaging}")
         }
-        assert named <= {"hf_decentral/codecs/gradients/formats.py", "hf_decentral/utils/pictures.py"}
+        assert named <= {"hf_decentral/sync/codecs/gradients/formats.py", "hf_decentral/utils/pictures.py"}
 
 
 def test_few_places_ask_whether_a_run_has_a_lighthouse():
@@ -58,8 +58,8 @@ def test_few_places_ask_whether_a_run_has_a_lighthouse():
 
 
 def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
-    rooms = ("plugin", "trainer", "balance", "handlers")
-    paths = [path for path in INSIDE if path.relative_to(PACKAGE).parts[0] in rooms]
+    rooms = ("plugin", "trainer", "job/balance", "sync/handlers")
+    paths = [path for path in INSIDE if any(path.is_relative_to(PACKAGE / room) for room in rooms)]
     reading = {
         place.partition(":")[0] for place, node in places(paths, ast.Attribute) if node.attr == "slots"
     }
@@ -88,8 +88,13 @@ from hf_decentral import DecentralizedTrainer
 print(json.dumps([name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]))
 """
     loaded = json.loads(subprocess.run([PYTHON, "-c", program], capture_output=True, check=True).stdout)
-    rooms = {module.split(".")[1] for module in loaded if "." in module}
-    assert {"trainer", "engine", "errors"} <= rooms
-    assert not rooms & {"timing", "elastic", "simulator", "bench", "text", "experiments", "launch", "cli"}
-    optional = ("allreduce.reduction", "engine.step", "engine.consensus", "optimizers.accum_adam")
+    rooms = {module.removeprefix("hf_decentral.") for module in loaded}
+    assert {"trainer", "sync.gossip", "errors"} <= rooms
+    assert not rooms & {"job.planner", "job.elastic", "tools", "launch", "cli"}
+    optional = (
+        "sync.allreduce.reduction",
+        "sync.gossip.step",
+        "sync.gossip.consensus",
+        "optimizers.accum_adam",
+    )
     assert not [module for module in loaded if module.endswith(optional)]

@@ -33,10 +33,10 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "_scripts/pretrain_gpt2.py",
         "_scripts/recipes/gpt2_tiny.yaml",
         "_accelerate_configs/decentralized_aer.yaml",
-        "text/tiny/text.txt",
-        "text/tiny/NOTICE.md",
-        "text/decentral_bleu.py",
-        "text/decentral_meteor.py",
+        "tools/text/tiny/text.txt",
+        "tools/text/tiny/NOTICE.md",
+        "tools/text/decentral_bleu.py",
+        "tools/text/decentral_meteor.py",
         "py.typed",
     ],
 )
@@ -55,7 +55,7 @@ def test_it_has_the_version_of_the_code(unpacked: Path):
 
 def test_the_demo_finds_its_script_inside(unpacked: Path, tmp_path: Path):
     ask = (
-        "from hf_decentral.experiments.catalog import find_bundled_file\n"
+        "from hf_decentral.tools.experiments.catalog import find_bundled_file\n"
         "print(find_bundled_file('scripts', 'pretrain_gpt2.py'))"
     )
     results = subprocess.run(

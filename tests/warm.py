@@ -62,7 +62,8 @@ HF_HOME = str(FOLDER / "hf_home")
 MODULES = (
     "torch._dynamo", "torch.distributed.run", "torch.distributed.fsdp", "torch.distributed.checkpoint",
     "torch.utils.data", "transformers.models.gpt2.modeling_gpt2", "datasets", "accelerate.commands.launch",
-    "tabulate", "pytest", "hf_decentral.run.patches", "hf_decentral.cli", "hf_decentral.text.pretraining",
+    "tabulate", "pytest", "hf_decentral.script_patches.patches", "hf_decentral.cli",
+    "hf_decentral.tools.text.pretraining",
 )  # fmt: skip
 # Imported on first use; these come with extras or with some versions only.
 OPTIONAL_MODULES = (
@@ -76,9 +77,10 @@ OPTIONAL_MODULES = (
 )  # fmt: skip
 # The package imports the modules of these on demand, which each fork would do again.
 PACKAGES = (
-    "allreduce", "handlers", "workers",
-    "averaging", "checkpoint", "codecs", "engine", "optimizers", "plugin", "timing", "topology", "trainer",
-    "transport", "balance", "codecs.gradients", "trainer.checkpoints", "trainer.evaluation", "transport.link",
+    "sync.allreduce", "sync.handlers", "sync.replicas", "sync.gossip.averaging", "job.checkpoint",
+    "sync.codecs", "sync.gossip", "optimizers", "plugin", "plugin.report", "job.planner", "topology",
+    "trainer", "sync.transport", "job.balance", "sync.codecs.gradients", "trainer.checkpoints",
+    "trainer.evaluation", "sync.transport.link",
 )  # fmt: skip
 # Variables that are read while something is imported, but for those that change nothing that a test looks at.
 READ_BY_IMPORTS = ("PYTHON", "HF_", "TRANSFORMERS_", "DATASETS_", "TORCH_", "OMP_", "MKL_", "LD_")

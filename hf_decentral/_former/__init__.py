@@ -154,9 +154,11 @@ class _LegacyImportFinder(MetaPathFinder):
         short = fullname.removeprefix(_PACKAGE)
         if short in MODULES:
             return ModuleSpec(fullname, _MovedModuleLoader())
+        if short == "run":  # a real file, since users start it
+            return None
         if (new := _replace_prefix(short, PATHS)) != short:
             return _make_alias_spec(fullname, _PACKAGE + new)
-        if short in ("timing", "simulator"):
+        if short in ("job.planner", "tools.simulator"):
             import_module(f"{__name__}.timing_signatures")  # adds to PATCHES
         if not (short in PATCHES or _list_names_moved_from(short, MODULES | NAMES | PATHS)):
             return None

@@ -8,16 +8,16 @@ from typing import Any
 
 import torch.distributed as dist
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.config.strategy import split_topology_and_switch_step
-from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig
-from hf_decentral.handlers.switch import (
+from hf_decentral.job.config.strategy import split_topology_and_switch_step
+from hf_decentral.plugin.wrapping import build_ddp_kwargs
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.switch import (
     GossipThenAllReduceHandler,
     build_gossip_phase,
     schedule_global_average,
 )
-from hf_decentral.plugin.wrapping import build_ddp_kwargs
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Hosts, Topology
 

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from hf_decentral.errors import out_of_range_error
-from hf_decentral.timing.cluster import Distribution
+from hf_decentral.job.planner.cluster import Distribution
 
 _BITS = 8
 _POINTS = 20_000

@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.bench import launch
 from hf_decentral.cli.app import errors
 from hf_decentral.errors import LaunchError, not_writable_error
-from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.progress import poll_training_progress
+from hf_decentral.tools.bench import launch
+from hf_decentral.tools.experiments.catalog import find_bundled_file
+from hf_decentral.tools.experiments.progress import poll_training_progress
 
 EVALUATIONS = 20
 RUNS: dict[str, tuple[str, dict[str, Any]]] = {

@@ -5,10 +5,10 @@ from __future__ import annotations
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.blockwise import BLOCK
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.codecs.gradients.tiles import Shapes, compute_bits_per_element
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.blockwise import BLOCK
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
 
 
 def mean_in_codes(code: str, gradients: Tensor, lost: Tensor) -> Tensor:

@@ -25,12 +25,12 @@ import torch.distributed as dist
 from torch import Tensor
 
 from hf_decentral.errors import ParameterError, SettingsError, out_of_range_error
-from hf_decentral.simulator.members import Neighbours, find_partners
-from hf_decentral.timing.cluster import RandomStreamId, draw_uniform
-from hf_decentral.transport import messages
-from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.lost import WorkerStatusStore, summarize_distributed_error
-from hf_decentral.workers.handshake import check_same_on_all_workers
+from hf_decentral.job.planner.cluster import RandomStreamId, draw_uniform
+from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.background import BackgroundThread
+from hf_decentral.sync.transport.lost import WorkerStatusStore, summarize_distributed_error
+from hf_decentral.tools.simulator.members import Neighbours, find_partners
 
 _HEADER, _PAYLOAD, _REPLY = 0, 1, 2  # tags
 _GOODBYE, _MEET = 0, 1  # header values
@@ -57,7 +57,8 @@ class Meetings:
 
     Args:
         params: the parameters to average: one floating point dtype, the same shapes on every worker.
-        neighbours: each worker's possible partners (:func:`~hf_decentral.simulator.members.find_neighbours`).
+        neighbours: each worker's possible partners
+            (:func:`~hf_decentral.tools.simulator.members.find_neighbours`).
         seed: seeds the choice of partners.
         deadline_seconds: the timeout for a worker that does not respond.
 

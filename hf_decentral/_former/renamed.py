@@ -4,20 +4,23 @@ from __future__ import annotations
 
 # By "module" or "module:Class", relative to ``hf_decentral``: the new name of each old one.
 RENAMED: dict[str, dict[str, str]] = {
-    "averaging.base": {
+    "sync.gossip.averaging.base": {
         "Joined": "ResumeOnMainThread",
         "Local": "LocalStepInfo",
         "mean_of_all": "check_global_average",
         "needs": "combine_plan_checks",
         "orders": "require_order",
     },
-    "averaging.base:Averaging": {"combines": "works_with_parameter_rules", "real": "needs_real_parameters"},
-    "bench.drill.cluster": {"preload": "preload_libraries"},
-    "bench.drill.plan": {"Drill": "FaultDrillSettings"},
-    "bench.drill.plan:FaultDrillSettings": {"schedule": "build_fault_schedule"},
-    "bench.launch": {"ended_in_order": "exit_on_signals", "run": "run_workers"},
-    "bench.namespaces": {"Namespaces": "NamespaceHosts"},
-    "bench.namespaces:NamespaceHosts": {
+    "sync.gossip.averaging.base:Averaging": {
+        "combines": "works_with_parameter_rules",
+        "real": "needs_real_parameters",
+    },
+    "tools.bench.drill.cluster": {"preload": "preload_libraries"},
+    "tools.bench.drill.plan": {"Drill": "FaultDrillSettings"},
+    "tools.bench.drill.plan:FaultDrillSettings": {"schedule": "build_fault_schedule"},
+    "tools.bench.launch": {"ended_in_order": "exit_on_signals", "run": "run_workers"},
+    "tools.bench.namespaces": {"Namespaces": "NamespaceHosts"},
+    "tools.bench.namespaces:NamespaceHosts": {
         "address": "get_ip_address",
         "inside": "wrap_command",
         "nccl_variables": "get_nccl_variables",
@@ -25,14 +28,14 @@ RENAMED: dict[str, dict[str, str]] = {
         "rendezvous": "rendezvous_env_vars",
         "sent_bytes": "read_sent_bytes",
     },
-    "checkpoint.folder": {"is_complete": "is_checkpoint_complete"},
-    "codecs": {"Row": "CodecEntry"},
-    "codecs.gradients.quantizer:Quantizer": {"fuse": "compile_kernels", "scales": "view_scales"},
-    "config.settings": {"read_flags": "get_settings_from_flags"},
-    "allreduce.hooks": {"CodedAllReduce": "QuantizedAllReduce"},
-    "allreduce.hooks:QuantizedAllReduce": {"follow": "prepare_ddp_model"},
-    "engine.consensus": {"unite_moments": "average_optimizer_state"},
-    "engine.handle:Gossip": {
+    "job.checkpoint.folder": {"is_complete": "is_checkpoint_complete"},
+    "sync.codecs": {"Row": "CodecEntry"},
+    "sync.codecs.gradients.quantizer:Quantizer": {"fuse": "compile_kernels", "scales": "view_scales"},
+    "job.config.settings": {"read_flags": "get_settings_from_flags"},
+    "sync.allreduce.hooks": {"CodedAllReduce": "QuantizedAllReduce"},
+    "sync.allreduce.hooks:QuantizedAllReduce": {"follow": "prepare_ddp_model"},
+    "sync.gossip.consensus": {"unite_moments": "average_optimizer_state"},
+    "sync.gossip.handle:Gossip": {
         "average": "average_with_neighbours",
         "away": "suspend",
         "begin": "begin_exchange",
@@ -55,30 +58,30 @@ RENAMED: dict[str, dict[str, str]] = {
         "state": "state_dict",
         "unite": "average_parameters",
     },
-    "handlers.switch": {"then_idle": "build_gossip_phase"},
+    "sync.handlers.switch": {"then_idle": "build_gossip_phase"},
     "errors": {
         "expectation": "get_expectation",
         "no_traceback": "exit_without_traceback",
         "out_of_range": "out_of_range_error",
         "unknown_name": "unknown_name_error",
     },
-    "experiments.compare": {
+    "tools.experiments.compare": {
         "compare": "add_time_to_baseline_loss",
         "verdict": "describe_methods_vs_baseline",
     },
-    "experiments.identity": {
+    "tools.experiments.identity": {
         "of_model": "describe_model",
         "of_pairs": "describe_translation_data",
         "of_text": "describe_pretraining_data",
         "of_tokenizer": "describe_tokenizer",
     },
-    "experiments.preparing": {"preparing": "wait_for_data_preparation"},
-    "experiments.recipe": {"at_least": "check_minimums", "parse": "parse_flags_and_recipe"},
-    "experiments.run_folder": {
+    "tools.experiments.preparing": {"preparing": "wait_for_data_preparation"},
+    "tools.experiments.recipe": {"at_least": "check_minimums", "parse": "parse_flags_and_recipe"},
+    "tools.experiments.run_folder": {
         "hyperparameters": "get_hyperparameters",
         "slot_folder": "get_host_output_folder",
     },
-    "experiments.run_folder:RunFolder": {
+    "tools.experiments.run_folder:RunFolder": {
         "begin_log": "start_metrics_log",
         "checkpoints": "list_checkpoints",
         "load": "load_latest_checkpoint",
@@ -86,7 +89,7 @@ RENAMED: dict[str, dict[str, str]] = {
         "save": "save_checkpoint",
         "write": "write_json",
     },
-    "experiments.trainer_log": {"MetricsLog": "MetricsLogCallback"},
+    "tools.experiments.trainer_log": {"MetricsLog": "MetricsLogCallback"},
     "utils.files": {"page": "make_console", "plain": "to_jsonable"},
     "optimizers.algorithms:Algorithm": {
         "chooses": "takes_any_topology",
@@ -125,102 +128,112 @@ RENAMED: dict[str, dict[str, str]] = {
         "swaps": "pairwise_rounds",
         "without": "without_workers",
     },
-    "simulator.asynchronous": {"Asynchronous": "AsyncSimulation"},
-    "simulator.asynchronous:AsyncSimulation": {
+    "tools.simulator.asynchronous": {"Asynchronous": "AsyncSimulation"},
+    "tools.simulator.asynchronous:AsyncSimulation": {
         "absent": "absent_workers",
         "compute": "compute_train_loss",
         "distance": "measure_consensus_distance",
         "load": "load_state_dict",
         "state": "state_dict",
     },
-    "simulator.base:Problem": {"classifies": "is_classification", "samples": "num_train_samples"},
-    "simulator.deadline": {"with_deadline": "apply_compute_deadline"},
-    "simulator.lockstep": {"Simulation": "LockstepSimulation"},
-    "simulator.lockstep:LockstepSimulation": {
+    "tools.simulator.base:Problem": {"classifies": "is_classification", "samples": "num_train_samples"},
+    "tools.simulator.deadline": {"with_deadline": "apply_compute_deadline"},
+    "tools.simulator.lockstep": {"Simulation": "LockstepSimulation"},
+    "tools.simulator.lockstep:LockstepSimulation": {
         "absent": "absent_workers",
         "compute": "compute_train_loss",
         "distance": "measure_consensus_distance",
         "load": "load_state_dict",
         "state": "state_dict",
     },
-    "simulator.members:Members": {
+    "tools.simulator.members:Members": {
         "absent": "get_absent_workers",
         "joining": "get_joining_workers",
         "present": "restrict_to_live_workers",
         "times": "change_times",
     },
-    "simulator.pairs": {"Pairs": "PairwiseGossipSimulator"},
-    "simulator.pairs:PairwiseGossipSimulator": {
+    "tools.simulator.pairs": {"Pairs": "PairwiseGossipSimulator"},
+    "tools.simulator.pairs:PairwiseGossipSimulator": {
         "absent": "absent_workers",
         "drive": "run_events",
         "load": "load_state_dict",
         "state": "state_dict",
     },
-    "simulator.results": {"Point": "MetricsPoint", "Run": "SimulationResult", "Setup": "SimulationSettings"},
-    "text.batches": {"ContextBatches": "PackedSequenceBatches", "TokenBatches": "TokenBudgetBatchSampler"},
-    "text.corpus": {"resolve": "open_corpus"},
-    "text.corpus:Corpus": {"train": "iter_train_documents", "valid": "iter_valid_documents"},
-    "text.encoding": {
+    "tools.simulator.results": {
+        "Point": "MetricsPoint",
+        "Run": "SimulationResult",
+        "Setup": "SimulationSettings",
+    },
+    "tools.text.batches": {
+        "ContextBatches": "PackedSequenceBatches",
+        "TokenBatches": "TokenBudgetBatchSampler",
+    },
+    "tools.text.corpus": {"resolve": "open_corpus"},
+    "tools.text.corpus:Corpus": {"train": "iter_train_documents", "valid": "iter_valid_documents"},
+    "tools.text.encoding": {
         "encode": "tokenize_pairs",
         "language_id": "get_language_id",
         "lengths": "get_token_counts",
     },
-    "text.metrics": {"Bleu": "BleuScore", "path": "get_metric_script_path"},
-    "text.models": {
+    "tools.text.metrics": {"Bleu": "BleuScore", "path": "get_metric_script_path"},
+    "tools.text.models": {
         "load_model": "load_seq2seq_model_and_tokenizer",
         "task_prefix": "get_task_prefix",
         "transformer": "build_transformer",
     },
-    "text.pairs": {"clean": "normalize_to_one_line"},
-    "text.pretraining:TextData": {"batches": "make_train_batches", "validation": "make_validation_batches"},
-    "text.tokenizer": {"load_vocabulary": "load_or_train_joint_bpe"},
-    "timing.assumed": {
+    "tools.text.pairs": {"clean": "normalize_to_one_line"},
+    "tools.text.pretraining:TextData": {
+        "batches": "make_train_batches",
+        "validation": "make_validation_batches",
+    },
+    "tools.text.tokenizer": {"load_vocabulary": "load_or_train_joint_bpe"},
+    "job.planner.assumed": {
         "Figures": "NominalClusterSpec",
         "assume_cluster": "build_nominal_cluster_profile",
         "assumed": "build_nominal_cluster_profile",
         "spread": "format_lognormal_spec",
     },
-    "timing.clock": {"Clock": "SimulatedClock"},
-    "timing.clock:SimulatedClock": {
+    "job.planner.clock": {"Clock": "SimulatedClock"},
+    "job.planner.clock:SimulatedClock": {
         "exchange": "build_exchange",
         "load": "load_state_dict",
         "state": "state_dict",
         "times": "next_step_start_times",
     },
-    "timing.cluster": {"Law": "Distribution", "law": "parse_distribution"},
-    "timing.cluster:Cluster": {
+    "job.planner.cluster": {"Law": "Distribution", "law": "parse_distribution"},
+    "job.planner.cluster:Cluster": {
         "law": "distribution",
         "seconds": "draw_compute_seconds",
         "seconds_of": "draw_worker_seconds",
     },
-    "timing.cluster:Distribution": {"at": "quantile", "text": "spec_string", "times": "scaled"},
-    "timing.iteration": {
+    "job.planner.cluster:Distribution": {"at": "quantile", "text": "spec_string", "times": "scaled"},
+    "job.planner.iteration": {
         "Method": "SyncMethodSpec",
         "step_seconds": "simulate_step_time",
         "timing": "simulate_step_breakdown",
     },
-    "timing.links": {"Links": "NetworkCostModel"},
-    "timing.links:NetworkCostModel": {
+    "job.planner.links": {"Links": "NetworkCostModel"},
+    "job.planner.links:NetworkCostModel": {
         "of": "get_round_costs",
         "pair_seconds": "estimate_pair_exchange_seconds",
         "together": "estimate_all_reduce_costs",
     },
-    "timing.links:RoundCosts": {"arrivals": "arrival_times"},
-    "timing.measured": {
+    "job.planner.links:RoundCosts": {"arrivals": "arrival_times"},
+    "job.planner.measured": {
         "EVEN": "EQUAL_LAYERS",
         "Measured": "ClusterProfile",
         "Work": "ModelWorkload",
         "read": "read_cluster_file",
     },
-    "timing.measured:ModelWorkload": {"times": "scaled"},
-    "timing.planning": {
+    "job.planner.measured:ModelWorkload": {"times": "scaled"},
+    "job.planner.planning": {
         "Plan": "PlannerResult",
         "WORTH": "TIE_RATIO",
         "best": "pick_best_prediction",
         "choose": "recommend_strategy",
     },
-    "timing.predict:Prediction": {"same_loss_seconds": "loss_adjusted_step_seconds"},
-    "timing.units": {"bits_per_second": "parse_bit_rate"},
+    "job.planner.predict:Prediction": {"same_loss_seconds": "loss_adjusted_step_seconds"},
+    "job.planner.units": {"bits_per_second": "parse_bit_rate"},
     "topology": {"Entry": "TopologyRegistryEntry"},
     "topology.base:Topology": {
         "active": "list_active_rounds",
@@ -229,27 +242,27 @@ RENAMED: dict[str, dict[str, str]] = {
     },
     "trainer.arguments": {"settle": "resolve_training_settings"},
     "trainer.checkpoints.saving": {"checkpoints": "list_checkpoints"},
-    "transport": {
+    "sync.transport": {
         "find_hosts": "find_host_of_each_worker",
         "Pending": "PendingExchange",
         "Processes": "ProcessTransport",
     },
-    "transport.exchange": {"Pending": "PendingExchange"},
-    "transport.exchange:PendingExchange": {"settle": "wait_for_transfer"},
-    "transport.memory": {"Memory": "InMemoryTransport"},
-    "transport.memory:InMemoryTransport": {
+    "sync.transport.exchange": {"Pending": "PendingExchange"},
+    "sync.transport.exchange:PendingExchange": {"settle": "wait_for_transfer"},
+    "sync.transport.memory": {"Memory": "InMemoryTransport"},
+    "sync.transport.memory:InMemoryTransport": {
         "behind": "run_in_background",
         "hurry": "shorten_deadline",
         "inside": "gather_in_shard_group",
     },
-    "transport.processes": {"Processes": "ProcessTransport"},
-    "transport.processes:ProcessTransport": {
+    "sync.transport.processes": {"Processes": "ProcessTransport"},
+    "sync.transport.processes:ProcessTransport": {
         "behind": "run_in_background",
         "explain": "translate_error",
         "hurry": "shorten_deadline",
         "inside": "gather_in_shard_group",
     },
-    "transport.wire:Transport": {
+    "sync.transport.wire:Transport": {
         "behind": "run_in_background",
         "hurry": "shorten_deadline",
         "inside": "gather_in_shard_group",

@@ -147,23 +147,25 @@ for _home, _names in RENAMED.items():
 
 # ---- training ----
 
-_add_class_attribute("engine.handle:Gossip.settle", lambda self, lanes=None: self.wait_for_exchange())
+_add_class_attribute("sync.gossip.handle:Gossip.settle", lambda self, lanes=None: self.wait_for_exchange())
 _add_class_attribute(
-    "engine.handle:Gossip.flats", lambda self: [b.flatten_params() for b in self.wait_and_get_buckets()]
+    "sync.gossip.handle:Gossip.flats", lambda self: [b.flatten_params() for b in self.wait_and_get_buckets()]
 )
 _add_class_attribute(
-    "engine.handle:Gossip.attach",
-    lambda self, model, guard: import_module("hf_decentral.engine.hooks").install_hooks(self, model, guard),
+    "sync.gossip.handle:Gossip.attach",
+    lambda self, model, guard: import_module("hf_decentral.sync.gossip.hooks").install_hooks(
+        self, model, guard
+    ),
 )
 _add_class_attribute("plugin.plugin:DecentralizedPlugin.owed", lambda self: self.handler.state_dict())
 _add_class_attribute(
     "plugin.plugin:DecentralizedPlugin.owe", lambda self, owed: self.handler.load_state_dict(owed)
 )
-_mark_as_accepting_old_kwargs("transport.memory:InMemoryTransport.start", "lane")
-_mark_as_accepting_old_kwargs("transport.processes:ProcessTransport.start", "lane")
+_mark_as_accepting_old_kwargs("sync.transport.memory:InMemoryTransport.start", "lane")
+_mark_as_accepting_old_kwargs("sync.transport.processes:ProcessTransport.start", "lane")
 
 
-@_register_old_signature_shim("engine.attach:decentralize", "early")
+@_register_old_signature_shim("sync.gossip.attach:decentralize", "early")
 def _adapt_decentralize_call(current: Function, *args: Any, early: bool, **kwargs: Any) -> Any:
     if early:
         warnings.warn("early=True has no effect: the update runs in step()", FutureWarning, stacklevel=3)
@@ -207,7 +209,7 @@ def _adapt_old_style_merge_callback(exchange: Function, land: Function) -> tuple
 
 
 @_register_old_signature_shim(
-    "averaging.base:Averaging.__init__",
+    "sync.gossip.averaging.base:Averaging.__init__",
     "orders whole mutual push check_topology check_optimizer",
     lambda args, kwargs: (
         _make_positional_arg_predicate(3, bool)(args, kwargs)
@@ -221,7 +223,7 @@ def _adapt_averaging_init(
     push: bool = False, informed: bool = False, single: bool = False, joins: bool = True, delays: bool = True,
     check_topology: Any = None, check_optimizer: Any = None, **newer: Any,
 ) -> None:  # fmt: skip
-    from hf_decentral.averaging import base
+    from hf_decentral.sync.gossip.averaging import base
 
     def custom_checks(plan: base.GossipPlan) -> None:
         if check_topology is not None and plan.topology.workers > 1:
@@ -265,7 +267,7 @@ def _adapt_averaging_entry_init(
 
 
 @_register_old_signature_shim(
-    "codecs:CodecEntry.__init__", "make whole", _make_positional_arg_predicate(2, Callable)
+    "sync.codecs:CodecEntry.__init__", "make whole", _make_positional_arg_predicate(2, Callable)
 )
 def _adapt_codec_entry_init(
     init: Function,
@@ -284,28 +286,30 @@ def _adapt_codec_entry_init(
     )
 
 
-@_register_old_signature_shim("codecs.base:Codec.__init__", "spreads", _make_positional_arg_predicate(1))
+@_register_old_signature_shim("sync.codecs.base:Codec.__init__", "spreads", _make_positional_arg_predicate(1))
 def _adapt_codec_init(init: Function, self: Any, spreads: bool = False) -> None:
     init(self)
     self.spreads = spreads
 
 
 @_register_old_signature_shim(
-    "codecs.blockwise:Blockwise.__init__", "spreads", _make_positional_arg_predicate(2, bool)
+    "sync.codecs.blockwise:Blockwise.__init__", "spreads", _make_positional_arg_predicate(2, bool)
 )
 def _adapt_blockwise_codec_init(init: Function, self: Any, bits: int, spreads: bool = False) -> None:
     init(self, bits)
     self.spreads = spreads
 
 
-@_register_old_signature_shim("codecs.half:Half.__init__", "spreads", _make_positional_arg_predicate(2, bool))
+@_register_old_signature_shim(
+    "sync.codecs.half:Half.__init__", "spreads", _make_positional_arg_predicate(2, bool)
+)
 def _adapt_half_codec_init(init: Function, self: Any, dtype: Any, spreads: bool = False) -> None:
     init(self, dtype)
     self.spreads = spreads
 
 
 _add_class_attribute(
-    "codecs.modulo:Modulo.add_difference_",
+    "sync.codecs.modulo:Modulo.add_difference_",
     lambda self, out, code, own, weight, row: self.against(own, row).add_(out, code, weight),
 )
 

@@ -9,7 +9,7 @@ from typing import Any
 from rich.table import Table
 
 from hf_decentral.cli.app import console
-from hf_decentral.config.options import option
+from hf_decentral.job.config.options import option
 from hf_decentral.optimizers.algorithms import TABLE
 from hf_decentral.utils.files import write_json
 

@@ -3,8 +3,9 @@
 The dataclass's docstring is the ``--help`` text, and ``run`` does the work. Slow imports belong inside
 ``run``, so that help and errors about typos appear at once.
 
-Its fields are declared with :func:`hf_decentral.config.options.option`. In its metadata, ``positional=True``
-makes an argument, ``short="-n"`` adds a short flag, and the rest goes to typer (such as ``metavar``).
+Its fields are declared with :func:`hf_decentral.job.config.options.option`. In its metadata,
+``positional=True`` makes an argument, ``short="-n"`` adds a short flag, and the rest goes to typer (such as
+``metavar``).
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-from hf_decentral.bench.settings import BenchmarkSettings
 from hf_decentral.cli.app import add_command
+from hf_decentral.tools.bench.settings import BenchmarkSettings
 
 
 class SpaceSeparatedListCommand(TyperCommand):
@@ -63,7 +63,7 @@ class BenchCommand(BenchmarkSettings):
     def run(self) -> None:
         """Run the benchmark and print its results."""
         self.check()
-        from hf_decentral.bench.app import main
+        from hf_decentral.tools.bench.app import main
 
         main(self, sys.argv[1:])
 

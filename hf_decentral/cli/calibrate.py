@@ -9,11 +9,11 @@ from pathlib import Path
 
 import typer
 
-from hf_decentral.bench.settings import CalibrationSettings, WorkloadSettings
 from hf_decentral.cli.app import add_command, errors
 from hf_decentral.cli.bench import SpaceSeparatedListCommand
-from hf_decentral.config.options import option
 from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.job.config.options import option
+from hf_decentral.tools.bench.settings import CalibrationSettings, WorkloadSettings
 
 
 @dataclass
@@ -44,14 +44,14 @@ class CalibrateCommand(CalibrationSettings):
     def run(self) -> None:
         """Measure the built-in model or the given script, and write the cluster file."""
         self.check()
-        from hf_decentral.bench.app import check_output_path, main
+        from hf_decentral.tools.bench.app import check_output_path, main
 
         if not self.script:
             main(self, sys.argv[1:])
             return
         self._check_script_arguments()
         check_output_path(Path(self.out))
-        from hf_decentral.bench.calibrate_script import calibrate_with_training_script
+        from hf_decentral.tools.bench.calibrate_script import calibrate_with_training_script
 
         calibrate_with_training_script(self.script, Path(self.out))
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from hf_decentral.bench.cores import list_cores
-from hf_decentral.config.options import option
-from hf_decentral.experiments.catalog import ALONE, TASKS
-from hf_decentral.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
-from hf_decentral.experiments.runner import ExperimentRunner
+from hf_decentral.job.config.options import option
+from hf_decentral.tools.bench.cores import list_cores
+from hf_decentral.tools.experiments.catalog import ALONE, TASKS
+from hf_decentral.tools.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
+from hf_decentral.tools.experiments.runner import ExperimentRunner
 from hf_decentral.utils.files import make_console
 
 DEFAULT_SECONDS = 30

@@ -12,12 +12,12 @@ import typer
 from rich.markup import escape
 from rich.table import Table
 
-from hf_decentral.bench.doctor import CheckResult, run_checks
-from hf_decentral.bench.launch import exit_on_signals
-from hf_decentral.bench.settings import MODELS
 from hf_decentral.cli.app import console, errors
-from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.job.config.options import option
+from hf_decentral.tools.bench.doctor import CheckResult, run_checks
+from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.bench.settings import MODELS
 from hf_decentral.utils.files import to_jsonable, write_json
 
 _STATUS_COLOURS = {"ok": "green", "warn": "yellow", "fail": "red"}
@@ -99,8 +99,14 @@ class DoctorCommand:
 
     def _train_on_two_gpus(self) -> bool:
         """Do all runs and print their report, also after Ctrl-C; return whether all passed."""
-        from hf_decentral.bench.two_gpus import train_all
-        from hf_decentral.bench.two_gpus_report import RUNS, STEPS, Outcome, describe_machine, format_block
+        from hf_decentral.tools.bench.two_gpus import train_all
+        from hf_decentral.tools.bench.two_gpus_report import (
+            RUNS,
+            STEPS,
+            Outcome,
+            describe_machine,
+            format_block,
+        )
 
         began, heading = time.monotonic(), describe_machine()
         outcomes = dict.fromkeys(RUNS, Outcome("not finished: interrupted"))

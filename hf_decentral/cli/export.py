@@ -6,7 +6,7 @@ from dataclasses import MISSING, dataclass
 from pathlib import Path
 
 from hf_decentral.cli.app import console
-from hf_decentral.config.options import option
+from hf_decentral.job.config.options import option
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class ExportCommand:
 
     def run(self) -> None:
         """Write the new folder, and say what it holds."""
-        from hf_decentral.checkpoint.export import export_checkpoint
+        from hf_decentral.job.checkpoint.export import export_checkpoint
 
         notes = export_checkpoint(self.checkpoint, self.output, self.model_only, self.max_grad_norm)
         console.out("\n".join(notes), highlight=False)

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hf_decentral.cli.app import console
-from hf_decentral.config.options import option
-from hf_decentral.experiments.bundled import copy_bundled_files
+from hf_decentral.job.config.options import option
+from hf_decentral.tools.experiments.bundled import copy_bundled_files
 from hf_decentral.utils.files import write_json
 
 _TWO_MACHINES = "hf-decentral launch --setup --ssh HOST scripts/examples/train.py --output_dir runs/first"

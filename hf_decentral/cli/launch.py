@@ -7,7 +7,7 @@ from dataclasses import MISSING, dataclass
 import typer
 
 from hf_decentral.cli.app import add_command
-from hf_decentral.config.options import option
+from hf_decentral.job.config.options import option
 from hf_decentral.launch.addresses import PORT
 from hf_decentral.launch.options import (
     JOIN_SECONDS,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import typer
 
 from hf_decentral.cli.app import add_command
-from hf_decentral.config.options import option
+from hf_decentral.job.config.options import option
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,7 @@ from typing import TYPE_CHECKING
 from rich import box
 from rich.table import Table
 
-from hf_decentral.codecs.gradients.formats import AUTO_SUGGESTIONS
-from hf_decentral.timing.plan_report import (
+from hf_decentral.job.planner.plan_report import (
     compare_with_one_machine,
     describe_batch_balancing_gain,
     describe_recommendation,
@@ -27,14 +26,15 @@ from hf_decentral.timing.plan_report import (
     select_rows_to_print,
     suggest_uncompared_format,
 )
-from hf_decentral.timing.plan_settings import PlanSettings
-from hf_decentral.timing.units import format_number
+from hf_decentral.job.planner.plan_settings import PlanSettings
+from hf_decentral.job.planner.units import format_number
+from hf_decentral.sync.codecs.gradients.formats import AUTO_SUGGESTIONS
 from hf_decentral.utils import files
 
 if TYPE_CHECKING:
-    from hf_decentral.timing.measured import ClusterProfile
-    from hf_decentral.timing.planning import PlannerResult as PlanResult
-    from hf_decentral.timing.predict import Prediction
+    from hf_decentral.job.planner.measured import ClusterProfile
+    from hf_decentral.job.planner.planning import PlannerResult as PlanResult
+    from hf_decentral.job.planner.predict import Prediction
 
 WIDTH = 80  # characters per line
 
@@ -72,17 +72,17 @@ class PlanCommand(PlanSettings):
     over streamed gossip if an All-Reduce with fewer steps waits for under 5 % of a step. If --balance
     speed saves 3 % or more, all rows assume it.
 
-    The rows of --json are described by help(hf_decentral.timing.Prediction). Its recommendation is the best
-    method on all machines; one machine is faster if speedup_over_one_machine is below 1.
+    The rows of --json are described by help(hf_decentral.job.planner.Prediction). Its recommendation is the
+    best method on all machines; one machine is faster if speedup_over_one_machine is below 1.
     """
 
     def run(self) -> None:
         """Print the recommendation and the table, and write the requested files."""
         self.check()
         given, notes = self.load_cluster_profile()
-        from hf_decentral.timing import prices
-        from hf_decentral.timing.adapters import find_rank
-        from hf_decentral.timing.planning import (
+        from hf_decentral.job.planner import prices
+        from hf_decentral.job.planner.adapters import find_rank
+        from hf_decentral.job.planner.planning import (
             format_launch_command,
             format_launch_file,
             plan,
@@ -137,7 +137,7 @@ class PlanCommand(PlanSettings):
             show(format_launch_command(measured, self.write, planned.recommendation.optim))
 
     def _balance(self, given: ClusterProfile, notes: list[str]) -> ClusterProfile:
-        from hf_decentral.balance.planning import balance_by_tokens, balance_cluster_profile
+        from hf_decentral.job.balance.planning import balance_by_tokens, balance_cluster_profile
 
         if (lengths := self.parse_lengths()) and self.global_batch:
             return balance_by_tokens(given, self.global_batch, self.accumulation or 1, lengths, notes)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import MISSING, dataclass
 from pathlib import Path
 
-from hf_decentral.config.options import option
-from hf_decentral.experiments.report import load_comparison
+from hf_decentral.job.config.options import option
+from hf_decentral.tools.experiments.report import load_comparison
 from hf_decentral.utils.files import make_console, write_json
 
 

@@ -6,13 +6,13 @@ import shlex
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range_error
-from hf_decentral.experiments.experiment import Experiment
-from hf_decentral.experiments.reproduce_settings import ReproduceSettings
-from hf_decentral.experiments.runner import ExperimentRunner
-from hf_decentral.experiments.slurm import SlurmTrainer, Submission
+from hf_decentral.job.config.options import option
 from hf_decentral.launch.slurm.job import SlurmJob
+from hf_decentral.tools.experiments.experiment import Experiment
+from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
+from hf_decentral.tools.experiments.runner import ExperimentRunner
+from hf_decentral.tools.experiments.slurm import SlurmTrainer, Submission
 from hf_decentral.utils.files import make_console
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from hf_decentral.cli.app import errors
 from hf_decentral.errors import LaunchError
-from hf_decentral.simulator.sweep_settings import SweepSettings
+from hf_decentral.tools.simulator.sweep_settings import SweepSettings
 from hf_decentral.utils import files
 
 
@@ -46,7 +46,7 @@ class SimulateCommand(SweepSettings):
         self.check()
         if self.json is not None:
             files.check_writable(self.json)
-        from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
+        from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore
 
         store = SweepRunStore(self.output_dir)
         for warning in self.list_ignored_flag_warnings():
@@ -71,7 +71,7 @@ class SimulateCommand(SweepSettings):
             )
 
     def _print_results(self, runs: list[dict[str, Any]], failed_runs: list[dict[str, Any]]) -> None:
-        from hf_decentral.simulator import plots, tables
+        from hf_decentral.tools.simulator import plots, tables
 
         console, seeds = files.make_console(), self.seed_list
         if runs:

@@ -15,9 +15,9 @@ from rich.progress import track
 from rich.table import Table
 
 from hf_decentral.cli.app import add_command, console, errors
-from hf_decentral.config.flag_values import check_topology_spelling, parse_hosts_flag, parse_whole_numbers
-from hf_decentral.config.options import option
 from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.job.config.flag_values import check_topology_spelling, parse_hosts_flag, parse_whole_numbers
+from hf_decentral.job.config.options import option
 from hf_decentral.topology import TABLE, Round, Spectrum, Topology, build, names, spectrum
 from hf_decentral.topology.base import group_by_host
 from hf_decentral.topology.files import read_topology

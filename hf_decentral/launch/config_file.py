@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from hf_decentral.config.launch_file import PREFIX, read_launch_file
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.launch_file import PREFIX, read_launch_file
 
 _FLAG = "--config_file"
 _TYPES = ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP")

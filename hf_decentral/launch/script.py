@@ -16,7 +16,7 @@ from hf_decentral.launch.versions import (
     get_library_versions,
     get_package_versions,
 )
-from hf_decentral.run.lookup import check_script_exists, find_runnable_module_spec
+from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
 
 _CONFIGURATION_SUFFIXES = (".yaml", ".yml", ".json", ".toml")
 _LARGEST_CONFIGURATION = 1 << 20

@@ -1,6 +1,6 @@
 """Collect and validate the user's settings, and pass them to the workers as environment variables.
 
-``hf_decentral.config`` is slow to import, so it is loaded only if a setting is given.
+``hf_decentral.job.config`` is slow to import, so it is loaded only if a setting is given.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ def merge_settings_sources(flags: Mapping[str, str], config_file: str = "") -> d
     """
     found = {}
     if config_file or any(name.startswith(_PREFIX) for name in os.environ):
-        from hf_decentral.config.launch_file import read_settings_from_file
-        from hf_decentral.config.settings import NAMES
-        from hf_decentral.config.sources import read_raw_settings_with_sources
+        from hf_decentral.job.config.launch_file import read_settings_from_file
+        from hf_decentral.job.config.settings import NAMES
+        from hf_decentral.job.config.sources import read_raw_settings_with_sources
 
         if config_file:
             found = read_settings_from_file(Path(config_file), "--config_file", NAMES, prefix_optional=False)
@@ -82,7 +82,7 @@ def check_settings(settings: Mapping[str, str]) -> None:
             "remove that setting, and give --elastic on the first machine",
         )
     if values := {name: value for name, value in settings.items() if name != "optim"}:
-        from hf_decentral.config.sources import check_setting_values
+        from hf_decentral.job.config.sources import check_setting_values
 
         check_setting_values(values)
 
@@ -97,7 +97,7 @@ def stays_on_one_connection(settings: Mapping[str, str], program: ScriptDescript
         "averaging" not in settings or {"optim", "algorithm"} & {*flags, *settings}
     ):
         return False
-    from hf_decentral.config.strategy import ALLREDUCE, SyncStrategy
+    from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
 
     strategy = SyncStrategy.parse(settings.get("topology", ALLREDUCE), settings.get("averaging", "plain"))
     return strategy.uses_one_connection
@@ -106,7 +106,7 @@ def stays_on_one_connection(settings: Mapping[str, str], program: ScriptDescript
 def _choose_script_seed(settings: Mapping[str, str], hash_seed: str = "") -> int | None:
     if "same_batch" not in settings:
         return None
-    from hf_decentral.config.script_seed import choose_script_seed
+    from hf_decentral.job.config.script_seed import choose_script_seed
 
     return choose_script_seed(settings, hash_seed)
 

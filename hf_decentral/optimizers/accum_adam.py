@@ -8,7 +8,7 @@ The rule is that of arXiv 2410.11998 (algorithm "AccumAdam"), with ``s = accum``
 
 The direction uses the current gradient alone; the window's mean enters only at the commit. With ``accum=1``
 this is Adam. Every operation is elementwise, so that one parameter ``[W, *shape]`` may hold the replicas of
-W workers. Gossip may leave its average to the step; see ``workers/deferred.py``.
+W workers. Gossip may leave its average to the step; see ``sync/replicas/deferred.py``.
 """
 
 from __future__ import annotations
@@ -24,15 +24,20 @@ from torch._compile import _disable_dynamo
 from torch.autograd.graph import increment_version
 from torch.optim.optimizer import Optimizer, ParamsT
 
-from hf_decentral.engine.bucket import defer_interrupt
 from hf_decentral.errors import ParameterError, out_of_range_error, unknown_name_error
 from hf_decentral.optimizers import DECOUPLED, HORIZONS, STEP_SCALE, describe_window
 from hf_decentral.optimizers.accum_kernel import count_repaying_steps, is_large_enough, try_compiled_step
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.optimizers.accum_sliced import KERNEL_DEVICES, step_any_tensor, step_in_slices
+from hf_decentral.sync.gossip.bucket import defer_interrupt
+from hf_decentral.sync.replicas.deferred import (
+    APPLIES_AVERAGES,
+    AVERAGES,
+    DeferredAverage,
+    apply_without_update,
+)
+from hf_decentral.sync.replicas.parameters import get_params
 from hf_decentral.utils.log import warn_once
-from hf_decentral.workers.deferred import APPLIES_AVERAGES, AVERAGES, DeferredAverage, apply_without_update
-from hf_decentral.workers.parameters import get_params
 
 _BUFFERS = ("exp_avg", "exp_avg_sq", "accum_grad")
 _get_buffers = itemgetter(*_BUFFERS)

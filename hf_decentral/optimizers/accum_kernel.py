@@ -19,7 +19,7 @@ from torch import Tensor
 
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
 from hf_decentral.optimizers.accum_sliced import step_in_slices
-from hf_decentral.workers.deferred import DeferredAverage
+from hf_decentral.sync.replicas.deferred import DeferredAverage
 
 logger = logging.getLogger(__name__)
 

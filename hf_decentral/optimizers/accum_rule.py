@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral.optimizers import STEP_SCALE
-from hf_decentral.workers.deferred import DeferredAverage
-from hf_decentral.workers.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
+from hf_decentral.sync.replicas.deferred import DeferredAverage
+from hf_decentral.sync.replicas.parameters import is_dtensor, is_non_overlapping_and_dense, to_local
 
 _PLAIN_CLASSES = frozenset((Tensor, nn.Parameter))
 

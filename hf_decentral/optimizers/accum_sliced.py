@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hf_decentral.optimizers.accum_rule import Operands, StepRule
-from hf_decentral.workers.deferred import Tensors, add_averages, copy_for_sending
+from hf_decentral.sync.replicas.deferred import Tensors, add_averages, copy_for_sending
 
 KERNEL_DEVICES = ("cpu", "cuda")
 _CPU_BATCH = 1 << 17  # elements for each thread

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from hf_decentral.averaging import OPTIONAL_CODECS
 from hf_decentral.errors import SettingsError, out_of_range_error, unsupported_period_error
+from hf_decentral.sync.gossip.averaging import OPTIONAL_CODECS
 from hf_decentral.utils.names import NameRegistry, split_outside_parentheses
 
 

@@ -18,17 +18,16 @@ from typing import Any, cast
 from torch import nn
 from torch.optim import Optimizer
 
-from hf_decentral.averaging import is_stream
-from hf_decentral.codecs.gradients.formats import PLAIN
-from hf_decentral.config.settings import Settings
-from hf_decentral.config.sources import LAUNCHER
-from hf_decentral.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
-from hf_decentral.engine.attach import restore_plan, switch_topology
-from hf_decentral.engine.plan import make_gossip_plan
-from hf_decentral.engine.registry import list_gossip_handles
-from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError, checkpoint_mismatch_error
-from hf_decentral.handlers.state import RunState
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.sources import LAUNCHER
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, is_auto_topology, replace_auto_topology
+from hf_decentral.job.planner import recommend_strategy, stream
+from hf_decentral.job.planner.assumed import matches_model_size
+from hf_decentral.job.planner.candidates import AVERAGINGS, TOPOLOGIES
+from hf_decentral.job.planner.codec_costs import METHODS
+from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file, write_cluster_file
+from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.plugin import stream_choice
 from hf_decentral.plugin.stream_choice import StreamChoice, StreamReview
 from hf_decentral.plugin.trial import (
@@ -40,15 +39,16 @@ from hf_decentral.plugin.trial import (
     build_profile_from_trial,
     measure_cluster_after_trial,
 )
-from hf_decentral.timing import recommend_strategy, stream
-from hf_decentral.timing.assumed import matches_model_size
-from hf_decentral.timing.candidates import AVERAGINGS, TOPOLOGIES
-from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import ClusterProfile, read_cluster_file, write_cluster_file
-from hf_decentral.timing.stream_costs import derive_conditions
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.plan import make_gossip_plan
+from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.replicas.handshake import build_and_check_ranks_agree
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import print_status
-from hf_decentral.workers.handshake import build_and_check_ranks_agree
 
 State = dict[str, Any]
 _SINGLE_WORKER_TOPOLOGY = "complete"

@@ -16,33 +16,33 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers import PreTrainedModel
 
-from hf_decentral.balance.balancer import (
+from hf_decentral.errors import DecentralizedError, ParameterError
+from hf_decentral.job.balance.balancer import (
     BatchBalancer,
     TrainingScript,
     WeightedMicroBatch,
 )
-from hf_decentral.balance.device import uses_cuda_graphs
-from hf_decentral.balance.heads import explain_unknown_loss, unwrap_to_head
-from hf_decentral.balance.losses import (
+from hf_decentral.job.balance.device import uses_cuda_graphs
+from hf_decentral.job.balance.heads import explain_unknown_loss, unwrap_to_head
+from hf_decentral.job.balance.losses import (
     LabelCounter,
     SplitRule,
     choose_split_rule,
     has_causal_lm_loss,
     make_label_counter,
 )
-from hf_decentral.balance.order import CannotBalanceError, iterate_in_chunks
-from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
-from hf_decentral.balance.shares import LossReduction
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.config.settings import Settings
-from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
-from hf_decentral.config.values import EQUAL, SPEED
-from hf_decentral.errors import DecentralizedError, ParameterError
-from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.job.balance.order import CannotBalanceError, iterate_in_chunks
+from hf_decentral.job.balance.reader import GlobalBatch, GlobalBatchReader, join_rounds
+from hf_decentral.job.balance.shares import LossReduction
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.speeds import assign_speeds_to_workers, parse_speeds
+from hf_decentral.job.config.values import EQUAL, SPEED
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.global_batch import refuse_same_batch_in_loop
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes

@@ -19,10 +19,10 @@ from typing import Any
 import torch.distributed as dist
 import xxhash
 
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.handlers.state import RunState
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.replicas.configs import Description, list_differences
 from hf_decentral.utils.launched import is_under_our_launcher, read_launch_info
-from hf_decentral.workers.configs import Description, list_differences
 
 logger = logging.getLogger(__name__)
 Describe = Callable[[], Description]
@@ -163,7 +163,7 @@ class MachineComparison:
             return "{}"
 
     def _fingerprint_data(self, datasets: Mapping[str, object], tokenizers: Iterable[object]) -> None:
-        from hf_decentral.balance.fingerprint import compute_fingerprints  # only several machines load it
+        from hf_decentral.job.balance.fingerprint import compute_fingerprints  # only several machines load it
 
         self._data = json.dumps(compute_fingerprints(datasets, tokenizers))
 
@@ -230,7 +230,7 @@ def _name_launcher_flags(topic: str) -> str:
 
 
 def _compare_data(first: Any, other: Any, first_name: str, name: str) -> list[str]:
-    from hf_decentral.balance.fingerprint import describe_differences
+    from hf_decentral.job.balance.fingerprint import describe_differences
 
     return list(describe_differences(first, other, first_name, name))
 

@@ -12,8 +12,8 @@ from accelerate import Accelerator
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableRandomSampler, get_sampler
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
-from hf_decentral.config.settings import Settings
 from hf_decentral.errors import DataError
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.utils.combinations import ELASTIC, make_refusal
 from hf_decentral.utils.seeding import use_temporary_seed
 

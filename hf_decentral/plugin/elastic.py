@@ -13,28 +13,28 @@ from torch import nn
 from torch.optim import Optimizer
 
 from hf_decentral import topology
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.config.settings import Settings
-from hf_decentral.elastic.all_reduce import ElasticAllReduce
-from hf_decentral.elastic.config import ElasticConfig
-from hf_decentral.elastic.gossip import ElasticGossip
-from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.elastic.lighthouse import require_torchft
-from hf_decentral.elastic.names import describe_host, get_elastic_flag
-from hf_decentral.elastic.notices import announce
-from hf_decentral.elastic.quorum import NextGroupPlan
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
-from hf_decentral.handlers.base import SyncConfig, describe_workers
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.elastic.all_reduce import ElasticAllReduce
+from hf_decentral.job.elastic.config import ElasticConfig
+from hf_decentral.job.elastic.gossip import ElasticGossip
+from hf_decentral.job.elastic.handler import ElasticHandler
+from hf_decentral.job.elastic.lighthouse import require_torchft
+from hf_decentral.job.elastic.names import describe_host, get_elastic_flag
+from hf_decentral.job.elastic.notices import announce
+from hf_decentral.job.elastic.quorum import NextGroupPlan
 from hf_decentral.plugin.comparison import Describe, MachineComparison, Topics
 from hf_decentral.plugin.dealing import SeededBatchSampler
-from hf_decentral.plugin.figures import RunSummary
 from hf_decentral.plugin.lifecycle import RunLifecycle
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.plugin.start_line import describe_strategy, format_start_line
+from hf_decentral.plugin.report.figures import RunSummary
+from hf_decentral.plugin.report.start_line import describe_strategy, format_start_line
+from hf_decentral.sync.handlers.base import SyncConfig, describe_workers
+from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.utils.combinations import ELASTIC, GOSSIP, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.network import JOIN_TIMEOUT
-from hf_decentral.workers.hyperparameters import describe_training
 
 
 def make_unsupported_error(given: str, reason: str) -> SettingsError:

@@ -9,11 +9,11 @@ from accelerate import Accelerator, PartialState
 from accelerate.data_loader import IterableDatasetShard
 from torch.utils.data import DataLoader
 
-from hf_decentral.config.settings import Settings
-from hf_decentral.config.values import EQUAL
-from hf_decentral.handlers.state import RunState
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.values import EQUAL
 from hf_decentral.plugin.launch import get_replica_mesh
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.sync.handlers.state import RunState
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK, SAME_BATCH, make_refusal
 from hf_decentral.utils.launched import is_under_our_launcher
 

@@ -1,4 +1,4 @@
-"""Connect one Accelerator's models and optimizers to the synchronizers of ``gradients/``."""
+"""Connect one Accelerator's models and optimizers to the synchronizers of ``sync/allreduce/reducer/``."""
 
 from __future__ import annotations
 
@@ -15,26 +15,31 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hf_decentral.config.settings import Settings
-from hf_decentral.gradients.owners import find_synchronizer, keep_with_model, retire_owners, stop_keeping
-from hf_decentral.gradients.sharded import ShardedUsageCheck
-from hf_decentral.gradients.synchronizer import GradientSynchronizer
-from hf_decentral.gradients.wrapper import TransparentWrapper, attach_synchronizer
-from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.outside_weights import (
     OutsideWeights,
     make_outside_weights_error,
     select_outside_weights,
 )
-from hf_decentral.transport import messages
-from hf_decentral.transport.groups import create_ring_group
+from hf_decentral.sync.allreduce.reducer.owners import (
+    find_synchronizer,
+    keep_with_model,
+    retire_owners,
+    stop_keeping,
+)
+from hf_decentral.sync.allreduce.reducer.sharded import ShardedUsageCheck
+from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
+from hf_decentral.sync.allreduce.reducer.wrapper import TransparentWrapper, attach_synchronizer
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.replicas.step_listeners import add_step_listener
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.groups import create_ring_group
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
 from hf_decentral.utils.wrappers import unwrap_compiled
-from hf_decentral.workers.parameters import get_params
-from hf_decentral.workers.step_listeners import add_step_listener
 
 _T = TypeVar("_T")
 _LAYER = AcceleratorLayer.GRADIENT_SYNC

@@ -13,22 +13,22 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hf_decentral.codecs.gradients.formats import AUTO_FORMAT
-from hf_decentral.config.settings import Settings
 from hf_decentral.errors import MismatchError
-from hf_decentral.handlers.base import SyncHandler
-from hf_decentral.handlers.state import Machines
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.comparison import MachineComparison
 from hf_decentral.plugin.global_batch import explain_unused_balance, refuse_same_batch_in_loop
 from hf_decentral.plugin.report import RunReport
-from hf_decentral.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
-from hf_decentral.transport.places import assign_host_numbers
-from hf_decentral.transport.processes import get_comm_device
-from hf_decentral.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.workers.configs import Description, describe_models
-from hf_decentral.workers.hyperparameters import describe_loop
-from hf_decentral.workers.machines import get_machine
-from hf_decentral.workers.parameters import to_local
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.state import Machines
+from hf_decentral.sync.replicas.configs import Description, describe_models
+from hf_decentral.sync.replicas.hyperparameters import describe_loop
+from hf_decentral.sync.replicas.machines import get_machine
+from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.transport.link_test import measure_link_bandwidth, ring_all_reduce_mean_
+from hf_decentral.sync.transport.places import assign_host_numbers
+from hf_decentral.sync.transport.processes import get_comm_device
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
 _LOW_LATENCY_SECONDS = 0.005  # of a small All-Reduce
 _ROUND_TRIP_SAMPLES = 2

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from torch.utils.data import DataLoader
 
-from hf_decentral.checkpoint.clipping import record_clip
+from hf_decentral.job.checkpoint.clipping import record_clip
 from hf_decentral.plugin.membership import Membership
 from hf_decentral.plugin.wrapping import warn_if_custom_method_is_skipped
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, wraps_method
 
 if TYPE_CHECKING:
-    from hf_decentral.checkpoint.workers import CheckpointablePlugin
+    from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
     from hf_decentral.plugin.balance import Plugin as BalancingPlugin
 
     class Plugin(BalancingPlugin, CheckpointablePlugin, Protocol):
@@ -121,7 +121,7 @@ class TrainingLoopHelpersMixin:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "save_state")
     def _save_loop_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
-        from hf_decentral.checkpoint.state import save_state
+        from hf_decentral.job.checkpoint.state import save_state
 
         warn_if_custom_method_is_skipped(self.accelerator, "save_state")
         with self.handler.tally.time_part("checkpoints"):
@@ -129,7 +129,7 @@ class TrainingLoopHelpersMixin:
 
     @wraps_method(AcceleratorLayer.PLUGIN, "load_state")
     def _load_loop_state(self: Plugin, original: Method, *args: Any, **kwargs: Any) -> Any:
-        from hf_decentral.checkpoint.state import load_state
+        from hf_decentral.job.checkpoint.state import load_state
 
         warn_if_custom_method_is_skipped(self.accelerator, "load_state")
         return load_state(self, *args, **kwargs)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from hf_decentral.config.settings import Settings
-from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.sync.handlers.base import SyncHandler
 
 
 class Membership(NamedTuple):

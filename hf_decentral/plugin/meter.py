@@ -9,10 +9,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from hf_decentral.engine import stopping
 from hf_decentral.plugin.plugin import DecentralizedPlugin
-from hf_decentral.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.workers.parameters import count_ranks_holding_same_shard, get_params, to_local
+from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.replicas.parameters import count_ranks_holding_same_shard, get_params, to_local
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 
 
 class _NetworkTraffic:
@@ -151,7 +151,7 @@ def estimate_consensus_distance(plugin: DecentralizedPlugin) -> float:
     handles = plugin.handles
     if not handles or plugin.workers == 1:
         return 0.0
-    from hf_decentral.engine.schedule import SKETCH_WIDTH, RandomProjection  # only gossip needs it
+    from hf_decentral.sync.gossip.schedule import SKETCH_WIDTH, RandomProjection  # only gossip needs it
 
     transport, sketcher = handles[0].transport, RandomProjection()
     sketch = torch.zeros((1, SKETCH_WIDTH), dtype=torch.float64, device=plugin.accelerator.device)

@@ -1,6 +1,6 @@
 """Gather a script's own objects with pickle, as Accelerate's ``gather_object`` does.
 
-Only ``plugin.gather`` comes here. The package's own messages go through ``transport/messages.py``.
+Only ``plugin.gather`` comes here. The package's own messages go through ``sync/transport/messages.py``.
 """
 
 from __future__ import annotations

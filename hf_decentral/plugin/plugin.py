@@ -25,17 +25,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from typing_extensions import Unpack
 
-from hf_decentral.checkpoint.model_saves import model_saver
-from hf_decentral.checkpoint.preemption import AccelerateLoopSignalHandler
-from hf_decentral.checkpoint.progress import CompletedStepCounter
-from hf_decentral.codecs.gradients.formats import PLAIN, is_quantized
-from hf_decentral.config.settings import Settings, SettingsKwargs
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.config.strategy import AUTO, SyncStrategy
-from hf_decentral.engine.registry import STATE_KEY
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
-from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
+from hf_decentral.job.checkpoint.model_saves import model_saver
+from hf_decentral.job.checkpoint.preemption import AccelerateLoopSignalHandler
+from hf_decentral.job.checkpoint.progress import CompletedStepCounter
+from hf_decentral.job.config.settings import Settings, SettingsKwargs
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.config.strategy import AUTO, SyncStrategy
 from hf_decentral.optimizers import table
 from hf_decentral.plugin import launch
 from hf_decentral.plugin.gradient_sync import GradientSyncPatches
@@ -44,20 +40,24 @@ from hf_decentral.plugin.loop_mixin import TrainingLoopHelpersMixin
 from hf_decentral.plugin.objects import gather_objects
 from hf_decentral.plugin.sync_config import build_sync_config, check_workers_agree
 from hf_decentral.plugin.wrapping import AcceleratorPatches
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
+from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler, gather_from_all_ranks
+from hf_decentral.sync.replicas.presence import announce_worker
 from hf_decentral.topology.base import Topology
 from hf_decentral.utils.combinations import FSDP2, make_refusal
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.method_wrappers import install_wrappers
 from hf_decentral.utils.patch_list import check_patched_names
-from hf_decentral.workers.presence import announce_worker
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
-    from hf_decentral.elastic.handler import ElasticHandler
-    from hf_decentral.engine import Gossip
-    from hf_decentral.handlers.gossip import GossipHandler
+    from hf_decentral.job.elastic.handler import ElasticHandler
     from hf_decentral.plugin.auto import TopologyChooser
+    from hf_decentral.sync.gossip import Gossip
+    from hf_decentral.sync.handlers.gossip import GossipHandler
 
 _PLUGIN = "_hf_decentral_plugin"
 
@@ -71,7 +71,8 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
     Args:
         topology: a name (``hf-decentral topology list``) or a :class:`Topology` for gossip; ``"allreduce"``
             to average gradients; or ``"auto"`` to choose after measuring the first steps.
-        settings: any other field of :class:`~hf_decentral.config.settings.Settings`; see docs/settings.md.
+        settings: any other field of :class:`~hf_decentral.job.config.settings.Settings`; see
+            docs/settings.md.
 
     Attributes:
         settings: the resolved settings.
@@ -189,10 +190,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
         if not strategy.uses_gossip:
             return AllReduceHandler(config)
         if strategy.switch_step is None:
-            from hf_decentral.handlers.gossip import GossipHandler
+            from hf_decentral.sync.handlers.gossip import GossipHandler
 
             return GossipHandler(config, self._get_gossip_options)
-        from hf_decentral.handlers.switch import GossipThenAllReduceHandler
+        from hf_decentral.sync.handlers.switch import GossipThenAllReduceHandler
 
         return GossipThenAllReduceHandler(config, self._get_gossip_options, strategy.switch_step)
 

@@ -14,13 +14,13 @@ from accelerate.utils import fsdp_utils
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from hf_decentral.transport import messages
-from hf_decentral.transport.link import rings
-from hf_decentral.transport.link.chunks import split_into_views
+from hf_decentral.sync.replicas import initial_weights
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum
+from hf_decentral.sync.replicas.progress import TransferProgress
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.link import rings
+from hf_decentral.sync.transport.link.chunks import split_into_views
 from hf_decentral.utils.patching import temporarily_set_attributes
-from hf_decentral.workers import initial_weights
-from hf_decentral.workers.checksums import compute_tensor_checksum
-from hf_decentral.workers.progress import TransferProgress
 
 _REPLICAS, _SHARDS = "dp_replicate", "dp_shard_cp"
 

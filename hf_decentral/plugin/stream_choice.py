@@ -10,28 +10,28 @@ from typing import NamedTuple
 
 import torch
 
-from hf_decentral.averaging.base import StreamSchedule
-from hf_decentral.averaging.stream import count_message_bytes
-from hf_decentral.config.settings import Settings
-from hf_decentral.config.strategy import AUTO
-from hf_decentral.engine.handle import Gossip
-from hf_decentral.engine.shared_model import SharedModel
-from hf_decentral.engine.stream import Stream, find_differing
-from hf_decentral.handlers.state import RunState
-from hf_decentral.optimizers.accum_adam import AccumAdam
-from hf_decentral.plugin.trial import StepTimingTrial
-from hf_decentral.timing.stream import (
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.job.planner.stream import (
     StreamConditions,
     count_model_payload_bytes,
     estimate_step_ratio,
     fit_stream,
     lengthen_stream,
 )
-from hf_decentral.transport.processes import gather_from_all_processes
-from hf_decentral.transport.stopwatch import read_clock_after_device_sync
+from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.plugin.trial import StepTimingTrial
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.averaging.stream import count_message_bytes
+from hf_decentral.sync.gossip.handle import Gossip
+from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.gossip.stream import Stream, find_differing
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.transport.processes import gather_from_all_processes
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import format_seconds, format_with_unit
-from hf_decentral.workers.parameters import to_local
 
 # A typical schedule with signs, and one with factors. One fragment of each is encoded to time it.
 _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)

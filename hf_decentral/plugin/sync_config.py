@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import torch.distributed as dist
 
-from hf_decentral.config.hosts import resolve_hosts_setting_for_training
-from hf_decentral.config.settings import Settings
-from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.job.config.hosts import resolve_hosts_setting_for_training
+from hf_decentral.job.config.settings import Settings
 from hf_decentral.plugin.membership import Membership
-from hf_decentral.transport.places import get_hostname_and_node_rank
-from hf_decentral.workers.handshake import check_same_on_all_workers
-from hf_decentral.workers.presence import check_all_workers_present
+from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
+from hf_decentral.sync.replicas.presence import check_all_workers_present
+from hf_decentral.sync.transport.places import get_hostname_and_node_rank
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -67,6 +67,6 @@ def check_workers_agree(
     for subject in own:
         check_same_on_all_workers(subject, [repr(settings[subject]) for settings in every])
     if len({settings["host"] for settings in every}) > 1:
-        from hf_decentral.transport.small_collectives import shorten_small_collectives
+        from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
 
         shorten_small_collectives()

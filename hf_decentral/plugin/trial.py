@@ -10,19 +10,19 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from hf_decentral.config.strategy import is_auto_topology
-from hf_decentral.engine import Gossip, gossip
-from hf_decentral.engine.shared_model import SharedModel
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.strategy import is_auto_topology
+from hf_decentral.job.planner.calibration import RawClusterMeasurements, measure_cluster
+from hf_decentral.job.planner.codec_costs import get_trainable_parameter_shapes
+from hf_decentral.job.planner.measured import ClusterProfile
+from hf_decentral.job.planner.timers import StepPhaseTimer, StepTimeSummary
 from hf_decentral.rounds import Round
-from hf_decentral.timing.calibration import RawClusterMeasurements, measure_cluster
-from hf_decentral.timing.codec_costs import get_trainable_parameter_shapes
-from hf_decentral.timing.measured import ClusterProfile
-from hf_decentral.timing.timers import StepPhaseTimer, StepTimeSummary
+from hf_decentral.sync.gossip import Gossip, gossip
+from hf_decentral.sync.gossip.shared_model import SharedModel
+from hf_decentral.sync.replicas.parameters import count_trained_bytes, get_params
+from hf_decentral.sync.replicas.steps import is_dummy_step
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.topology.base import Topology
-from hf_decentral.transport.stopwatch import read_clock_after_device_sync
-from hf_decentral.workers.parameters import count_trained_bytes, get_params
-from hf_decentral.workers.steps import is_dummy_step
 
 # The time budgets for probing links and timing codecs, in steps: together 1 % of a 400-step run. They are
 # clamped to a range of seconds, since steps of milliseconds would leave too little time to measure.

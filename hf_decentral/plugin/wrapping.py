@@ -24,21 +24,21 @@ from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hf_decentral.checkpoint.snapshot import clone_state_dict, get_full_state_dict
-from hf_decentral.codecs.gradients.formats import is_quantized
-from hf_decentral.engine.registry import find_gossip_handle
 from hf_decentral.errors import ParameterError
-from hf_decentral.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
-from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.job.checkpoint.snapshot import clone_state_dict, get_full_state_dict
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.lifecycle import RunLifecycle
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.gossip.registry import find_gossip_handle
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler, may_span_multiple_hosts
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.initial_weights import replace_ddp_broadcast
+from hf_decentral.sync.replicas.parameters import count_trained_bytes, find_trained_models
+from hf_decentral.sync.replicas.step_listeners import add_step_listener
+from hf_decentral.sync.replicas.steps import is_nested_step
 from hf_decentral.utils.combinations import COMPRESSION, GOSSIP, make_refusal
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
-from hf_decentral.workers.initial_weights import replace_ddp_broadcast
-from hf_decentral.workers.parameters import count_trained_bytes, find_trained_models
-from hf_decentral.workers.step_listeners import add_step_listener
-from hf_decentral.workers.steps import is_nested_step
 
 if TYPE_CHECKING:
     from hf_decentral.plugin.auto import TopologyChooser
@@ -262,7 +262,7 @@ class AcceleratorPatches:
             )
         models = find_trained_models(optimizer, self._accelerator._models)
         if models and self._handler.config.workers > 1:
-            from hf_decentral.engine import consensus
+            from hf_decentral.sync.gossip import consensus
 
             # Equal, unless a checkpoint was loaded: then all continue from the mean.
             consensus.average_diverged_tensors(nn.ModuleList(models), self._handler.transport)
@@ -363,7 +363,7 @@ def choose_ddp_bucket_cap_mb(handler: SyncHandler, model: nn.Module) -> float | 
         else config.averaging == "plain"
     ):
         return None
-    from hf_decentral.allreduce.buckets import suggest_bucket_mb  # plain All-Reduce loads no codec
+    from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb  # plain All-Reduce loads no codec
 
     # Torch's own buckets overlap little with backward. Unless quantized, each costs a collective, and
     # torch.compile needs 1 MB.

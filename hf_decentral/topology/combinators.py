@@ -61,8 +61,8 @@ def above(distance: float, topology: Topology) -> Topology:
     are from their mean) is at least ``distance``.
 
     This is consensus control (arXiv 2102.04828). The rounds of ``topology`` keep their order. All workers
-    decide alike, from an estimate that is one step old: see :mod:`hf_decentral.engine.schedule`. It must be
-    the outermost combinator.
+    decide alike, from an estimate that is one step old: see :mod:`hf_decentral.sync.gossip.schedule`. It must
+    be the outermost combinator.
 
     The distance is in units of the parameters: try twice the ``consensus_distance`` of a run without it. Too
     large a value costs most early in training. The estimate sends 2 kB in every step, so tiny models gain

@@ -15,10 +15,10 @@ import torch.distributed as dist
 from transformers import Seq2SeqTrainingArguments, TrainingArguments
 from transformers.training_args import OptimizerNames
 
-from hf_decentral.config.options import option
-from hf_decentral.config.settings import SettingFlags, Settings, get_settings_from_flags
-from hf_decentral.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.errors import SettingsError, unknown_name_error
+from hf_decentral.job.config.options import option
+from hf_decentral.job.config.settings import SettingFlags, Settings, get_settings_from_flags
+from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
 from hf_decentral.optimizers import ACCUMADAM_NAMES, DECOUPLED, choose_horizon, table
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.plugin.launch import count_workers

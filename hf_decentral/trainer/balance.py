@@ -17,12 +17,11 @@ from torch.utils.data import DataLoader
 from transformers import Trainer
 from transformers.trainer_utils import TrainOutput
 
-from hf_decentral.balance.balancer import BatchBalancer, TrainingScript, WeightedMicroBatch
-from hf_decentral.balance.collectives import PassInterrupted
-from hf_decentral.balance.losses import SplitRule, count_labels
-from hf_decentral.balance.order import CannotBalanceError
-from hf_decentral.balance.reader import GlobalBatch, GlobalBatchReader
-from hf_decentral.gradients.sharded import explain_call_of_sharded_layer
+from hf_decentral.job.balance.balancer import BatchBalancer, TrainingScript, WeightedMicroBatch
+from hf_decentral.job.balance.collectives import PassInterrupted
+from hf_decentral.job.balance.losses import SplitRule, count_labels
+from hf_decentral.job.balance.order import CannotBalanceError
+from hf_decentral.job.balance.reader import GlobalBatch, GlobalBatchReader
 from hf_decentral.plugin.balance import (
     create_batch_balancer,
     fall_back_to_equal_batch_sizes,
@@ -30,6 +29,7 @@ from hf_decentral.plugin.balance import (
     is_training_alone,
 )
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.sync.allreduce.reducer.sharded import explain_call_of_sharded_layer
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.one_worker import OneWorkerRegrouping, create_regrouping
 from hf_decentral.trainer.own_code import name_own_callback

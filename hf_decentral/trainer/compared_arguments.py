@@ -1,6 +1,6 @@
 """Choose the training arguments that machines compare: all but those known to leave the model as it is.
 
-So the fields of a subclass count without being listed. ``workers/configs.py`` hides secrets and paths.
+So the fields of a subclass count without being listed. ``sync/replicas/configs.py`` hides secrets and paths.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ import re
 
 from transformers import TrainingArguments
 
-from hf_decentral.config.settings import NAMES
-from hf_decentral.workers.configs import Description, describe_fields, get_shown_fields
+from hf_decentral.job.config.settings import NAMES
+from hf_decentral.sync.replicas.configs import Description, describe_fields, get_shown_fields
 
 _HARMLESS = re.compile(
     # How a machine computes the same step.

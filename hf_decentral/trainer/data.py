@@ -18,20 +18,20 @@ from transformers import TrainerState
 from transformers.trainer import TRAINER_STATE_NAME, Trainer
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint.disks import Gather
 from hf_decentral.errors import DataError
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.global_batch import (
     BatchFactors,
     count_readers,
     describe_global_batch,
     get_batch_size,
 )
+from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
+from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.trainer.compared_arguments import describe_arguments
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.combinations import SAME_BATCH
-from hf_decentral.workers.handshake import check_same_on_all_workers
-from hf_decentral.workers.hyperparameters import describe_training
 
 logger = logging.getLogger(__name__)
 

@@ -12,16 +12,16 @@ import torch
 from transformers.trainer import TRAINING_ARGS_NAME
 from transformers.trainer_callback import ExportableState, TrainerCallback
 
-from hf_decentral.checkpoint.directory import (
+from hf_decentral.errors import CheckpointError, LeftBehind
+from hf_decentral.job.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.elastic.all_reduce import ElasticAllReduce
-from hf_decentral.elastic.configs import compute_json_hash, hash_sampled_rows
-from hf_decentral.elastic.handler import ElasticHandler
-from hf_decentral.elastic.names import describe_host
-from hf_decentral.elastic.notices import announce
-from hf_decentral.errors import CheckpointError, LeftBehind
+from hf_decentral.job.elastic.all_reduce import ElasticAllReduce
+from hf_decentral.job.elastic.configs import compute_json_hash, hash_sampled_rows
+from hf_decentral.job.elastic.handler import ElasticHandler
+from hf_decentral.job.elastic.names import describe_host
+from hf_decentral.job.elastic.notices import announce
 from hf_decentral.plugin.dealing import build_sharded_loader, check_dataset_is_indexable, shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_refusal
 from hf_decentral.trainer.balance import MicroBatchPlaceholder

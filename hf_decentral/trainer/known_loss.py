@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 from transformers import Trainer
 
-from hf_decentral.balance import heads, losses
-from hf_decentral.balance.order import CannotBalanceError
-from hf_decentral.balance.shares import LossReduction
+from hf_decentral.job.balance import heads, losses
+from hf_decentral.job.balance.order import CannotBalanceError
+from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.trl import table as trl_table
 from hf_decentral.utils.combinations import BALANCE, FALLS_BACK
 from hf_decentral.utils.method_wrappers import WrappedMethod

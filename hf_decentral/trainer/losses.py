@@ -12,7 +12,7 @@ import transformers.trainer
 from torch import Tensor, nn
 from transformers import Trainer
 
-from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import temporarily_set_attributes
@@ -84,6 +84,6 @@ def warn_if_loss_scaled_by_world_size(trainer: PluginTrainer) -> None:
 
 def ignores_num_items_in_batch(model: nn.Module) -> bool:
     """Return whether a model is known to ignore ``num_items_in_batch``, as BERT and T5 do."""
-    from hf_decentral.balance.heads import Divisor, find_divisor
+    from hf_decentral.job.balance.heads import Divisor, find_divisor
 
     return find_divisor(model) is Divisor.LABELS

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 from transformers import Trainer
 
-from hf_decentral.balance.lengths.inputs import PaddingRule, build_inputs, count_tokens, read_lengths
-from hf_decentral.balance.lengths.plan import BatchLengths, SampleGroup, group_without_more_passes
-from hf_decentral.balance.order import CannotBalanceError
-from hf_decentral.balance.shares import LossReduction
+from hf_decentral.job.balance.lengths.inputs import PaddingRule, build_inputs, count_tokens, read_lengths
+from hf_decentral.job.balance.lengths.plan import BatchLengths, SampleGroup, group_without_more_passes
+from hf_decentral.job.balance.order import CannotBalanceError
+from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from transformers import Trainer
 
-from hf_decentral.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
 
 LIBRARIES = (*STOCK, "torch.", "accelerate.", "peft.", "trl.", "bitsandbytes.", "kernels.")
 

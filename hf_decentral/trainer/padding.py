@@ -7,10 +7,10 @@ from typing import Any
 
 from torch import nn
 
-from hf_decentral.balance import heads
-from hf_decentral.balance.device import compiles_each_shape
-from hf_decentral.balance.lengths.inputs import PaddingRule
-from hf_decentral.balance.shares import LossReduction
+from hf_decentral.job.balance import heads
+from hf_decentral.job.balance.device import compiles_each_shape
+from hf_decentral.job.balance.lengths.inputs import PaddingRule
+from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.own_code import LIBRARIES, join_models, name_own_layer

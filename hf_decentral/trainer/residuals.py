@@ -6,7 +6,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hf_decentral.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.base import SyncHandler
 from hf_decentral.utils.wrappers import unwrap_compiled
 
 
@@ -27,7 +27,7 @@ class QuantizationResidualCache:
         if getattr(optimizer, "optimizer", optimizer) not in handler.optimizers:
             return
         for prepared, state in zip(handler.models, handler.state_dict(), strict=False):
-            from hf_decentral.allreduce.reduction import get_param_name_from_state_key  # loaded by now
+            from hf_decentral.sync.allreduce.reduction import get_param_name_from_state_key  # loaded by now
 
             model = unwrap_compiled(prepared)
             if isinstance(model, DistributedDataParallel):  # a sharded model keeps its own

@@ -19,12 +19,11 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
-from hf_decentral.balance.losses import SplitRule
-from hf_decentral.balance.order import CannotBalanceError
-from hf_decentral.balance.reader import GlobalBatchReader
-from hf_decentral.balance.shares import count_units
 from hf_decentral.errors import DecentralizedError
-from hf_decentral.gradients.wrapper import name_feature_of_torch_reducer
+from hf_decentral.job.balance.losses import SplitRule
+from hf_decentral.job.balance.order import CannotBalanceError
+from hf_decentral.job.balance.reader import GlobalBatchReader
+from hf_decentral.job.balance.shares import count_units
 from hf_decentral.plugin.balance import (
     check_run_can_share_rows,
     count_processes_of_worker,
@@ -34,13 +33,14 @@ from hf_decentral.plugin.balance import (
 from hf_decentral.plugin.global_batch import get_batch_size
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.membership import Membership
+from hf_decentral.sync.allreduce.reducer.wrapper import name_feature_of_torch_reducer
+from hf_decentral.sync.replicas.parameters import find_fsdp_modules, reshard_fsdp_modules
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.utils.combinations import ELASTIC, SAME_BATCH, make_refusal
 from hf_decentral.utils.log import PREFIX, print_status, warn_for_all_machines
 from hf_decentral.utils.method_wrappers import TrainerLayer, install_wrappers, wraps_method
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
-from hf_decentral.workers.parameters import find_fsdp_modules, reshard_fsdp_modules
 
 
 class SameBatchPatches:

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from hf_decentral.balance.heads import STOCK, is_defined_in
+from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.trainer import losses
 from hf_decentral.trainer.checkpoints.stopping import TrainerStops
 from hf_decentral.trainer.interface import PluginTrainer

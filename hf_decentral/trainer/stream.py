@@ -14,7 +14,7 @@ from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, install_wrappers, wraps_method
 
 if TYPE_CHECKING:
-    from hf_decentral.engine.handle import Gossip
+    from hf_decentral.sync.gossip.handle import Gossip
 
 
 class StreamedSteps:

@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 from transformers.trainer_callback import ExportableState, TrainerCallback
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.trainer.data import find_global_batch
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.combinations import SAME_BATCH

@@ -16,9 +16,9 @@ import torch
 from transformers import Seq2SeqTrainer, Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.workers import warn_if_replicas_differ
-from hf_decentral.config.values import EQUAL
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.workers import warn_if_replicas_differ
+from hf_decentral.job.config.values import EQUAL
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer import arguments, data, lockstep, losses, upstream

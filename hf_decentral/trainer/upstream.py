@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import transformers
 from transformers import Trainer
 
-from hf_decentral.balance.heads import STOCK, is_defined_in
+from hf_decentral.job.balance.heads import STOCK, is_defined_in
 from hf_decentral.utils.combinations import NOT_STOCK, make_refusal
 from hf_decentral.utils.log import warn_once
 

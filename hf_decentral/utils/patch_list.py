@@ -39,55 +39,81 @@ _TUNNEL = "torch connects through forwarded ports"
 PATCHES = {
     "torch.distributed": [
         # And every other collective that ProcessGroup has.
-        Patch("transport.interception", "ProcessGroup.allreduce", "torch has a hook for all collectives"),
-        Patch("transport.small_collectives", "all_gather_object broadcast_object_list", _LATENCY),
-        Patch("allreduce.ddp_messages", "Reducer._update_process_group", _LATENCY),
-        Patch("run.process_groups", "ProcessGroup.barrier", "torch 2.15 is the oldest supported"),
-        Patch("run.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL),
-        Patch("run.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
-        Patch("run.single_gpu", "distributed_c10d._new_process_group_helper barrier", _SCRIPTS),
-        Patch("run", "distributed_c10d._update_default_pg distributed_c10d.rendezvous", _SCRIPTS),
+        Patch(
+            "sync.transport.interception", "ProcessGroup.allreduce", "torch has a hook for all collectives"
+        ),
+        Patch("sync.transport.small_collectives", "all_gather_object broadcast_object_list", _LATENCY),
+        Patch("sync.allreduce.ddp_messages", "Reducer._update_process_group", _LATENCY),
+        Patch("script_patches.process_groups", "ProcessGroup.barrier", "torch 2.15 is the oldest supported"),
+        Patch(
+            "script_patches.process_groups", "ProcessGroupGloo.__init__ ProcessGroupGloo._Options", _TUNNEL
+        ),
+        Patch("script_patches.process_groups", "distributed_c10d._new_process_group_helper", _TUNNEL),
+        Patch("script_patches.single_gpu", "distributed_c10d._new_process_group_helper barrier", _SCRIPTS),
+        Patch("script_patches", "distributed_c10d._update_default_pg distributed_c10d.rendezvous", _SCRIPTS),
     ],
-    "torch.distributed.algorithms.join:Join": [Patch("transport.small_collectives", "__enter__", _LATENCY)],
+    "torch.distributed.algorithms.join:Join": [
+        Patch("sync.transport.small_collectives", "__enter__", _LATENCY)
+    ],
     "torch._dynamo.variables.functions": [
-        Patch("transport.small_collectives", "CollectiveFunctionRewriteVariable.__init__", _LATENCY)
+        Patch("sync.transport.small_collectives", "CollectiveFunctionRewriteVariable.__init__", _LATENCY)
     ],
-    "torch.nn.parallel.distributed": [Patch("workers.initial_weights", "_sync_module_states", _EQUAL)],
+    "torch.nn.parallel.distributed": [Patch("sync.replicas.initial_weights", "_sync_module_states", _EQUAL)],
     "torch.nn.parallel:DistributedDataParallel": [
-        Patch("workers.ddp", "_pre_forward", "DDP's own collectives have a hook"),
-        Patch("allreduce.ddp_messages", "_distributed_broadcast_coalesced", _LATENCY),
+        Patch("sync.replicas.ddp", "_pre_forward", "DDP's own collectives have a hook"),
+        Patch("sync.allreduce.ddp_messages", "_distributed_broadcast_coalesced", _LATENCY),
         Patch("plugin.wrapping", "forward no_sync", _PLUGINS),  # on the model that stands in for DDP
-        Patch("gradients.wrapper", "_post_forward _ddp_init_helper __getattr__ __setattr__", _ANY_GRADIENT),
-        Patch("gradients.wrapper", "will_sync_module_buffers _sync_buffers join_hook", _ANY_GRADIENT),
-        Patch("gradients.wrapper", "_set_static_graph _register_builtin_comm_hook", _ANY_GRADIENT),
-        Patch("gradients.wrapper", "_register_fused_optim _register_buffer_comm_hook", _ANY_GRADIENT),
-        Patch("gradients.wrapper", "_update_process_group", _ANY_GRADIENT),
-        Patch("run.ddp", "__init__ register_comm_hook", _SCRIPTS),
+        Patch(
+            "sync.allreduce.reducer.wrapper",
+            "_post_forward _ddp_init_helper __getattr__ __setattr__",
+            _ANY_GRADIENT,
+        ),
+        Patch(
+            "sync.allreduce.reducer.wrapper",
+            "will_sync_module_buffers _sync_buffers join_hook",
+            _ANY_GRADIENT,
+        ),
+        Patch(
+            "sync.allreduce.reducer.wrapper", "_set_static_graph _register_builtin_comm_hook", _ANY_GRADIENT
+        ),
+        Patch(
+            "sync.allreduce.reducer.wrapper",
+            "_register_fused_optim _register_buffer_comm_hook",
+            _ANY_GRADIENT,
+        ),
+        Patch("sync.allreduce.reducer.wrapper", "_update_process_group", _ANY_GRADIENT),
+        Patch("script_patches.ddp", "__init__ register_comm_hook", _SCRIPTS),
     ],
-    "torch.amp:GradScaler": [Patch("workers.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
-    "torch.autograd": [Patch("workers.backward", "backward", "torch has a hook for the outermost pass")],
+    "torch.amp:GradScaler": [Patch("sync.replicas.step_listeners", "_unscale_grads_", _ANY_GRADIENT)],
+    "torch.autograd": [
+        Patch("sync.replicas.backward", "backward", "torch has a hook for the outermost pass")
+    ],
     "torch.nn:Module": [
-        Patch("run.patches", "eval state_dict __getstate__", _SCRIPTS),
+        Patch("script_patches.patches", "eval state_dict __getstate__", _SCRIPTS),
         Patch("trainer.consensus", "state_dict", "torch has a global hook for it"),
     ],
     "torch.optim:Optimizer": [
-        Patch("allreduce.look_ahead", "register_step_pre_hook", "step hooks can be ordered"),
-        Patch("run.optimizer", "__class__ step", _SCRIPTS),
+        Patch("sync.allreduce.look_ahead", "register_step_pre_hook", "step hooks can be ordered"),
+        Patch("script_patches.optimizer", "__class__ step", _SCRIPTS),
     ],
-    "torch.utils.data._utils.worker": [Patch("checkpoint.signals", "_worker_loop", "it can ignore signals")],
+    "torch.utils.data._utils.worker": [
+        Patch("job.checkpoint.signals", "_worker_loop", "it can ignore signals")
+    ],
     "accelerate:Accelerator": [
-        Patch("run", "prepare prepare_model prepare_optimizer", _SCRIPTS),
-        Patch("checkpoint.model_saves", "save", _DISKS),
+        Patch("script_patches", "prepare prepare_model prepare_optimizer", _SCRIPTS),
+        Patch("job.checkpoint.model_saves", "save", _DISKS),
         Patch("plugin.balance", "clip_grad_norm_ clip_grad_value_", _UNEVEN),
-        Patch("balance.balancer", "_do_sync", _UNEVEN),
+        Patch("job.balance.balancer", "_do_sync", _UNEVEN),
         Patch("trainer", "gather gather_for_metrics reduce pad_across_processes", _LATENCY),
     ],
     "accelerate": [
         Patch("plugin.wrapping", "ParallelismConfig.fsdp_dim_names", "HSDP's All-Reduce can be replaced"),
         Patch("plugin.sharded_start", "accelerator.fsdp2_prepare_model", _EQUAL),
         Patch("plugin.sharded_start", "utils.fsdp_utils.fsdp2_load_full_state_dict", _EQUAL),
-        Patch("run.patches", "PartialState.__init__ data_loader.DataLoaderShard.__iter__", _SCRIPTS),
-        Patch("run.patches", "data_loader.DataLoaderDispatcher.__iter__", _SCRIPTS),
+        Patch(
+            "script_patches.patches", "PartialState.__init__ data_loader.DataLoaderShard.__iter__", _SCRIPTS
+        ),
+        Patch("script_patches.patches", "data_loader.DataLoaderDispatcher.__iter__", _SCRIPTS),
     ],
     "transformers.trainer:Trainer": [
         Patch("trainer", "create_accelerator_and_postprocess train _run_epoch log", _PLUGINS, "raise"),
@@ -103,16 +129,16 @@ PATCHES = {
         Patch("trainer.search", "hyperparameter_search _report_to_hp_search", "all ranks prune a trial"),
     ],
     "transformers.trainer": [
-        Patch("run.single_gpu.gpu_indices", "set_rng_state_for_device", _SCRIPTS),
-        Patch("run", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
+        Patch("script_patches.single_gpu.gpu_indices", "set_rng_state_for_device", _SCRIPTS),
+        Patch("script_patches", "Trainer TrainingArguments", _SCRIPTS),  # and their Seq2Seq versions
         Patch("trainer.losses", "nested_gather distributed_broadcast_scalars", _LATENCY),
         Patch("trainer.checkpoints", "TrainingArguments.should_save TrainerControl.state", _DISKS),
         Patch("trainer.checkpoints", "TrainerState.save_to_json", "an evaluation marks the best checkpoint"),
-        Patch("checkpoint.model_saves", "PreTrainedModel.save_pretrained", _DISKS),
-        Patch("run.outputs", "PreTrainedModel.save_pretrained", _OUTPUTS, "ignore"),
-        Patch("run.outputs", "PreTrainedTokenizerBase.save_pretrained", _OUTPUTS, "ignore"),
-        Patch("run.outputs", "ProcessorMixin.save_pretrained", _OUTPUTS, "ignore"),
-        Patch("checkpoint.model_saves", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
+        Patch("job.checkpoint.model_saves", "PreTrainedModel.save_pretrained", _DISKS),
+        Patch("script_patches.outputs", "PreTrainedModel.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("script_patches.outputs", "PreTrainedTokenizerBase.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("script_patches.outputs", "ProcessorMixin.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("job.checkpoint.model_saves", "PreTrainedModel.should_save_on_this_rank", _DISKS, "ignore"),
         Patch("trainer.console", "PrinterCallback.on_log ProgressCallback.on_log", "logs can hide keys"),
     ],
     "transformers.trainer:CallbackHandler": [
@@ -120,34 +146,45 @@ PATCHES = {
         Patch("trainer.lockstep", "call_event", "all ranks follow a callback's decision"),
         Patch("trainer", "on_epoch_begin on_step_begin on_pre_optimizer_step on_step_end", _PLUGINS),
     ],
-    "transformers.utils": [Patch("run.single_gpu.services", "PushToHubMixin.push_to_hub", _SCRIPTS)],
+    "transformers.utils": [
+        Patch("script_patches.single_gpu.services", "PushToHubMixin.push_to_hub", _SCRIPTS)
+    ],
     # And that of its other kinds of data sets.
-    "datasets": [Patch("run.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
+    "datasets": [Patch("script_patches.single_gpu.services", "Dataset.push_to_hub", _SCRIPTS, "ignore")],
     "huggingface_hub": [
-        Patch("run.single_gpu.services", "login notebook_login interpreter_login", _SCRIPTS, "ignore")
+        Patch(
+            "script_patches.single_gpu.services", "login notebook_login interpreter_login", _SCRIPTS, "ignore"
+        )
     ],
     "huggingface_hub.hf_api:HfApi": [
-        Patch("run.single_gpu.services", "create_repo create_branch create_tag create_commit", _SCRIPTS),
-        Patch("run.single_gpu.services", "upload_file upload_folder", _SCRIPTS),
+        Patch(
+            "script_patches.single_gpu.services",
+            "create_repo create_branch create_tag create_commit",
+            _SCRIPTS,
+        ),
+        Patch("script_patches.single_gpu.services", "upload_file upload_folder", _SCRIPTS),
     ],
     "transformers.modeling_utils": [
-        Patch("run.single_gpu.gpu_indices", "check_and_set_device_map", _SCRIPTS)
+        Patch("script_patches.single_gpu.gpu_indices", "check_and_set_device_map", _SCRIPTS)
     ],
-    "numpy.random": [Patch("run.single_gpu.seeds", "default_rng", _SCRIPTS)],
+    "numpy.random": [Patch("script_patches.single_gpu.seeds", "default_rng", _SCRIPTS)],
     "torch": [
-        Patch("run.single_gpu.files", "save", _SCRIPTS),
-        Patch("run.single_gpu.gpu_indices", "cuda._get_device_index", _SCRIPTS),
-        Patch("run.outputs", "save", _OUTPUTS),
+        Patch("script_patches.single_gpu.files", "save", _SCRIPTS),
+        Patch("script_patches.single_gpu.gpu_indices", "cuda._get_device_index", _SCRIPTS),
+        Patch("script_patches.outputs", "save", _OUTPUTS),
     ],
-    "safetensors.torch": [Patch("run.outputs", "save_file", _OUTPUTS)],
+    "safetensors.torch": [Patch("script_patches.outputs", "save_file", _OUTPUTS)],
     "diffusers": [
         Patch(
-            "run.outputs", "ModelMixin.save_pretrained DiffusionPipeline.save_pretrained", _OUTPUTS, "ignore"
+            "script_patches.outputs",
+            "ModelMixin.save_pretrained DiffusionPipeline.save_pretrained",
+            _OUTPUTS,
+            "ignore",
         )
     ],
     "peft": [
-        Patch("checkpoint.model_saves", "PeftModel.save_pretrained", _DISKS),
-        Patch("run.outputs", "PeftModel.save_pretrained", _OUTPUTS, "ignore"),
+        Patch("job.checkpoint.model_saves", "PeftModel.save_pretrained", _DISKS),
+        Patch("script_patches.outputs", "PeftModel.save_pretrained", _OUTPUTS, "ignore"),
     ],
     "trl": [
         Patch("trainer.trl.table", "SFTTrainer.compute_loss RewardTrainer.compute_loss", _LATENCY, "ignore"),
@@ -160,23 +197,25 @@ PATCHES = {
         Patch("trainer.trl.metrics", "DPOTrainer.compute_loss GRPOTrainer.compute_loss", _LATENCY, "ignore"),
         Patch("trainer.trl.patches", "DPOTrainer._precompute_ref_logps", _DISKS, "ignore"),
     ],
-    "argparse:ArgumentParser": [Patch("run", "parse_args parse_known_args", _SCRIPTS)],
+    "argparse:ArgumentParser": [Patch("script_patches", "parse_args parse_known_args", _SCRIPTS)],
     "builtins": [
-        Patch("run.deferred", "__import__", _SCRIPTS),
-        Patch("run.single_gpu.files", "open", _SCRIPTS),
+        Patch("script_patches.deferred", "__import__", _SCRIPTS),
+        Patch("script_patches.single_gpu.files", "open", _SCRIPTS),
     ],
-    "importlib": [Patch("run.deferred", "import_module", _SCRIPTS)],
-    "io": [Patch("run.single_gpu.files", "open", _SCRIPTS)],
-    "multiprocessing.process:BaseProcess": [Patch("run.patches", "run", _SCRIPTS)],
+    "importlib": [Patch("script_patches.deferred", "import_module", _SCRIPTS)],
+    "io": [Patch("script_patches.single_gpu.files", "open", _SCRIPTS)],
+    "multiprocessing.process:BaseProcess": [Patch("script_patches.patches", "run", _SCRIPTS)],
     "os": [
         Patch(
-            "run.single_gpu.files", "stat listdir scandir mkdir remove unlink rmdir rename replace", _SCRIPTS
+            "script_patches.single_gpu.files",
+            "stat listdir scandir mkdir remove unlink rmdir rename replace",
+            _SCRIPTS,
         )
     ],
-    "fcntl": [Patch("run.single_gpu.files", "flock lockf", _SCRIPTS)],
-    "tempfile": [Patch("run.single_gpu.files", "mkdtemp", _SCRIPTS)],
-    "random": [Patch("run.single_gpu.resuming", "seed", _SCRIPTS)],
-    "shutil": [Patch("run.single_gpu.files", "rmtree move", _SCRIPTS)],
+    "fcntl": [Patch("script_patches.single_gpu.files", "flock lockf", _SCRIPTS)],
+    "tempfile": [Patch("script_patches.single_gpu.files", "mkdtemp", _SCRIPTS)],
+    "random": [Patch("script_patches.single_gpu.resuming", "seed", _SCRIPTS)],
+    "shutil": [Patch("script_patches.single_gpu.files", "rmtree move", _SCRIPTS)],
 }
 
 

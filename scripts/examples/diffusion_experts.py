@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, silu
 
 from hf_decentral import decentralize
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport
 
 WORKERS, WIDTH, BATCH, RADIUS = 4, 32, 128, 3.0
 

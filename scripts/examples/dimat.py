@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 from hf_decentral import topology
-from hf_decentral.simulator import problems
+from hf_decentral.tools.simulator import problems
 
 WORKERS, FEATURES, WIDTH, CLASSES, BATCH = 4, 8, 16, 10, 64
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import batch_norm, cross_entropy
 
-from hf_decentral.simulator import problems
+from hf_decentral.tools.simulator import problems
 
 WORKERS, BATCH = 4, 64
 SIZES = (8, 128, 128, 10)

@@ -32,10 +32,10 @@ from torch.nn import functional
 from torch.optim import AdamW
 from transformers.pytorch_utils import Conv1D
 
-from hf_decentral.allreduce.look_ahead import LookAhead
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import PLAIN, count_messages, resolve_look_ahead_setting
 from hf_decentral.errors import exit_without_traceback
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, count_messages, resolve_look_ahead_setting
 
 WARMUP, HELD_OUT, DPO_BETA = 10, 64, 0.1
 PASSAGE, PROMPT = BLOCK // 2, BLOCK // 4  # tokens; a pair of DPO is as long as a block

@@ -17,8 +17,8 @@ from statistics import mean, median
 import torch
 import torch.distributed as dist
 
-from hf_decentral.transport.link.channel import Channel
-from hf_decentral.transport.link.core import Link
+from hf_decentral.sync.transport.link.channel import Channel
+from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.utils.launched import read_launch_info
 
 MARK = "result: "

@@ -25,12 +25,12 @@ from tqdm import tqdm
 from transformers import HfArgumentParser
 
 from hf_decentral import plan
-from hf_decentral.bench.variants import TABLE
-from hf_decentral.codecs.gradients.formats import PLAIN
-from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.timing import measured
-from hf_decentral.timing.planning import TIE_RATIO, pick_best_prediction
-from hf_decentral.timing.predict import Prediction
+from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.job.planner import measured
+from hf_decentral.job.planner.planning import TIE_RATIO, pick_best_prediction
+from hf_decentral.job.planner.predict import Prediction
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.tools.bench.variants import TABLE
 from hf_decentral.utils import pictures
 from hf_decentral.utils.files import read_yaml_or_json
 

@@ -20,7 +20,7 @@ from accelerate import Accelerator
 from torch import Tensor, nn
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.bench.namespaces import DEVICE, NamespaceHosts, read_host_sent_bytes
+from hf_decentral.tools.bench.namespaces import DEVICE, NamespaceHosts, read_host_sent_bytes
 
 STEPS, LAYERS, WIDTH, SECONDS = 13, 4, 512, 0.2
 RUNS = (  # topology, averaging, and how many times as long host 1 computes

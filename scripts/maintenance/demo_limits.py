@@ -23,12 +23,12 @@ import torch.distributed as dist
 from torch import Tensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from hf_decentral.bench.allocator import keep_freed_memory
-from hf_decentral.bench.cores import pin_to_one_core
-from hf_decentral.bench.launch import exit_on_signals, run_workers
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.codecs.gradients.tiles import compute_bits_per_element
-from hf_decentral.experiments.launchers import emulate_hosts
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element
+from hf_decentral.tools.bench.allocator import keep_freed_memory
+from hf_decentral.tools.bench.cores import pin_to_one_core
+from hf_decentral.tools.bench.launch import exit_on_signals, run_workers
+from hf_decentral.tools.experiments.launchers import emulate_hosts
 from hf_decentral.utils.files import read_config_dict
 
 RECIPE = read_config_dict(Path(__file__).parents[1] / "recipes" / "gpt2_tiny.yaml")

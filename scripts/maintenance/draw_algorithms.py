@@ -26,7 +26,7 @@ from tqdm import tqdm
 
 from hf_decentral.errors import DataError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import Problem, SimulationResult, problems, simulate
+from hf_decentral.tools.simulator import Problem, SimulationResult, problems, simulate
 
 WORKERS, TOPOLOGY, SKEW, SEED = 16, "ring", 0.1, 0
 DASHES = ("-", "--", "-.", ":")  # curves that lie upon each other stay visible

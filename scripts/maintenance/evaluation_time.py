@@ -32,8 +32,8 @@ from transformers import (
 )
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.bench.launch import run_workers
-from hf_decentral.bench.namespaces import NamespaceHosts
+from hf_decentral.tools.bench.launch import run_workers
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
 
 VOCABULARY, LENGTH = 16384, 64
 

@@ -28,11 +28,11 @@ from peft import LoraConfig, get_peft_model
 from small_tasks import BLOCK, Rows, Task, load_causal_task, select, split
 from torch import nn
 
-from hf_decentral.engine import averaged, decentralize
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.optimizers import HORIZONS
 from hf_decentral.optimizers.accum_adam import AccumAdamW
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip import averaged, decentralize
+from hf_decentral.sync.transport import InMemoryTransport
 
 WARMUP = 10
 HELD_OUT = 256  # blocks

@@ -22,7 +22,7 @@ from accelerate import Accelerator
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.elastic.lighthouse import serve_lighthouse
+from hf_decentral.job.elastic.lighthouse import serve_lighthouse
 
 
 def read_memory(field: str) -> int:

@@ -41,10 +41,10 @@ from typing import Any, NamedTuple
 
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig, logging, set_seed
 
-from hf_decentral.bench import sshd
-from hf_decentral.bench.launch import exit_on_signals
-from hf_decentral.bench.namespaces import NamespaceHosts
 from hf_decentral.errors import exit_without_traceback
+from hf_decentral.tools.bench import sshd
+from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from hf_decentral.utils.files import write_json
 from scripts.benchmark_remote import TEXT, UNLIMITED, Pair, open_machines, open_pair
 from scripts.maintenance import length_samples, thin_llama

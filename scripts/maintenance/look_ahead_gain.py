@@ -15,9 +15,9 @@ import torch
 from transformers import GPT2Config, GPT2LMHeadModel, get_cosine_schedule_with_warmup
 from transformers.optimization import Adafactor
 
-from hf_decentral.allreduce.look_ahead import LookAhead
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.text import TextData, load_text
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.tools.text import TextData, load_text
 
 HOSTS, BATCH, BLOCK, VOCABULARY = 2, 16, 32, 512
 OPTIMIZERS = {

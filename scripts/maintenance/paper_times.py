@@ -21,11 +21,11 @@ from typing import Any, NamedTuple
 from rich.table import Table
 
 from hf_decentral import topology
-from hf_decentral.experiments.paper_steps import FIGURE_6
-from hf_decentral.timing.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal_spec
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_time
-from hf_decentral.timing.measured import EQUAL_LAYERS, ClusterProfile, ModelWorkload, Piece
+from hf_decentral.job.planner.assumed import COMBINE_PASSES, STEP_PASSES, format_lognormal_spec
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_time
+from hf_decentral.job.planner.measured import EQUAL_LAYERS, ClusterProfile, ModelWorkload, Piece
+from hf_decentral.tools.experiments.paper_steps import FIGURE_6
 from hf_decentral.utils import files, pictures
 
 MS = 1e-3

@@ -11,8 +11,8 @@ from statistics import median
 
 import numpy as np
 
-from hf_decentral.balance.lengths.costs import TokenCost
-from hf_decentral.balance.lengths.plan import BatchLengths, plan_step
+from hf_decentral.job.balance.lengths.costs import TokenCost
+from hf_decentral.job.balance.lengths.plan import BatchLengths, plan_step
 from scripts.maintenance.length_samples import PASS_OVERHEAD, SAMPLES_PER_STEP, draw_lengths
 
 SAMPLES, WORKERS, STEPS = 512, 16, 50

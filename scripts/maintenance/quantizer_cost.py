@@ -22,9 +22,9 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs.gradients.formats import build_format, count_messages
-from hf_decentral.transport.collectives import Steps, WorkerPosition
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients.formats import build_format, count_messages
+from hf_decentral.sync.transport.collectives import Steps, WorkerPosition
 
 TURNS = 9
 CASES = [("int4", "eager"), ("int4", "compiled"), ("int1", "eager"), ("subbit(32)", "eager")]

@@ -12,7 +12,7 @@ import transformers
 from torch import Tensor
 
 from hf_decentral.errors import DataError
-from hf_decentral.text import bleu, load_pairs
+from hf_decentral.tools.text import bleu, load_pairs
 
 BLOCK, VOCABULARY, HELD_OUT = 64, 2048, 128
 LONGEST_SENTENCE, TEST_PAIRS, IGNORED = 24, 512, -100

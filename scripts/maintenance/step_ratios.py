@@ -45,14 +45,14 @@ from small_tasks import (
 )
 from torch import nn
 
-from hf_decentral.averaging.stream import count_message_bytes, split_into_fragments
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.engine import averaged, decentralize, gossip
 from hf_decentral.errors import exit_without_traceback
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.planner.stream import add_interval, format_stream
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.accum_adam import AccumAdamW
-from hf_decentral.timing.stream import add_interval, format_stream
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip import averaged, decentralize, gossip
+from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, split_into_fragments
+from hf_decentral.sync.transport import InMemoryTransport
 
 METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
 ROUND_BITS = {"streaming_diloco": 4.25 / 4, "sparseloco": 0.29}  # per parameter, to each other machine

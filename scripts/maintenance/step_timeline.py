@@ -22,14 +22,14 @@ from unittest.mock import patch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.bench.launch import exit_on_signals, run_workers
-from hf_decentral.bench.models import BenchmarkTrainingRun, init_worker_context
-from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.bench.variants import parse_variant
-from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.experiments.launchers import emulate_hosts
-from hf_decentral.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
+from hf_decentral.sync.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.tools.bench.launch import exit_on_signals, run_workers
+from hf_decentral.tools.bench.models import BenchmarkTrainingRun, init_worker_context
+from hf_decentral.tools.bench.settings import WorkloadSettings
+from hf_decentral.tools.bench.variants import parse_variant
+from hf_decentral.tools.experiments.launchers import emulate_hosts
 from hf_decentral.utils.pictures import create_figure, save_figure
 
 WARMUP = 2

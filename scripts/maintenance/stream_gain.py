@@ -28,9 +28,9 @@ from typing import NamedTuple
 import torch
 from transformers import logging
 
-from hf_decentral.bench.launch import exit_on_signals
-from hf_decentral.bench.namespaces import NamespaceHosts
 from hf_decentral.errors import LaunchError, exit_without_traceback
+from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from hf_decentral.utils.files import write_json
 from scripts.benchmark_remote import UNLIMITED, open_machines
 from scripts.maintenance.small_tasks import load_causal_task

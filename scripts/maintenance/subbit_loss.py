@@ -33,10 +33,10 @@ from small_tasks import (
 )
 from torch import Tensor
 
-from hf_decentral.allreduce.look_ahead import LookAhead
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import PLAIN, resolve_look_ahead_setting
 from hf_decentral.errors import exit_without_traceback
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, resolve_look_ahead_setting
 
 OPTIMIZERS: dict[str, Any] = {
     "adamw": partial(torch.optim.AdamW, weight_decay=0.0, fused=True),

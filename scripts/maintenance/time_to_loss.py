@@ -23,13 +23,13 @@ from small_tasks import BLOCK, Task, load_causal_task
 from torch.utils.data import StackDataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from hf_decentral.allreduce.look_ahead import LookAhead
-from hf_decentral.bench.baseline import tune_ddp
-from hf_decentral.bench.launch import LoopbackHosts, exit_on_signals, run_workers
-from hf_decentral.bench.namespaces import NamespaceHosts
-from hf_decentral.codecs.gradients.formats import FORMATS
 from hf_decentral.errors import exit_without_traceback
-from hf_decentral.experiments.compare import time_to_loss
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.sync.codecs.gradients.formats import FORMATS
+from hf_decentral.tools.bench.baseline import tune_ddp
+from hf_decentral.tools.bench.launch import LoopbackHosts, exit_on_signals, run_workers
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
+from hf_decentral.tools.experiments.compare import time_to_loss
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.utils import pictures
 from hf_decentral.utils.files import write_json

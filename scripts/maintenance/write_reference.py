@@ -177,8 +177,8 @@ def build_commands_page() -> str:
 
 def build_settings_page() -> str:
     """Return docs/settings.md with its table replaced. The text around the table is written by hand."""
-    from hf_decentral.config import sources
-    from hf_decentral.config.settings import FIELDS
+    from hf_decentral.job.config import sources
+    from hf_decentral.job.config.settings import FIELDS
     from hf_decentral.launch.settings import make_settings_environment
     from hf_decentral.utils.network import JOIN_TIMEOUT
 
@@ -200,8 +200,8 @@ def build_settings_page() -> str:
 
 
 def build_variables_page() -> str:
-    from hf_decentral.config import variables
-    from hf_decentral.config.settings import NAMES
+    from hf_decentral.job.config import variables
+    from hf_decentral.job.config.settings import NAMES
 
     def list_meanings(table: dict[str, str]) -> str:
         return "\n".join(wrap(f"`{name}`: {meaning}", "- ") for name, meaning in table.items())
@@ -373,10 +373,10 @@ def describe_definition(title: str, definition: Definition) -> Iterator[str]:
 def list_public_names() -> dict[str, list[str]]:
     """Return the names that docs/api.md declares public, by module."""
     page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
-    modules: dict[str, list[str]] = {"hf_decentral": [], "hf_decentral.engine": ["Gossip"]}
+    modules: dict[str, list[str]] = {"hf_decentral": [], "hf_decentral.sync.gossip": ["Gossip"]}
     for module, names in re.findall(r"^- `(hf_decentral[\w.]*)`: (.*(?:\n  .*)*)", page, flags=re.M):
         modules.setdefault(module, []).extend(re.findall(r"`(\w+)`", names))
-    for module in ("hf_decentral.topology", "hf_decentral.averaging"):
+    for module in ("hf_decentral.topology", "hf_decentral.sync.gossip.averaging"):
         exported = ast.literal_eval(find_definition(module, "__all__").node.value)
         modules[module] += [name for name in exported if find_definition(module, name)]  # not former names
     return modules
@@ -388,7 +388,8 @@ def build_python_page() -> str:
         blocks.append(f"## `{module}`")
         for name in dict.fromkeys(names):
             definition, title = find_definition(module, name), f"{module}.{name}".partition(".")[2]
-            if name == "__version__" or (definition is None and f"{module}.{name}" in list_public_names()):
+            is_module = definition is None and any(path.endswith(f".{name}") for path in list_public_names())
+            if name == "__version__" or is_module:
                 continue  # a module has a section of its own
             if definition is None:
                 raise SystemExit(f"docs/api.md lists {name}, which {module} neither defines nor imports.")

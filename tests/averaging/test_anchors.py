@@ -11,7 +11,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from hf_decentral import averaging, decentralize, gossip
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.engine.cases import order_of
 from tests.processes import run
 
@@ -97,7 +97,7 @@ def test_the_host_reads_nothing_before_a_round_lands(method):
 
 def test_a_copy_of_the_model_loads_weights_without_the_package():
     saved = pickle.dumps(Training("diloco").model)
-    assert b"hf_decentral.engine" not in saved
+    assert b"hf_decentral.sync.gossip" not in saved
     model = copy.deepcopy(pickle.loads(saved))
     model.load_state_dict({"0": torch.ones(3, 64)})
     assert model[0].eq(1).all()
@@ -128,8 +128,8 @@ def test_a_load_on_one_rank_is_averaged_and_a_restored_one_changes_nothing():
 ANCHORS = """
 import random, torch
 from hf_decentral import averaging, topology
-from hf_decentral.engine.bucket import BucketTransfer
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip.bucket import BucketTransfer
+from hf_decentral.sync.transport import InMemoryTransport
 
 draw = random.Random(0)
 for name in ("diloco(int4)", "diloco(bf16)", "sparseloco(0.5, 0.7)"):

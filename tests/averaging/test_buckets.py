@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.averaging import names
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip.averaging import names
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.engine.cases import order_of
 
 WORKERS, STEPS = 4, 6
@@ -74,4 +74,6 @@ def test_another_size_of_buckets_is_the_same_method(method: str) -> None:
 @pytest.mark.parametrize("method", BY_BUCKET)
 def test_where_the_size_of_buckets_matters_the_module_says_so(method: str) -> None:
     assert apart(method) > 1e-7
-    assert "`bucket_mb`" in inspect.getsource(import_module(f"hf_decentral.averaging.{BY_BUCKET[method]}"))
+    assert "`bucket_mb`" in inspect.getsource(
+        import_module(f"hf_decentral.sync.gossip.averaging.{BY_BUCKET[method]}")
+    )

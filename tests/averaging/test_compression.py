@@ -11,20 +11,20 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.averaging import Averaging, State, build
-from hf_decentral.averaging.compressed import choco, deepsqueeze
-from hf_decentral.averaging.moniqua import moniqua
-from hf_decentral.averaging.powergossip import powergossip
-from hf_decentral.averaging.scalecom import scalecom
-from hf_decentral.codecs.base import Codec, Span
-from hf_decentral.codecs.blockwise import Blockwise
-from hf_decentral.codecs.sparse import TopK
-from hf_decentral.engine import decentralize
-from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.errors import ParameterError, SettingsError
+from hf_decentral.sync.codecs.base import Codec, Span
+from hf_decentral.sync.codecs.blockwise import Blockwise
+from hf_decentral.sync.codecs.sparse import TopK
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.gossip.averaging import Averaging, State, build
+from hf_decentral.sync.gossip.averaging.compressed import choco, deepsqueeze
+from hf_decentral.sync.gossip.averaging.moniqua import moniqua
+from hf_decentral.sync.gossip.averaging.powergossip import powergossip
+from hf_decentral.sync.gossip.averaging.scalecom import scalecom
+from hf_decentral.sync.gossip.bucket import BucketTransfer
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import InMemoryTransport
 
 WORKERS, SIZE = 6, 12
 Array = np.ndarray

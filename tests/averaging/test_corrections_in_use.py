@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.engine.cases import gradient, parameters
 from tests.engine.launches import shared_transport
 from tests.processes import run

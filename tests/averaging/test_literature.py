@@ -5,10 +5,10 @@ import pytest
 import torch
 
 from hf_decentral import averaging, decentralize, topology
-from hf_decentral.codecs.blockwise import StochasticBlockwise
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.codecs.blockwise import StochasticBlockwise
+from hf_decentral.sync.transport import InMemoryTransport
 
 N, SIZE = 8, 32
 CURVATURE, CENTRE = np.random.default_rng(0).uniform(0.2, 1, (2, N, SIZE))

@@ -8,14 +8,14 @@ from functools import cache
 import pytest
 import torch
 
-from hf_decentral.averaging import TABLE, LocalStepInfo, State
-from hf_decentral.averaging import build as build_method
-from hf_decentral.averaging.base import Averaging
-from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.gossip.averaging import TABLE, LocalStepInfo, State
+from hf_decentral.sync.gossip.averaging import build as build_method
+from hf_decentral.sync.gossip.averaging.base import Averaging
+from hf_decentral.sync.gossip.bucket import BucketTransfer
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import InMemoryTransport
 from tests.averaging.test_literature import rounded
 from tests.engine.cases import works
 

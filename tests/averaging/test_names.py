@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.averaging import build
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.gossip.averaging import build
 
 
 @pytest.mark.parametrize("text", ["top_k", "top_k(0.5)", "top_k(0.5, 0.2)", "top_k( 1 )", "low_rank(2)"])

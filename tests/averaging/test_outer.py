@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.rounds import Round
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology, build, without
-from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
 from tests.engine.launches import shared_transport
 from tests.processes import run

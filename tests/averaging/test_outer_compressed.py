@@ -7,11 +7,11 @@ import pytest
 import torch
 
 from hf_decentral import averaging, decentralize, gossip
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError, SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import simulate
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.tools.simulator import simulate
 from tests.averaging.test_outer import SIZE, START, WORKERS, H, engine, local, nesterov, same
 from tests.codecs.test_block_top_k import top_k_in_two_bits
 from tests.processes import run

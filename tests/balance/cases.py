@@ -8,7 +8,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import Dataset, IterableDataset, default_collate
 
-from hf_decentral.transport import stopwatch
+from hf_decentral.sync.transport import stopwatch
 
 ROWS = 38
 

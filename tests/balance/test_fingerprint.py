@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset, TensorDataset
 from transformers import BatchEncoding
 
-from hf_decentral.balance import fingerprint
-from hf_decentral.balance.fingerprint import compute_data_fingerprint as compute
+from hf_decentral.job.balance import fingerprint
+from hf_decentral.job.balance.fingerprint import compute_data_fingerprint as compute
 
 ROWS = [[k, k + 1] for k in range(50)]
 

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from hf_decentral.config.flag_values import parse_speeds
-from hf_decentral.config.speeds import assign_speeds_to_workers
-from hf_decentral.config.values import parse_batch_balance_setting
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.flag_values import parse_speeds
+from hf_decentral.job.config.speeds import assign_speeds_to_workers
+from hf_decentral.job.config.values import parse_batch_balance_setting
 from hf_decentral.launch.cluster.checks import find_balance_flag_errors
 
 

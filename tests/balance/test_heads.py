@@ -8,9 +8,9 @@ import transformers
 from datasets import Dataset
 from tokenizers import Tokenizer, models
 
-from hf_decentral.balance.heads import HEADS, PEFT_METHODS
-from hf_decentral.balance.losses import make_label_counter
-from hf_decentral.balance.shares import LossReduction
+from hf_decentral.job.balance.heads import HEADS, PEFT_METHODS
+from hf_decentral.job.balance.losses import make_label_counter
+from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests import processes

@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.elastic.quorum import list_hosts_ready_to_join
+from hf_decentral.job.elastic.quorum import list_hosts_ready_to_join
 from tests import processes
 from tests.balance import cases
 from tests.balance.fallbacks import record_fallback_warnings

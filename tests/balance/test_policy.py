@@ -6,10 +6,10 @@ from statistics import fmean
 
 import pytest
 
-from hf_decentral.balance.costs import StepShape
-from hf_decentral.balance.policy import RebalancePolicy
-from hf_decentral.balance.shares import LossReduction, MicroBatchSplitLimits, assign_rows_to_workers
-from hf_decentral.balance.speed import DurationEstimator, WorkerTimes
+from hf_decentral.job.balance.costs import StepShape
+from hf_decentral.job.balance.policy import RebalancePolicy
+from hf_decentral.job.balance.shares import LossReduction, MicroBatchSplitLimits, assign_rows_to_workers
+from hf_decentral.job.balance.speed import DurationEstimator, WorkerTimes
 
 
 class Run:

@@ -1,14 +1,14 @@
 """The report names the slower host, also if a second pass made the faster one finish last."""
 
-from hf_decentral.handlers.state import Shares
-from hf_decentral.handlers.tally import TrainingTotals
-from hf_decentral.plugin.figures import (
+from hf_decentral.plugin.report.figures import (
     RunSummary,
     add_measured_speeds,
     add_row_shares,
     compute_run_metrics,
     format_report,
 )
+from hf_decentral.sync.handlers.state import Shares
+from hf_decentral.sync.handlers.tally import TrainingTotals
 
 
 def test_hosts_are_compared_at_equal_shares():

@@ -4,13 +4,13 @@ import random
 
 import pytest
 
-from hf_decentral.balance.shares import (
+from hf_decentral.errors import SettingsError
+from hf_decentral.job.balance.shares import (
     LossReduction,
     MicroBatchSplitLimits,
     assign_rows_to_workers,
 )
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 
 
 def test_every_row_is_computed_once_in_ranges_that_keep_the_rule():

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from hf_decentral.balance.speed import ComputeTimer, Duration, WorkerTimes
+from hf_decentral.job.balance.speed import ComputeTimer, Duration, WorkerTimes
 
 
 class Event:

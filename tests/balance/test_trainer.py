@@ -7,8 +7,8 @@ import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.balance import collectives
 from hf_decentral.errors import ParameterError, SettingsError
+from hf_decentral.job.balance import collectives
 from tests import processes
 from tests.balance import cases
 from tests.balance.fallbacks import record_fallback_warnings

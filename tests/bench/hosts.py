@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from hf_decentral.bench import namespaces
+from hf_decentral.tools.bench import namespaces
 
 shaped = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("ip") or not shutil.which("tc"), reason="needs root and iproute2"

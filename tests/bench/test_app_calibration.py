@@ -10,11 +10,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hf_decentral.bench import app
-from hf_decentral.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.errors import LaunchError, SettingsError
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.timing.measured import ClusterProfile, read_cluster_file
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.measured import ClusterProfile, read_cluster_file
+from hf_decentral.tools.bench import app
+from hf_decentral.tools.bench.launch import RESULT_FILE_VARIABLE
 from hf_decentral.topology import build
 from tests.bench.hosts import left_by_ended, shaped
 from tests.bench.typed import run

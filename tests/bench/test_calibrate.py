@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.bench.calibrate import measure_communication_overheads, shrink_emulated_workload
-from hf_decentral.bench.models import WorkerContext
-from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.bench.variants import BenchmarkVariant
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.measured import ClusterProfile, ModelWorkload
+from hf_decentral.tools.bench.calibrate import measure_communication_overheads, shrink_emulated_workload
+from hf_decentral.tools.bench.models import WorkerContext
+from hf_decentral.tools.bench.settings import WorkloadSettings
+from hf_decentral.tools.bench.variants import BenchmarkVariant
 from tests.processes import run
 
 PREDICTED = 0.05

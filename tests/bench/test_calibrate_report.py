@@ -6,14 +6,14 @@ import re
 
 import pytest
 
-from hf_decentral.bench.calibrate_report import (
+from hf_decentral.job.planner.describe import build_cluster_profile
+from hf_decentral.job.planner.measured import LinkEstimate, LinkProbeResult
+from hf_decentral.job.planner.timers import StepTimeSummary
+from hf_decentral.tools.bench.calibrate_report import (
     find_noisy_measurements,
     find_slow_hosts,
     get_cpu_load_per_core,
 )
-from hf_decentral.timing.describe import build_cluster_profile
-from hf_decentral.timing.measured import LinkEstimate, LinkProbeResult
-from hf_decentral.timing.timers import StepTimeSummary
 
 QUIET = [0.1] * 2
 

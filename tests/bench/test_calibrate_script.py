@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from hf_decentral.timing.measured import read_cluster_file
+from hf_decentral.job.planner.measured import read_cluster_file
 from tests import processes
 from tests.bench import typed
 

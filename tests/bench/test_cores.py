@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from hf_decentral.bench import cores
+from hf_decentral.tools.bench import cores
 
 
 def test_two_threads_of_one_core_count_once(tmp_path, monkeypatch):

@@ -4,7 +4,7 @@ import socket
 
 import torch
 
-from hf_decentral.bench.measure import (
+from hf_decentral.tools.bench.measure import (
     PeakMemoryTracker,
     count_socket_sent_bytes,
     make_sent_bytes_counter,

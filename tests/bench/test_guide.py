@@ -2,10 +2,10 @@
 
 import typer
 
-from hf_decentral.bench.report import COLUMNS
-from hf_decentral.bench.settings import MODELS
-from hf_decentral.bench.variants import TABLE, parse_variants
 from hf_decentral.cli.app import build_app
+from hf_decentral.tools.bench.report import COLUMNS
+from hf_decentral.tools.bench.settings import MODELS
+from hf_decentral.tools.bench.variants import TABLE, parse_variants
 from tests.bench.test_app import KEYS
 from tests.bench.typed import read
 from tests.manual import read_commands

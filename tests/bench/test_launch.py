@@ -15,8 +15,8 @@ import psutil
 import pytest
 import torch.distributed as dist
 
-from hf_decentral.bench import launch
 from hf_decentral.errors import LaunchError
+from hf_decentral.tools.bench import launch
 from tests.bench.hosts import left_by, shaped
 
 pytestmark = pytest.mark.processes  # the package starts them, where tests/conftest.py does not look
@@ -38,8 +38,8 @@ time.sleep(600)
 # Starts two workers on two hosts that say who they are and sleep.
 DRIVE = """
 import sys
-from hf_decentral.bench import launch
-from hf_decentral.bench.namespaces import NamespaceHosts
+from hf_decentral.tools.bench import launch
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
 work = "import os, sys, time; open(os.path.join(sys.argv[1], str(os.getpid())), 'w'); time.sleep(600)"
 with launch.exit_on_signals(), NamespaceHosts(["1gbit", "1gbit"]) as hosts:
     launch.run(hosts, 1, [sys.executable, "-c", work, sys.argv[1]])

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 import torch.distributed as dist
 
-from hf_decentral.bench.measure import BenchmarkRunner, MeanStepMeasurement
-from hf_decentral.bench.models import WorkerContext
-from hf_decentral.bench.settings import BenchmarkSettings
+from hf_decentral.tools.bench.measure import BenchmarkRunner, MeanStepMeasurement
+from hf_decentral.tools.bench.models import WorkerContext
+from hf_decentral.tools.bench.settings import BenchmarkSettings
 from tests.processes import run
 
 PARAMETER_BYTES = 100_000

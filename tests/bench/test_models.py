@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hf_decentral.bench import models
-from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.errors import SettingsError
+from hf_decentral.tools.bench import models
+from hf_decentral.tools.bench.settings import WorkloadSettings
 
 CPU = torch.device("cpu")
 

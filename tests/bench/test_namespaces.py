@@ -10,9 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hf_decentral.bench import launch, namespaces
-from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from hf_decentral.errors import LaunchError, SettingsError
+from hf_decentral.tools.bench import launch, namespaces
+from hf_decentral.tools.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from tests.bench.hosts import left_by, shaped
 
 pytestmark = pytest.mark.processes  # the package starts them, where tests/conftest.py does not look
@@ -120,7 +120,7 @@ def test_only_stale_namespaces_are_removed():
 @shaped
 def test_two_at_once_have_networks_of_their_own():
     ask = (
-        "from hf_decentral.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts\n"
+        "from hf_decentral.tools.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts\n"
         "with NamespaceHosts(['1gbit']) as made: print(made.address(0), flush=True); input()"
     )
     with subprocess.Popen(

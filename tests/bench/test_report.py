@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from hf_decentral.bench import report
-from hf_decentral.bench.report import summarize_memory, summarize_variants
+from hf_decentral.tools.bench import report
+from hf_decentral.tools.bench.report import summarize_memory, summarize_variants
 
 CASE = {
     "variant": "none", "step_seconds": 0.5, "low": 0.4, "high": 0.6, "ratio_to_ddp": None,

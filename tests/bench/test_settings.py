@@ -7,8 +7,8 @@ from dataclasses import fields
 import pytest
 from typer._click.exceptions import NoSuchOption
 
-from hf_decentral.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.errors import SettingsError
+from hf_decentral.tools.bench.settings import BenchmarkSettings, CalibrationSettings, WorkloadSettings
 from hf_decentral.utils.names import split_outside_parentheses
 from tests.bench.typed import read
 

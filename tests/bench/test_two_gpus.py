@@ -5,10 +5,10 @@ import sys
 
 import pytest
 
-from hf_decentral.bench import two_gpus
-from hf_decentral.bench.two_gpus_report import RUNS, Outcome, Run, format_block, judge_figures
 from hf_decentral.cli.doctor import DoctorCommand
 from hf_decentral.errors import SettingsError
+from hf_decentral.tools.bench import two_gpus
+from hf_decentral.tools.bench.two_gpus_report import RUNS, Outcome, Run, format_block, judge_figures
 
 GOOD = {"checksum": 1, "first_loss": 7.0, "loss": 4.0, "distance": 0.0, "step_ms": 5.0, "peak_mib": 9.0}
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch.distributed.tensor import DTensor
 
-from hf_decentral.bench.variants import DECENT_TOPOLOGIES, TABLE, parse_variant, parse_variants
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.tools.bench.variants import DECENT_TOPOLOGIES, TABLE, parse_variant, parse_variants
 from tests.processes import run
 
 RIVALS = ("none", "ddp", "ddp:4mb", "ddp_tuned", "ddp_fp16", "ddp_bf16", "ddp_powersgd:2", "post_local_sgd:2")
@@ -62,7 +62,7 @@ def whole(model: torch.nn.Module) -> list[float]:
 
 def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[float]]:
     """Parameters of a model of one matrix and one bias after some steps, under each variant."""
-    from hf_decentral.bench.variants import VariantBuilderInputs
+    from hf_decentral.tools.bench.variants import VariantBuilderInputs
 
     values = {}
     for name in names:
@@ -101,8 +101,8 @@ def test_every_variant_trains_and_keeps_what_it_promises():
 
 
 def sent_from_the_start(rank: int) -> float:
-    from hf_decentral.bench.measure import count_socket_sent_bytes
-    from hf_decentral.bench.variants import VariantBuilderInputs
+    from hf_decentral.tools.bench.measure import count_socket_sent_bytes
+    from hf_decentral.tools.bench.variants import VariantBuilderInputs
 
     before = count_socket_sent_bytes()
     for variant in map(parse_variant, ("ddp_powersgd:2", "allreduce+subbit(32)")):

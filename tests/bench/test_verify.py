@@ -10,12 +10,12 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.allreduce import reduction
-from hf_decentral.bench.models import WorkerContext
-from hf_decentral.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
-from hf_decentral.codecs.gradients import quantizer
-from hf_decentral.transport.link.channel import Channel
-from hf_decentral.transport.link.core import Link
+from hf_decentral.sync.allreduce import reduction
+from hf_decentral.sync.codecs.gradients import quantizer
+from hf_decentral.sync.transport.link.channel import Channel
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.tools.bench.models import WorkerContext
+from hf_decentral.tools.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 from tests.transport.test_cuda_fsdp import release_hook_buffers
@@ -49,12 +49,12 @@ def test_damaged_messages_fail_every_case():
 
 def verify_fsdp_on_streams(world):
     delayed = []
-    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.codecs.gradients.tiles"):
+    with stand_in_gpu() as gpu, reusing_freed_memory(gpu, "hf_decentral.sync.codecs.gradients.tiles"):
         streams = {"Stream": lambda *_, **__: Stream(gpu), "current_stream": lambda *_: gpu.current}
         with (
             patch.multiple(torch.cpu, stream=gpu.on, Event=partial(Event, gpu), **streams),
             release_hook_buffers(),
-            patch("hf_decentral.bench.verify._STEPS", 2),  # the stand-in traces every operation
+            patch("hf_decentral.tools.bench.verify._STEPS", 2),  # the stand-in traces every operation
             patch.object(torch.cuda, "_sleep", lambda cycles: delayed.append(gpu.current is not gpu.main)),
         ):
             gpu.main_guards = False  # FSDP2's stream takes the next buffer without waiting for the main one

@@ -15,6 +15,6 @@ def run(verb: str, words: list[str]) -> None:
 
 def read(verb: str, words: list[str]) -> Any:
     """The settings that a benchmark or a calibration would have."""
-    with patch("hf_decentral.bench.app.main") as main:
+    with patch("hf_decentral.tools.bench.app.main") as main:
         run(verb, words)
     return main.call_args.args[0]

@@ -14,9 +14,9 @@ import torch
 from accelerate import load_checkpoint_in_model
 from accelerate.utils import DataLoaderConfiguration, ProjectConfiguration
 
-from hf_decentral.checkpoint.folder import CheckpointWriter, read_manifest
-from hf_decentral.engine import gossip
 from hf_decentral.errors import CheckpointError, DecentralizedError
+from hf_decentral.job.checkpoint.folder import CheckpointWriter, read_manifest
+from hf_decentral.sync.gossip import gossip
 from tests.plugin.loops import Run, mean, model, same
 from tests.processes import run, run_cases
 
@@ -333,7 +333,7 @@ def test_hooks_and_files_of_the_users(tmp_path: Path) -> None:
 def test_a_kill_in_the_middle_of_the_rename(tmp_path: Path, killed_after: str) -> None:
     r = Run("ring")
     r.train(2)
-    folder, old = tmp_path / "checkpoint", tmp_path / ".checkpoint.old"
+    folder, old = tmp_path / "checkpoint", tmp_path / ".job.checkpoint.old"
     r.accelerator.save_state(str(folder))
     state = r.state()
     if killed_after == "the old one is away":

@@ -14,10 +14,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.checkpoint import copies, transfer
-from hf_decentral.checkpoint.folder import RESCUED, read_manifest, write_manifest
 from hf_decentral.errors import CheckpointError
-from hf_decentral.transport.messages import gather
+from hf_decentral.job.checkpoint import copies, transfer
+from hf_decentral.job.checkpoint.folder import RESCUED, read_manifest, write_manifest
+from hf_decentral.sync.transport.messages import gather
 from tests.checkpoint.test_checkpoint import Run, same
 from tests.fixtures.write_two_disks import train
 from tests.processes import run

@@ -4,13 +4,13 @@ import json
 
 import pytest
 
-from hf_decentral.checkpoint.directory import (
+from hf_decentral.job.checkpoint.directory import (
     ACCELERATE_PREFIX,
     RUN_FOLDER_PREFIX,
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.folder import JIT_MARKER, MANIFEST
+from hf_decentral.job.checkpoint.folder import JIT_MARKER, MANIFEST
 
 
 def write(directory, number, name=MANIFEST, **content):

@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import load_file
 from torch.utils._pytree import tree_map_only
 
-from hf_decentral.checkpoint.export import export_checkpoint
-from hf_decentral.checkpoint.folder import MANIFEST, SHARDS, write_manifest
+from hf_decentral.job.checkpoint.export import export_checkpoint
+from hf_decentral.job.checkpoint.folder import MANIFEST, SHARDS, write_manifest
 from tests.trainer import runs
 
 ARCHIVES = [

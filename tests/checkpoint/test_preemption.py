@@ -14,10 +14,10 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
-from hf_decentral.checkpoint import preemption, signals
-from hf_decentral.checkpoint.folder import JIT_MARKER, is_checkpoint_complete
-from hf_decentral.checkpoint.preemption import Preempted, StopSignalCoordinator
 from hf_decentral.errors import CheckpointError, PeerLost
+from hf_decentral.job.checkpoint import preemption, signals
+from hf_decentral.job.checkpoint.folder import JIT_MARKER, is_checkpoint_complete
+from hf_decentral.job.checkpoint.preemption import Preempted, StopSignalCoordinator
 from tests.plugin.loops import Run
 from tests.plugin.test_handlers import HANDLERS, Loop
 from tests.processes import outcomes, run

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from accelerate.utils import ProjectConfiguration
 
-from hf_decentral.checkpoint.folder import CheckpointWriter, verify_file_checksums
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.folder import CheckpointWriter, verify_file_checksums
 from tests.plugin.loops import Run, same
 from tests.processes import run
 
@@ -108,7 +108,7 @@ def _unreadable(rank: int, folder: str) -> str:
     r = Run("ring")
     r.train(1)
     r.accelerator.save_state(folder)
-    shutil.copytree(folder, Path(folder).parent / ".checkpoint.old") if rank == 0 else None
+    shutil.copytree(folder, Path(folder).parent / ".job.checkpoint.old") if rank == 0 else None
     if rank == 0:
         CheckpointWriter._delete_previous_checkpoint = _fails  # type: ignore[assignment,method-assign]
     try:
@@ -132,7 +132,7 @@ def test_a_recovery_that_fails_is_reported_on_every_worker(tmp_path: Path) -> No
 def test_a_recovery_that_another_host_finishes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
-    old, target = tmp_path / ".checkpoint.old", tmp_path / "checkpoint"
+    old, target = tmp_path / ".job.checkpoint.old", tmp_path / "checkpoint"
     old.mkdir()
     (old / "decentral.json").write_text("{}")
     if lost == "rmtree":
@@ -163,7 +163,7 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     (first.path / "part").write_text("first")
     first.commit({})
     (begun().path / "part").write_text("killed here")
-    assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", ".checkpoint.new", "checkpoint"]
+    assert sorted(os.listdir(tmp_path)) == [".job.checkpoint.former", ".job.checkpoint.new", "checkpoint"]
     with pytest.raises(CheckpointError, match="not allowed"):
         begun().run_on_all_ranks(_fails)
     verify_file_checksums(first.path, ("part",), is_local_main=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.experiments import launchers
+from hf_decentral.tools.experiments import launchers
 
 SBATCH = Path(__file__).parents[2] / "scripts/slurm/train.sbatch"
 # Saves only after the test has answered, so a shell that does not wait for it is seen.

@@ -20,13 +20,17 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.checkpoint import preemption
-from hf_decentral.checkpoint.folder import CheckpointWriter, is_checkpoint_complete, lacks_averaged_weights
-from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, LaunchError
-from hf_decentral.handlers.base import gather_from_all_ranks
-from hf_decentral.transport import PendingExchange
-from hf_decentral.transport.combine import get_own_decoded_payload
+from hf_decentral.job.checkpoint import preemption
+from hf_decentral.job.checkpoint.folder import (
+    CheckpointWriter,
+    is_checkpoint_complete,
+    lacks_averaged_weights,
+)
+from hf_decentral.job.checkpoint.preemption import Preempted
+from hf_decentral.sync.handlers.base import gather_from_all_ranks
+from hf_decentral.sync.transport import PendingExchange
+from hf_decentral.sync.transport.combine import get_own_decoded_payload
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators

@@ -8,8 +8,15 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.averaging.rules import assign_averaging_rules_to_tensors, parse_per_parameter_rules
-from hf_decentral.checkpoint.snapshot import clone_state_dict, list_frozen_parameter_keys, load_weights_strict
+from hf_decentral.job.checkpoint.snapshot import (
+    clone_state_dict,
+    list_frozen_parameter_keys,
+    load_weights_strict,
+)
+from hf_decentral.sync.gossip.averaging.rules import (
+    assign_averaging_rules_to_tensors,
+    parse_per_parameter_rules,
+)
 
 
 class Quantized(nn.Linear):

@@ -8,7 +8,7 @@ import torch
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import CheckpointError
-from hf_decentral.run.patches import _refuse_decentralized_checkpoint
+from hf_decentral.script_patches.patches import _refuse_decentralized_checkpoint
 from tests.plugin import loops
 from tests.processes import run
 
@@ -63,7 +63,7 @@ def _numbered(rank, folder):
     accelerator, plugin, model = prepared(2)
     accelerator.load_state()
     torch.testing.assert_close(list(model.parameters()), list(saved.parameters()))
-    with patch.object(logging.getLogger("hf_decentral.checkpoint.progress"), "warning") as warning:
+    with patch.object(logging.getLogger("hf_decentral.job.checkpoint.progress"), "warning") as warning:
         assert list(plugin.steps(2)) == [0, 1]
     assert "holds no step" in warning.call_args.args[0]
     accelerator, *_ = prepared(3, lambda params: torch.optim.Adam([{"params": p} for p in params]))

@@ -6,8 +6,8 @@ from threading import Barrier
 
 import pytest
 
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.folder import CheckpointWriter, read_manifest
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.folder import CheckpointWriter, read_manifest
 
 
 def run_ranks(function):

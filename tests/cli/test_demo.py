@@ -17,19 +17,19 @@ import psutil
 import pytest
 from matplotlib.text import Text
 
-from hf_decentral.bench.launch import LoopbackHosts
 from hf_decentral.cli import demo, report
 from hf_decentral.errors import DataError, LaunchError, SettingsError
-from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.compare import (
+from hf_decentral.tools.bench.launch import LoopbackHosts
+from hf_decentral.tools.experiments.catalog import find_bundled_file
+from hf_decentral.tools.experiments.compare import (
     add_time_to_baseline_loss,
     describe_methods_vs_baseline,
     time_to_loss,
 )
-from hf_decentral.experiments.launchers import LocalLauncher
-from hf_decentral.experiments.plots import plot_comparison
-from hf_decentral.experiments.results import FinishedRun, read_last_step, read_run
-from hf_decentral.experiments.tables import build_comparison_table
+from hf_decentral.tools.experiments.launchers import LocalLauncher
+from hf_decentral.tools.experiments.plots import plot_comparison
+from hf_decentral.tools.experiments.results import FinishedRun, read_last_step, read_run
+from hf_decentral.tools.experiments.tables import build_comparison_table
 from hf_decentral.utils import pictures
 from tests.warm import PYTHON
 
@@ -52,7 +52,7 @@ KEYS = {
 # The demo with a smaller model. Other tests here start the real one.
 SMALL_DEMO = """
 from hf_decentral.cli import main
-from hf_decentral.experiments.catalog import TASKS
+from hf_decentral.tools.experiments.catalog import TASKS
 TASKS["gpt2"].sizes["tiny"].flags.update(n_layer=1, n_embd=32, tokenizer="bpe:300", eval_contexts=16)
 main()
 """

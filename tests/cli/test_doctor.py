@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.bench import doctor
-from hf_decentral.bench.doctor import CheckResult
 from hf_decentral.cli.doctor import DoctorCommand
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_kernel
+from hf_decentral.tools.bench import doctor
+from hf_decentral.tools.bench.doctor import CheckResult
 from tests.warm import PYTHON
 
 CONFIGS = sorted((Path(__file__).resolve().parents[2] / "accelerate_configs").glob("*.yaml"))
@@ -28,7 +28,7 @@ def clean() -> dict[str, str]:
 
 # The exchange among two workers, as on two GPUs. test_a_healthy_launch has the usual four.
 SMALL_DOCTOR = """
-from hf_decentral.bench import doctor
+from hf_decentral.tools.bench import doctor
 from hf_decentral.cli import main
 doctor._WORKERS = 2
 main()

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from hf_decentral.cli import init
 from hf_decentral.cli.app import build_app
 from hf_decentral.errors import SettingsError
-from hf_decentral.experiments import bundled
+from hf_decentral.tools.experiments import bundled
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = "accelerate_configs/decentralized_aer.yaml"

@@ -14,12 +14,12 @@ import yaml
 
 from hf_decentral.cli import main
 from hf_decentral.cli.plan import WIDTH
-from hf_decentral.codecs.gradients.formats import get_caution
-from hf_decentral.timing import plan
-from hf_decentral.timing.measured import write_cluster_file
-from hf_decentral.timing.plan_report import MAX_ROWS, select_rows_to_print
-from hf_decentral.timing.planning import predict_scaling
-from hf_decentral.timing.stream import estimate_step_ratio
+from hf_decentral.job.planner import plan
+from hf_decentral.job.planner.measured import write_cluster_file
+from hf_decentral.job.planner.plan_report import MAX_ROWS, select_rows_to_print
+from hf_decentral.job.planner.planning import predict_scaling
+from hf_decentral.job.planner.stream import estimate_step_ratio
+from hf_decentral.sync.codecs.gradients.formats import get_caution
 from hf_decentral.utils import pictures
 from tests.manual import read_page
 from tests.timing.clusters import CODINGS, cluster
@@ -319,7 +319,7 @@ def test_a_single_host(typed):
 def test_curves(typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     png, drawn, save = tmp_path / "curves.png", [], pictures.save_figure
     monkeypatch.setattr(
-        "hf_decentral.timing.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
+        "hf_decentral.job.planner.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
     )
     monkeypatch.setattr(
         pictures, "save_figure", lambda figure, path: drawn.append(figure) or save(figure, path)

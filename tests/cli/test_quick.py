@@ -6,9 +6,9 @@ import json
 import subprocess
 import sys
 
-from hf_decentral.engine import Order
-from hf_decentral.simulator import sweep_settings
-from hf_decentral.simulator.engine import NAN
+from hf_decentral.sync.gossip import Order
+from hf_decentral.tools.simulator import sweep_settings
+from hf_decentral.tools.simulator.engine import NAN
 
 MISSPELT = [
     "plann",

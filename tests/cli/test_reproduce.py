@@ -14,8 +14,8 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
-from hf_decentral.experiments import launchers
-from hf_decentral.experiments.catalog import TASKS
+from hf_decentral.tools.experiments import launchers
+from hf_decentral.tools.experiments.catalog import TASKS
 from tests.warm import PYTHON
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reproducing.md"

@@ -15,9 +15,9 @@ import pytest
 
 from hf_decentral.cli import main
 from hf_decentral.cli.simulate import SimulateCommand
-from hf_decentral.simulator import plots
-from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.sweep import SweepRunner, SweepRunStore
+from hf_decentral.tools.simulator import plots
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation
+from hf_decentral.tools.simulator.sweep import SweepRunner, SweepRunStore
 from tests.warm import PYTHON, ROOT
 
 Typed = Callable[..., tuple[int, str, str]]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.config.flag_values import parse_hosts_flag
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.flag_values import parse_hosts_flag
 from hf_decentral.rounds import Round
 from hf_decentral.topology import TABLE, build, names
 from hf_decentral.topology.report import format_round

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from hf_decentral.codecs.block_top_k import BlockTopK
+from hf_decentral.sync.codecs.block_top_k import BlockTopK
 
 
 def top_k_in_two_bits(block, density):

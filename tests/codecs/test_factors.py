@@ -8,7 +8,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from hf_decentral.codecs import factors
+from hf_decentral.sync.codecs import factors
 from tests.codecs.oracles import approximate_by_factors
 
 

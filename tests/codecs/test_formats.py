@@ -2,8 +2,8 @@
 
 import pytest
 
-from hf_decentral.codecs.gradients import formats
-from hf_decentral.codecs.gradients.formats import FormatSpec, parse_format
+from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.codecs.gradients.formats import FormatSpec, parse_format
 
 
 @pytest.mark.parametrize(

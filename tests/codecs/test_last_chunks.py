@@ -5,9 +5,9 @@ import math
 import pytest
 import torch
 
-from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.transport.collectives import WorkerPosition, simulate_collectives
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.transport.collectives import WorkerPosition, simulate_collectives
 
 # The demo's GPT-2, in the order of the backward pass.
 LAYER = {"down": (512, 128), "up": (128, 512), "output": (128, 128), "qkv": (128, 384), "bias": (384,)}

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
-from hf_decentral.codecs.gradients.low_bit import LowBitQuantizer
-from hf_decentral.codecs.gradients.low_bit_format import LowBitFormat
+from hf_decentral.sync.codecs.gradients.low_bit import LowBitQuantizer
+from hf_decentral.sync.codecs.gradients.low_bit_format import LowBitFormat
 
 pytestmark = pytest.mark.parametrize("bits", [1, 2])
 RANK, HEIGHT, WIDTH = 4, 48, 32

@@ -5,19 +5,19 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, MixtralConfig, MixtralForSequenceClassification
 
-from hf_decentral.allreduce.buckets import suggest_bucket_mb
-from hf_decentral.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
-from hf_decentral.allreduce.step_model import _echo_collectives
-from hf_decentral.codecs.gradients.adapters import find_adapter_matrices, find_adapter_rank
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
-from hf_decentral.codecs.gradients.tiles import (
+from hf_decentral.sync.allreduce.buckets import suggest_bucket_mb
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
+from hf_decentral.sync.allreduce.step_model import _echo_collectives
+from hf_decentral.sync.codecs.gradients.adapters import find_adapter_matrices, find_adapter_rank
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
+from hf_decentral.sync.codecs.gradients.tiles import (
     GradientChunk,
     choose_chunk_size,
     compute_bits_per_element,
     split_gradients_into_chunks,
 )
-from hf_decentral.transport.collectives import WorkerPosition
+from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.virtual_gpu.test_kernels import Kernels
 
 CPU, RANK, COLUMNS, WIDTHS = torch.device("cpu"), 16, 1024, (3, 3, 2, 1, 1)
@@ -310,8 +310,8 @@ def test_the_residuals_of_a_gpus_equal_chunks_load_into_shrinking_ones(position,
     gradients = {name: noise(k, size) for k, (name, size) in enumerate(released.sizes.items())}
     for chunk in released.chunks:
         _echo_collectives(released.iter_all_reduce_collectives(chunk, gradients), position)
-    monkeypatch.setattr("hf_decentral.codecs.gradients.tiles.choose_chunk_size", lambda *_: 1 << 18)
-    monkeypatch.setattr("hf_decentral.codecs.gradients.tiles.LARGEST_ON_CPU", 1 << 15)
+    monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles.choose_chunk_size", lambda *_: 1 << 18)
+    monkeypatch.setattr("hf_decentral.sync.codecs.gradients.tiles.LARGEST_ON_CPU", 1 << 15)
     resumed = QuantizedReducer(shapes, build_format("subbit"), position, CPU)
     rest, held = resumed.load_residuals(saved := released.copy_residuals()), resumed.copy_residuals()
     assert len(resumed.chunks) > len(released.chunks) and rest.keys() <= shapes.keys()

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from hf_decentral.codecs.gradients import quantizer
-from hf_decentral.codecs.gradients.quantizer import Quantizer
+from hf_decentral.sync.codecs.gradients import quantizer
+from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
 
 CPU = torch.device("cpu")
 

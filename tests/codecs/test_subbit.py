@@ -5,11 +5,11 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, LlamaConfig, LlamaForCausalLM
 
-from hf_decentral.codecs.gradients import subbit
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.codecs.gradients.subbit import SubBitFormat
-from hf_decentral.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.codecs.gradients import subbit
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.subbit import SubBitFormat
+from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from tests.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 
 CPU, K = torch.device("cpu"), 4

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hf_decentral.config.sources import default_to_all_reduce, resolve_settings
+from hf_decentral.job.config.sources import default_to_all_reduce, resolve_settings
 from hf_decentral.utils.log import warn_once
 
 ALL_REDUCE = {"topology": "allreduce"}

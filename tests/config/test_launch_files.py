@@ -7,9 +7,9 @@ import torch
 from accelerate.commands.launch import _validate_launch_command, launch_command_parser
 from accelerate.utils import prepare_multi_gpu_env
 
-from hf_decentral.config import sources
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config import sources
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin import devices
 from hf_decentral.plugin.devices import should_use_cpu
 from hf_decentral.utils.log import warn_once

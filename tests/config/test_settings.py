@@ -11,12 +11,16 @@ import pytest
 import yaml
 
 from hf_decentral import startup
-from hf_decentral.config import sources as config_sources
-from hf_decentral.config.hosts import assign_workers_to_hosts, parse_hosts, resolve_hosts_setting_for_training
-from hf_decentral.config.settings import NAMES
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.config.values import parse_averaging
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config import sources as config_sources
+from hf_decentral.job.config.hosts import (
+    assign_workers_to_hosts,
+    parse_hosts,
+    resolve_hosts_setting_for_training,
+)
+from hf_decentral.job.config.settings import NAMES
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.config.values import parse_averaging
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils.log import warn_once
 from tests.warm import PYTHON
@@ -227,7 +231,7 @@ def test_an_argument_that_is_no_setting() -> None:
 
 
 _SCRIPT = """
-from hf_decentral.config.sources import resolve_settings as resolve
+from hf_decentral.job.config.sources import resolve_settings as resolve
 print("FOUND", resolve({}).describe())
 """
 

@@ -9,7 +9,7 @@ from itertools import count
 
 import torch.distributed as dist
 
-from hf_decentral.elastic.lighthouse import serve_lighthouse
+from hf_decentral.job.elastic.lighthouse import serve_lighthouse
 from tests import processes
 
 _servers, _numbers = ExitStack(), count()

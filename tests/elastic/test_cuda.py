@@ -16,12 +16,12 @@ from torch import nn
 from torch.utils._python_dispatch import _disable_current_modes
 
 from hf_decentral import topology
-from hf_decentral.elastic import gossip
-from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
-from hf_decentral.elastic.group import HostGroup
-from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.link.core import Link
-from hf_decentral.transport.link.staging import HostBuffers
+from hf_decentral.job.elastic import gossip
+from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
+from hf_decentral.job.elastic.group import HostGroup
+from hf_decentral.sync.transport.background import BackgroundThread
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.link.staging import HostBuffers
 from tests import streams
 from tests.processes import run
 

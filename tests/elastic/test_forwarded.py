@@ -9,7 +9,12 @@ import psutil
 import pytest
 import torch
 
-from hf_decentral.elastic.group import GroupBrokenError, HostGroup, find_own_address, start_tcp_store_server
+from hf_decentral.job.elastic.group import (
+    GroupBrokenError,
+    HostGroup,
+    find_own_address,
+    start_tcp_store_server,
+)
 from hf_decentral.utils.launched import FORWARD_REQUESTS, LaunchInfo
 from tests import processes
 

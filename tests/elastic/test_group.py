@@ -9,11 +9,16 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hf_decentral.checkpoint.preemption import Preempted
-from hf_decentral.elastic import group as module
-from hf_decentral.elastic.group import GroupBrokenError, HostGroup, MessageTag, iter_scatter_gather_for_mean
-from hf_decentral.transport import collectives
-from hf_decentral.transport.link import core
+from hf_decentral.job.checkpoint.preemption import Preempted
+from hf_decentral.job.elastic import group as module
+from hf_decentral.job.elastic.group import (
+    GroupBrokenError,
+    HostGroup,
+    MessageTag,
+    iter_scatter_gather_for_mean,
+)
+from hf_decentral.sync.transport import collectives
+from hf_decentral.sync.transport.link import core
 
 
 @contextmanager

@@ -6,7 +6,7 @@ import pytest
 import torch.distributed as dist
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.transport import messages
+from hf_decentral.sync.transport import messages
 from tests.plugin.loops import accelerator
 from tests.processes import run
 

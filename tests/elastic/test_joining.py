@@ -9,9 +9,9 @@ from unittest.mock import Mock, patch
 import pytest
 import torch
 
-from hf_decentral.elastic import transfer
-from hf_decentral.elastic.group import GroupBrokenError
 from hf_decentral.errors import CheckpointError, LaunchError, MismatchError
+from hf_decentral.job.elastic import transfer
+from hf_decentral.job.elastic.group import GroupBrokenError
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step, weights
 

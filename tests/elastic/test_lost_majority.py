@@ -10,8 +10,8 @@ import torch.distributed as dist
 from transformers import EarlyStoppingCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.checkpoint.folder import read_manifest
 from hf_decentral.errors import PeerLost
+from hf_decentral.job.checkpoint.folder import read_manifest
 from tests.elastic import hosts
 from tests.elastic.test_restarts import COMMON, DATA, Scored
 from tests.elastic.test_training import weights

@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, MismatchError
-from hf_decentral.experiments.run_folder import RunFolder, get_host_output_folder
+from hf_decentral.job.checkpoint.preemption import Preempted
+from hf_decentral.tools.experiments.run_folder import RunFolder, get_host_output_folder
 from hf_decentral.trainer import elastic
 from tests import processes
 from tests.elastic import hosts
@@ -223,7 +223,7 @@ def test_a_host_that_shuffled_the_rows_differently_is_refused(tmp_path):
 
 def _rates(rank, store):
     plugin, model, optimizer, loader = prepared(Model(0), "allreduce", slots=2)
-    with patch.object(logging.getLogger("hf_decentral.elastic.all_reduce"), "warning") as warning:
+    with patch.object(logging.getLogger("hf_decentral.job.elastic.all_reduce"), "warning") as warning:
         counts = []
         for _, batches in plugin.batches(loader, 3):
             take_step(plugin, model, optimizer, batches)

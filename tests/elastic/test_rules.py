@@ -15,15 +15,15 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.elastic import quorum
-from hf_decentral.elastic.config import is_majority
-from hf_decentral.elastic.configs import describe_model_configs
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.elastic import quorum
+from hf_decentral.job.elastic.config import is_majority
+from hf_decentral.job.elastic.configs import describe_model_configs
 from hf_decentral.plugin.dealing import shard_dataset
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.loop import iterate_step_batches
+from hf_decentral.sync.handlers.base import SyncConfig
 
 OLD, NEW = [4, 4, "group"], [5, 5, "group"]
 STORES = [f"192.0.2.{slot}:1" for slot in range(3)]

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from hf_decentral.elastic import lighthouse
 from hf_decentral.errors import LaunchError
+from hf_decentral.job.elastic import lighthouse
 
 WITHOUT_OPENTELEMETRY = """
 import sys
 sys.modules["opentelemetry"] = None
-from hf_decentral.elastic.lighthouse import serve_lighthouse
+from hf_decentral.job.elastic.lighthouse import serve_lighthouse
 with serve_lighthouse("127.0.0.1:0", 1.0) as address:
     print(address, "torchft" in sys.modules)
 """

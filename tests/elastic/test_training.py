@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.elastic.group import GroupBrokenError
-from hf_decentral.elastic.quorum import list_hosts_ready_to_join
 from hf_decentral.errors import DecentralizedError, LeftBehind, ParameterError
+from hf_decentral.job.elastic.group import GroupBrokenError
+from hf_decentral.job.elastic.quorum import list_hosts_ready_to_join
 from tests.elastic import hosts
 
 pytestmark = pytest.mark.processes

@@ -16,12 +16,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from transformers.optimization import Adafactor
 
-from hf_decentral.elastic import transfer
-from hf_decentral.elastic.group import GroupBrokenError, HostGroup, start_tcp_store_server
-from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import CheckpointError, MismatchError
-from hf_decentral.transport import messages
-from hf_decentral.transport.link import chunks
+from hf_decentral.job.elastic import transfer
+from hf_decentral.job.elastic.group import GroupBrokenError, HostGroup, start_tcp_store_server
+from hf_decentral.job.elastic.state import TrainingState
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.link import chunks
 
 
 @pytest.fixture(autouse=True)

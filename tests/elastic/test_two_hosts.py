@@ -9,7 +9,7 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.elastic.config import RUN_FINISHED_FILE
+from hf_decentral.job.elastic.config import RUN_FINISHED_FILE
 from hf_decentral.utils.launched import FOLDER_VARIABLE, LaunchInfo
 from tests import processes
 from tests.balance.test_trainer import make_trainer, train

@@ -11,9 +11,9 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral import AccumAdamW
-from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.rounds import Round
+from hf_decentral.sync.gossip.plan import make_gossip_plan
 from hf_decentral.topology import build
 from hf_decentral.topology.base import Topology
 

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import torch.distributed as dist
 
-from hf_decentral.transport import ProcessTransport
+from hf_decentral.sync.transport import ProcessTransport
 from tests.processes import run
 
 _unclaimed = {}

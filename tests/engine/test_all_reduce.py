@@ -10,10 +10,10 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from tests.engine.launches import run_among
 from tests.engine.test_all_reduce_faults import Given, mean_of, noise, wrapped
 from tests.processes import run

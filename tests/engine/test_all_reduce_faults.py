@@ -12,9 +12,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.codecs.gradients.formats import QUANTIZED
 from hf_decentral.errors import CheckpointError, ParameterError, PeerLost
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from tests.engine.launches import run_among
 from tests.processes import outcomes
 

@@ -9,9 +9,9 @@ import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.codecs.gradients.formats import QUANTIZED
-from hf_decentral.transport.background import BackgroundThread
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
+from hf_decentral.sync.transport.background import BackgroundThread
 from tests.engine.launches import run_among
 from tests.operations import Operations
 

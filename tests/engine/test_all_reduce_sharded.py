@@ -13,8 +13,8 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.errors import ParameterError
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from tests.engine.launches import run_among
 from tests.engine.test_all_reduce import Partly
 from tests.processes import run

@@ -6,10 +6,10 @@ import pytest
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce import hooks as all_reduce
-from hf_decentral.allreduce import reduction
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.allreduce import hooks as all_reduce
+from hf_decentral.sync.allreduce import reduction
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from tests.processes import run
 
 pytestmark = pytest.mark.processes

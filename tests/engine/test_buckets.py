@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from hf_decentral import gossip
-from hf_decentral.averaging import TABLE
-from hf_decentral.engine import decentralize
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator.per_worker import ELEMENTWISE
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.gossip.averaging import TABLE
+from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.tools.simulator.per_worker import ELEMENTWISE
 from tests.engine.cases import parameters, train_one, train_stacked, works
 from tests.processes import run
 

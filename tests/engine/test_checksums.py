@@ -5,10 +5,10 @@ import queue
 import pytest
 import torch
 
+from hf_decentral.sync.replicas import checksums, progress
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum as checksum
+from hf_decentral.sync.replicas.machines import get_machine, name_ranks
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
-from hf_decentral.workers import checksums, progress
-from hf_decentral.workers.checksums import compute_tensor_checksum as checksum
-from hf_decentral.workers.machines import get_machine, name_ranks
 
 
 @pytest.mark.parametrize(

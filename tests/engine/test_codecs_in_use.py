@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 
 from hf_decentral import gossip
-from hf_decentral.averaging import TABLE as METHODS
-from hf_decentral.engine import decentralize
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.rounds import Round
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.gossip.averaging import TABLE as METHODS
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology, build
-from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked, works
 from tests.engine.launches import run_among, shared_transport
 from tests.processes import run

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hf_decentral import gossip
-from hf_decentral.engine import decentralize
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError
-from hf_decentral.transport import InMemoryTransport, Transport
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.transport import InMemoryTransport, Transport
 from tests.engine.cases import order_of, train_one, train_stacked
 from tests.engine.launches import shared_transport
 from tests.processes import outcomes, run

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, ParameterError, PeerLost
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.engine.cases import pairs, ring
 from tests.engine.launches import run_among
 from tests.processes import outcomes, run

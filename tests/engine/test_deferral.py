@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from hf_decentral import AccumAdamW, decentralize, gossip
-from hf_decentral.engine.bucket import Bucket
 from hf_decentral.optimizers import accum_adam
+from hf_decentral.sync.gossip.bucket import Bucket
 from tests.engine.launches import run_among
 
 pytestmark = pytest.mark.processes

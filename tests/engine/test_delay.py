@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.engine import decentralize
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import build
-from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
 from tests.processes import run
 

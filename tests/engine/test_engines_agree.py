@@ -8,10 +8,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hf_decentral.engine import decentralize, gossip
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import TABLE, Topology
 from hf_decentral.topology import build as build_topology
-from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import OPTIMIZERS, pairs, parameters, train_one, train_stacked
 from tests.engine.launches import shared_transport
 from tests.processes import run

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from hf_decentral.engine.bucket import ParameterBuckets
-from hf_decentral.engine.gradients import BucketLearningRates
+from hf_decentral.sync.gossip.bucket import ParameterBuckets
+from hf_decentral.sync.gossip.gradients import BucketLearningRates
 
 
 def test_one_rate_is_a_number_and_several_are_wide_enough() -> None:

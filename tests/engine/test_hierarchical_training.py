@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.engine import decentralize, gossip
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.engine.cases import OPTIMIZERS, parameters, train_one, train_stacked
 from tests.engine.launches import shared_transport
 from tests.processes import run

@@ -11,11 +11,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.codecs.gradients import formats, tiles
-from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
-from hf_decentral.elastic.group import HostGroup
 from hf_decentral.errors import SettingsError
-from hf_decentral.workers.parameters import to_local
+from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
+from hf_decentral.job.elastic.group import HostGroup
+from hf_decentral.sync.codecs.gradients import formats, tiles
+from hf_decentral.sync.replicas.parameters import to_local
 from tests.engine.test_all_reduce_faults import noise
 from tests.processes import run
 

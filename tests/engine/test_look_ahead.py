@@ -10,11 +10,11 @@ from torch.optim import LBFGS, SGD, Adafactor, AdamW, Muon
 from transformers.optimization import Adafactor as TransformersAdafactor
 
 from hf_decentral import AccumAdamW
-from hf_decentral.allreduce import offsets
-from hf_decentral.allreduce.look_ahead import OFFSET, LookAhead
 from hf_decentral.errors import SettingsError
-from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.sync.allreduce import offsets
+from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncConfig
 from hf_decentral.utils.log import warn_once
 from tests.operations import Operations
 

@@ -19,9 +19,9 @@ from torch.optim import SGD, AdamW, Optimizer
 from torch.utils.checkpoint import checkpoint
 
 from hf_decentral import AccumAdamW, decentralize, gossip
-from hf_decentral.engine import averaged
 from hf_decentral.optimizers.table import build
-from hf_decentral.transport import ProcessTransport
+from hf_decentral.sync.gossip import averaged
+from hf_decentral.sync.transport import ProcessTransport
 from tests.cases import each
 from tests.processes import run
 

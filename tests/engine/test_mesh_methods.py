@@ -15,8 +15,8 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.optim import SGD
 
 from hf_decentral import averaging, decentralize, gossip
-from hf_decentral.engine.attach import switch_topology
-from hf_decentral.transport import InMemoryTransport, ProcessTransport
+from hf_decentral.sync.gossip.attach import switch_topology
+from hf_decentral.sync.transport import InMemoryTransport, ProcessTransport
 from tests.cases import each
 from tests.engine.cases import order_of, works
 from tests.processes import run

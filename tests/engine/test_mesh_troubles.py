@@ -28,8 +28,8 @@ from torch.distributed.tensor import DTensor
 from torch.optim import SGD, AdamW, Optimizer
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.engine import averaged
 from hf_decentral.errors import DecentralizedError
+from hf_decentral.sync.gossip import averaged
 from tests.cases import each
 from tests.processes import run
 

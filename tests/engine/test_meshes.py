@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
 from hf_decentral import AccumAdamW, decentralize, gossip
-from hf_decentral.engine import averaged
+from hf_decentral.sync.gossip import averaged
 from tests.engine.launches import run_among
 from tests.processes import run
 

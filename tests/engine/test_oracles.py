@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import TABLE, build
-from hf_decentral.transport import InMemoryTransport
 
 WORKERS, SIZE, STEPS, RATE = 6, 5, 10, 0.05
 SERVED = [name for name, entry in TABLE.items() if entry.serves(WORKERS)]

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 import pytest
 import torch
 
-from hf_decentral.engine import decentralize, gossip
+from hf_decentral.sync.gossip import decentralize, gossip
 from tests import processes
 from tests.engine.cases import works
 

@@ -7,11 +7,11 @@ import pytest
 import torch
 from hf_decentral.engine.all_reduce import mean_in_codes
 
-from hf_decentral.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
-from hf_decentral.codecs.gradients.formats import QUANTIZED, build_format
-from hf_decentral.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.errors import SettingsError
-from hf_decentral.transport.collectives import WorkerPosition
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
+from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.engine.test_all_reduce_faults import noise
 
 

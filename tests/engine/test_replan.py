@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 
 from hf_decentral import gossip
-from hf_decentral.engine import decentralize
-from hf_decentral.engine.attach import restore_plan, switch_topology
 from hf_decentral.errors import MismatchError, ParameterError, SettingsError, TopologyError
 from hf_decentral.rounds import Round
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.gossip.attach import restore_plan, switch_topology
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology.base import Topology
-from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import gradient, parameters, train_one, train_stacked
 from tests.processes import outcomes, run
 

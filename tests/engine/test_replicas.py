@@ -3,7 +3,11 @@
 import pytest
 import torch
 
-from hf_decentral.workers.replicas import compute_param_fingerprints, find_replica_drift, is_replica_check_due
+from hf_decentral.sync.replicas.replicas import (
+    compute_param_fingerprints,
+    find_replica_drift,
+    is_replica_check_due,
+)
 
 
 def drift(first, *others):

@@ -10,13 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.averaging.rules import ParameterAveragingRule, parse_per_parameter_rules
-from hf_decentral.engine import averaged
-from hf_decentral.engine.attach import switch_topology
 from hf_decentral.errors import MismatchError, SettingsError
-from hf_decentral.handlers.base import SyncConfig, SyncHandler
-from hf_decentral.transport import InMemoryTransport
-from hf_decentral.workers.local_tensors import is_worker_local
+from hf_decentral.sync.gossip import averaged
+from hf_decentral.sync.gossip.attach import switch_topology
+from hf_decentral.sync.gossip.averaging.rules import ParameterAveragingRule, parse_per_parameter_rules
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.engine.cases import gradient, parameters, train_one, train_stacked
 from tests.processes import run
 

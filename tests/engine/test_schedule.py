@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from hf_decentral import gossip
-from hf_decentral.engine import decentralize
-from hf_decentral.engine.schedule import AdaptiveGossipSchedule
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.sync.gossip.schedule import AdaptiveGossipSchedule
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import above, build, every
-from hf_decentral.transport import InMemoryTransport
 from tests.engine.cases import parameters, train_one, train_stacked
 from tests.processes import run
 

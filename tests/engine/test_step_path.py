@@ -50,8 +50,8 @@ def trace_steps(rank):
 
 def test_a_steady_step_calls_few_files_and_no_planner_or_adapter():
     for files in run(2, trace_steps):
-        assert {"engine/step.py", "transport/combine.py"} <= files["gossip"]
+        assert {"sync/gossip/step.py", "sync/transport/combine.py"} <= files["gossip"]
         assert len(files["gossip"]) <= 9, " ".join(sorted(files["gossip"]))
-        assert {"allreduce/reduction.py", "codecs/gradients/quantizer.py"} <= files["int4"]
+        assert {"sync/allreduce/reduction.py", "sync/codecs/gradients/quantizer.py"} <= files["int4"]
         every = files["gossip"] | files["int4"]
-        assert not [file for file in every if file.startswith(("timing/", "elastic/", "_former/"))]
+        assert not [file for file in every if file.startswith(("job/planner/", "job/elastic/", "_former/"))]

@@ -11,13 +11,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_decentral import decentralize, gossip, simulate
-from hf_decentral.averaging.base import StreamSchedule
-from hf_decentral.averaging.stream import Turns, count_message_bytes, split_into_fragments
-from hf_decentral.codecs import signs
-from hf_decentral.engine.attach import switch_topology
 from hf_decentral.errors import MismatchError, SettingsError
-from hf_decentral.timing.stream import format_stream
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.job.planner.stream import format_stream
+from hf_decentral.sync.codecs import signs
+from hf_decentral.sync.gossip.attach import switch_topology
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.averaging.stream import Turns, count_message_bytes, split_into_fragments
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.codecs.oracles import approximate_by_factors, approximate_by_signs
 from tests.engine.cases import OPTIMIZERS, SHAPES, gradient, parameters
 from tests.processes import run
@@ -364,7 +364,7 @@ def test_processes_equal_the_simulator_and_a_machines_workers_stay_together():
 def test_catching_up_in_several_messages_changes_no_bit(monkeypatch):
     whole = Training((0, 0, 1), "stream(25, 2)").train(5)
     whole.handle.average_parameters()
-    monkeypatch.setattr("hf_decentral.engine.stream._CATCH_UP_BYTES", 2)
+    monkeypatch.setattr("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 2)
     in_parts = Training((0, 0, 1), "stream(25, 2)").train(5)
     lagging = in_parts.evaluated()
     in_parts.handle.average_parameters()

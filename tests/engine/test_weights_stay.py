@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import ParameterError
-from hf_decentral.transport import InMemoryTransport, PendingExchange, Send
+from hf_decentral.sync.transport import InMemoryTransport, PendingExchange, Send
 from tests.processes import run
 
 SMALL = 0.004  # megabytes of a bucket: several for the models here

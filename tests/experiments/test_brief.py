@@ -3,10 +3,10 @@
 import pytest
 from matplotlib.colors import to_rgb
 
-from hf_decentral.experiments import report
-from hf_decentral.experiments.brief import BriefComparison
-from hf_decentral.experiments.compare import add_time_to_baseline_loss
-from hf_decentral.experiments.results import FinishedRun, MethodRuns
+from hf_decentral.tools.experiments import report
+from hf_decentral.tools.experiments.brief import BriefComparison
+from hf_decentral.tools.experiments.compare import add_time_to_baseline_loss
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.utils import pictures
 
 

@@ -3,9 +3,9 @@
 import pytest
 
 from hf_decentral.cli.reproduce import ReproduceCommand
-from hf_decentral.experiments import paper, report
-from hf_decentral.experiments.results import FinishedRun, MethodRuns
-from hf_decentral.experiments.runner import ExperimentRunner
+from hf_decentral.tools.experiments import paper, report
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
+from hf_decentral.tools.experiments.runner import ExperimentRunner
 from tests.experiments.test_report import gpt2, translation
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch.distributed as dist
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.experiments.preparing import wait_for_data_preparation
+from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from tests.processes import outcomes
 
 TIMEOUT = 2.0

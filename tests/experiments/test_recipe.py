@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.experiments.recipe import check_minimums, option, parse_flags_and_recipe
+from hf_decentral.tools.experiments.recipe import check_minimums, option, parse_flags_and_recipe
 
 
 @dataclass

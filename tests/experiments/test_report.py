@@ -9,10 +9,10 @@ import pytest
 
 from hf_decentral.cli.report import ReportCommand
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.experiments import paper, report, significance, tables
-from hf_decentral.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
-from hf_decentral.experiments.results import read_run
-from hf_decentral.text.metrics import bleu
+from hf_decentral.tools.experiments import paper, report, significance, tables
+from hf_decentral.tools.experiments.compare import TIME_TO_LOSS, describe_methods_vs_baseline
+from hf_decentral.tools.experiments.results import read_run
+from hf_decentral.tools.text.metrics import bleu
 from hf_decentral.utils import pictures
 from hf_decentral.utils.files import make_console
 from tests.text import small_wordnet

@@ -13,9 +13,9 @@ import pytest
 from accelerate.state import AcceleratorState, GradientState
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.experiments.revisions import REVISIONS
-from hf_decentral.text import load_pairs, load_text
-from hf_decentral.text.hub import load_splits
+from hf_decentral.tools.experiments.revisions import REVISIONS
+from hf_decentral.tools.text import load_pairs, load_text
+from hf_decentral.tools.text.hub import load_splits
 from tests.cli.test_reproduce import commands, in_empty_folder, reproduce  # noqa: F401
 from tests.experiments.test_separate_jobs import make_state, save
 from tests.scripts import launches, test_translation

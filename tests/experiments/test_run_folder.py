@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.experiments.run_folder import RunFolder
+from hf_decentral.tools.experiments.run_folder import RunFolder
 from tests.plugin.loops import Run
 from tests.processes import run
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmup
 
-from hf_decentral.experiments.run_length import TrainingDuration
+from hf_decentral.tools.experiments.run_length import TrainingDuration
 
 
 def train(length, step_seconds, start=0, spent=0.0, stop=None):

@@ -13,10 +13,10 @@ from datasets import Dataset, DatasetDict, load_from_disk
 
 from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
-from hf_decentral.experiments import resume
-from hf_decentral.experiments.locks import lock_folder
-from hf_decentral.experiments.slurm import SlurmTrainer
 from hf_decentral.launch.slurm.job import SlurmJob, StepResult, count_requested_gpus
+from hf_decentral.tools.experiments import resume
+from hf_decentral.tools.experiments.locks import lock_folder
+from hf_decentral.tools.experiments.slurm import SlurmTrainer
 from tests.cli.test_reproduce import commands, in_empty_folder, reproduce  # noqa: F401
 
 TINY_RECIPE = Path(__file__).parents[2] / "scripts/recipes/gpt2_tiny.yaml"
@@ -77,7 +77,7 @@ def test_a_run_that_is_training_is_left_alone(flags):
 
 
 def test_a_killed_job_leaves_no_lock():
-    code = "import pathlib; from hf_decentral.experiments.locks import lock_folder as lock\n"
+    code = "import pathlib; from hf_decentral.tools.experiments.locks import lock_folder as lock\n"
     code += "with lock(pathlib.Path('run')): print(flush=True); input()"
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job:
         job.stdout.readline()

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from hf_decentral.config.launch_file import read_launch_file
 from hf_decentral.errors import SettingsError
-from hf_decentral.experiments import paper_steps, step_timing
-from hf_decentral.experiments.catalog import find_bundled_file
-from hf_decentral.experiments.report import load_comparison
-from hf_decentral.experiments.reproduce_settings import ReproduceSettings
-from hf_decentral.text import (
+from hf_decentral.job.config.launch_file import read_launch_file
+from hf_decentral.tools.experiments import paper_steps, step_timing
+from hf_decentral.tools.experiments.catalog import find_bundled_file
+from hf_decentral.tools.experiments.report import load_comparison
+from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
+from hf_decentral.tools.text import (
     TokenBudgetBatchSampler,
     build_transformer,
     get_token_counts,

@@ -20,8 +20,8 @@ from torch.testing import assert_close
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import MismatchError
-from hf_decentral.gradients import roll_call
-from hf_decentral.gradients.buckets import Bucket
+from hf_decentral.sync.allreduce.reducer import roll_call
+from hf_decentral.sync.allreduce.reducer.buckets import Bucket
 from tests import processes
 from tests.gradients.habits import WIDTH, Net
 from tests.trainer import runs
@@ -305,7 +305,7 @@ def check_an_optimizer_that_applies_local_gradients_is_named(rank, folder):
     prepared = prepare(net := Net())
     take_step(*prepared, rank)
     compute_loss(net, rank).backward()
-    with patch("hf_decentral.gradients.synchronizer.warn_once") as warn:
+    with patch("hf_decentral.sync.allreduce.reducer.synchronizer.warn_once") as warn:
         torch.optim.SGD(net.parameters(), RATE).step()
     assert "were not averaged" in warn.call_args.args[0]
 

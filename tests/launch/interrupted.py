@@ -13,8 +13,8 @@ from transformers import EarlyStoppingCallback, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.checkpoint.folder import is_checkpoint_complete
-from hf_decentral.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.job.checkpoint.position import read_position
 from hf_decentral.trainer.checkpoints import calls
 from tests.trainer import runs
 

@@ -15,8 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hf_decentral.bench import sshd
-from hf_decentral.bench.namespaces import NamespaceHosts
+from hf_decentral.tools.bench import sshd
+from hf_decentral.tools.bench.namespaces import NamespaceHosts
 from tests import warm
 
 needs_namespaces = pytest.mark.skipif(

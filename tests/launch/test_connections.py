@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from hf_decentral.bench import sshd
 from hf_decentral.launch.cluster.bandwidth import (
     BandwidthTest,
     choose_retest_seconds,
@@ -14,14 +13,15 @@ from hf_decentral.launch.cluster.bandwidth import (
     is_worth_compressing,
 )
 from hf_decentral.launch.messages import ConnectionTestResult
+from hf_decentral.tools.bench import sshd
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
 
 EXCHANGES = """
 import json, re, subprocess
 import torch, torch.distributed as dist
 from hf_decentral.utils.launched import read_launch_info
-from hf_decentral.transport.link.channel import Channel
-from hf_decentral.transport.link.core import Link
+from hf_decentral.sync.transport.link.channel import Channel
+from hf_decentral.sync.transport.link.core import Link
 
 def count_received():
     table = subprocess.getoutput("ss -HOtni not dst 127.0.0.1")

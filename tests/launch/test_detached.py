@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from hf_decentral.bench import sshd
 from hf_decentral.launch.remote.agent.records import StoredRun
+from hf_decentral.tools.bench import sshd
 from tests.launch.images import mount_empty_disk
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
 from tests.launch.test_results import TRAINS

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
-from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from tests.launch.interrupted import train_undisturbed
 from tests.launch.rig import Machines, needs_namespaces
 from tests.launch.test_rescue import paste_resume_line

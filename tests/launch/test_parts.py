@@ -17,8 +17,8 @@ import pytest
 import torch
 
 from hf_decentral.cli import main
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.launch import addresses, devices, messages, settings
 from hf_decentral.launch.cluster import checks
 from hf_decentral.launch.cluster.probe import STALLS
@@ -269,7 +269,7 @@ def test_a_killed_workers_output_is_not_presented_as_the_cause():
 
 FAILING = """
 import os, sys
-from hf_decentral.elastic.quorum import HostStatus, NextGroupPlan, find_checkpoint_overwrite_error
+from hf_decentral.job.elastic.quorum import HostStatus, NextGroupPlan, find_checkpoint_overwrite_error
 from hf_decentral.errors import *
 host = HostStatus("", 0, 1, saved=5)
 shorten_duplicate_error(0, duplicate := DataError("a", "b", "c"))
@@ -304,9 +304,8 @@ def test_a_workers_error_is_judged_by_its_class_whatever_it_prints(tmp_path, mon
 
 
 def test_an_error_is_shown_without_the_frames_that_run_the_script():
-    runner = (
-        '  File "<frozen runpy>", line 8\n  File "/lib/hf_decentral/run/__init__.py", line 9\n    exec()\n'
-    )
+    runner = '  File "<frozen runpy>", line 8\n  File "/lib/hf_decentral/run.py", line 8\n    main()\n'
+    runner += '  File "/lib/hf_decentral/script_patches/__init__.py", line 9\n    exec()\n'
     start, own = "Traceback (most recent call last):\n", '  File "train.py", line 1\n    x[1]\nKeyError: 1'
     assert ProcessExitInfo("worker 0", 1, start + runner + own).get_output_excerpt() == start + own
 

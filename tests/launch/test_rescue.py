@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.folder import read_manifest
 from tests.launch.rig import Machines, needs_namespaces
 
 pytestmark = [needs_namespaces, pytest.mark.processes]

@@ -19,7 +19,7 @@ from accelerate import ParallelismConfig
 from torch.utils._pytree import tree_map
 from transformers import Trainer, TrainingArguments
 sys.path.append({str(Path(__file__).parents[2])!r})
-from hf_decentral.workers.parameters import to_local
+from hf_decentral.sync.replicas.parameters import to_local
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
 

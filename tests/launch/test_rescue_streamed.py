@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.engine.registry import STATE_KEY
+from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.sync.gossip.registry import STATE_KEY
 from tests.launch.rig import Machines, needs_namespaces
 from tests.launch.test_rescue import assert_saved, paste_resume_line
 from tests.trainer import runs
@@ -20,7 +20,7 @@ SCRIPT = f"""
 import os, sys, time
 import torch
 from transformers import Trainer, TrainerCallback, TrainingArguments
-from hf_decentral.engine.stream import Stream
+from hf_decentral.sync.gossip.stream import Stream
 sys.path.append({str(Path(__file__).parents[2])!r})
 from tests.trainer import runs
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from hf_decentral.bench import sshd
+from hf_decentral.tools.bench import sshd
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
 from tests.launch.test_elastic import SLOT
 from tests.launch.test_machines import RECORDS, WAITS
@@ -20,7 +20,7 @@ EVERY_MODE = """
 import os, time
 import torch, torch.distributed as dist
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
-from hf_decentral.codecs.gradients.formats import FORMATS
+from hf_decentral.sync.codecs.gradients.formats import FORMATS
 
 rows = [{"input_ids": torch.arange(8) + k % 8, "labels": torch.arange(8) + k % 8} for k in range(48)]
 modes = [{"topology": "allreduce", "averaging": name} for name in FORMATS]

@@ -13,7 +13,7 @@ from torch.distributed.fsdp import fully_shard
 from hf_decentral import AccumAdam, AccumAdamW, decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import accum_adam, accum_kernel
-from hf_decentral.workers.deferred import AVERAGES, DeferredAverage
+from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage
 from tests.processes import run
 from tests.trainer import runs
 

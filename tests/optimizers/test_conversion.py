@@ -7,9 +7,9 @@ import torch
 from torch.optim import SGD, AdamW
 
 from hf_decentral import AccumAdamW
-from hf_decentral.checkpoint.mean_state import average_states
-from hf_decentral.checkpoint.switch import Method, Switch
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.mean_state import average_states
+from hf_decentral.job.checkpoint.switch import Method, Switch
 from hf_decentral.optimizers.conversion import convert_state
 
 KINDS = [{}, *({"accum": accum, "horizon": horizon} for accum in (3, 8) for horizon in ("steps", "windows"))]

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from hf_decentral import averaging, topology
-from hf_decentral.engine.plan import make_gossip_plan
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import table
 from hf_decentral.optimizers.algorithms import TABLE, build
-from hf_decentral.simulator.event_rules import parse_async_algorithm
+from hf_decentral.sync.gossip.plan import make_gossip_plan
+from hf_decentral.tools.simulator.event_rules import parse_async_algorithm
 
 
 @pytest.mark.parametrize("name", TABLE)

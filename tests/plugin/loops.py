@@ -11,7 +11,7 @@ from accelerate.state import AcceleratorState, GradientState, PartialState
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from hf_decentral.config.settings import NAMES
+from hf_decentral.job.config.settings import NAMES
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 
 ROWS, WIDTH = 64, 6

@@ -13,16 +13,16 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
-from hf_decentral.allreduce.buckets import get_trainable_shapes
-from hf_decentral.allreduce.choice import RunConditions, are_known_optimizers
-from hf_decentral.allreduce.look_ahead import OFFSET
-from hf_decentral.allreduce.mean import HostMean
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
-from hf_decentral.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
-from hf_decentral.codecs.gradients.formats import choose_for_adapter, get_step_ratio
-from hf_decentral.codecs.gradients.narrow_format import NarrowFormat
-from hf_decentral.handlers.state import RunState
-from hf_decentral.plugin.format_bits import FormatBits
+from hf_decentral.plugin.report.format_bits import FormatBits
+from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
+from hf_decentral.sync.allreduce.choice import RunConditions, are_known_optimizers
+from hf_decentral.sync.allreduce.look_ahead import OFFSET
+from hf_decentral.sync.allreduce.mean import HostMean
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
+from hf_decentral.sync.codecs.gradients.formats import choose_for_adapter, get_step_ratio
+from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
+from hf_decentral.sync.handlers.state import RunState
 from tests.elastic import hosts as elastic_hosts
 from tests.elastic.test_two_hosts import as_launched, meet
 from tests.processes import run
@@ -222,7 +222,7 @@ def choose_the_idle_link(rank, folder):
     smallest = 0.7 * len(join_trained(make_model())) / SLOW
     how = {"hosts": "1,1", "gradient_accumulation_steps": 2, "save_strategy": "steps", "save_steps": 6}
     with (
-        patch("hf_decentral.allreduce.step_model.predict_step_seconds", predict),
+        patch("hf_decentral.sync.allreduce.step_model.predict_step_seconds", predict),
         patch.object(
             HostMean, "send_residuals", lambda *a: starts.append(torch.is_grad_enabled()) or send(*a)
         ),

@@ -8,8 +8,8 @@ import math
 import pytest
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers.algorithms import TABLE, build
 from hf_decentral.topology import build as build_topology
 from tests.plugin.loops import accelerator, data, model

@@ -11,11 +11,11 @@ import pytest
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs, DistributedType
 from torch import Tensor, nn
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.engine import gossip
 from hf_decentral.errors import LaunchError, ParameterError, SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.gossip import gossip
 from tests.plugin.loops import Run, accelerator, same
 from tests.processes import run
 

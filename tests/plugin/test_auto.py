@@ -13,9 +13,20 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, SettingsError
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.planner import Recommendation, plan
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.codec_costs import METHODS
+from hf_decentral.job.planner.measured import (
+    ClusterProfile,
+    ModelWorkload,
+    read_cluster_file,
+    write_cluster_file,
+)
+from hf_decentral.job.planner.prices import STEP_RATIOS
+from hf_decentral.job.planner.stream import fit_stream, format_stream
+from hf_decentral.job.planner.stream_costs import derive_conditions
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.trial import (
@@ -24,14 +35,8 @@ from hf_decentral.plugin.trial import (
     StepTimingTrial,
     build_no_communication_topology,
 )
-from hf_decentral.timing import Recommendation, plan
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.codec_costs import METHODS
-from hf_decentral.timing.measured import ClusterProfile, ModelWorkload, read_cluster_file, write_cluster_file
-from hf_decentral.timing.prices import STEP_RATIOS
-from hf_decentral.timing.stream import fit_stream, format_stream
-from hf_decentral.timing.stream_costs import derive_conditions
-from hf_decentral.transport import InMemoryTransport
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport
 from tests.plugin.loops import WIDTH, Run, accelerator, mean, model, same
 from tests.processes import run, run_cases
 from tests.scripts.launches import environment

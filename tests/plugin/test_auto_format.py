@@ -11,16 +11,16 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.allreduce import step_model
-from hf_decentral.allreduce.choice import RunConditions
-from hf_decentral.allreduce.step_model import TimedStep, predict_step_seconds
-from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.codecs.gradients.formats import choose_most_exact
-from hf_decentral.codecs.gradients.tiles import split_gradients_into_chunks
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import PeerLost, SettingsError
+from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin import lifecycle
-from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.sync.allreduce import step_model
+from hf_decentral.sync.allreduce.choice import RunConditions
+from hf_decentral.sync.allreduce.step_model import TimedStep, predict_step_seconds
+from hf_decentral.sync.codecs.gradients.formats import choose_most_exact
+from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.elastic import hosts as elastic_hosts
 from tests.elastic.test_two_hosts import as_launched, meet
 from tests.engine.test_all_reduce_faults import noise
@@ -30,7 +30,7 @@ from tests.plugin.test_low_bit import SWITCH, continued, weights, wide_mlp
 from tests.processes import run
 from tests.trainer import runs
 
-takes_the_most_exact = patch("hf_decentral.codecs.gradients.formats.get_slack", lambda _: 1e9)
+takes_the_most_exact = patch("hf_decentral.sync.codecs.gradients.formats.get_slack", lambda _: 1e9)
 STEP = TimedStep(10, {"early": 8, "late": 10})
 
 

@@ -82,7 +82,7 @@ def list_timeouts(seconds):
 
 def situations(rank):
     settings("")
-    logging.getLogger("hf_decentral.workers.ddp").addHandler(log := BufferingHandler(100))
+    logging.getLogger("hf_decentral.sync.replicas.ddp").addHandler(log := BufferingHandler(100))
     results = {}
     for name, how in (("stock", None), ("int4", INT4), ("gossip", GOSSIP)):
         # Past the first comparison of the replicas, which would repair a difference.

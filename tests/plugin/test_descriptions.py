@@ -10,11 +10,11 @@ from torch import nn
 from torch.optim import SGD, Adam, lr_scheduler
 from transformers import TrainingArguments
 
-from hf_decentral.handlers.state import RunState
 from hf_decentral.plugin.comparison import MachineComparison
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.replicas.configs import describe_adapter, describe_fields, list_differences
+from hf_decentral.sync.replicas.hyperparameters import describe_training
 from hf_decentral.trainer.compared_arguments import describe_arguments
-from hf_decentral.workers.configs import describe_adapter, describe_fields, list_differences
-from hf_decentral.workers.hyperparameters import describe_training
 
 
 def differences(first, other):

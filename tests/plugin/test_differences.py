@@ -9,9 +9,9 @@ import torch
 from torch import nn
 
 from hf_decentral import decentralize
-from hf_decentral.elastic.state import TrainingState
 from hf_decentral.errors import CheckpointError, MismatchError
-from hf_decentral.transport.link.chunks import allocate_transfer_buffers, assign_chunks_to_buffers
+from hf_decentral.job.elastic.state import TrainingState
+from hf_decentral.sync.transport.link.chunks import allocate_transfer_buffers, assign_chunks_to_buffers
 from tests.plugin.test_start import GOSSIP, PLAIN, become_machine, observe, train_loop
 from tests.processes import run
 from tests.trainer import runs

@@ -7,11 +7,8 @@ import pytest
 from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
-from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.handlers.state import Shares
-from hf_decentral.handlers.tally import TrainingTotals
-from hf_decentral.plugin.fastest import compute_pass_share
-from hf_decentral.plugin.figures import (
+from hf_decentral.plugin.report.fastest import compute_pass_share
+from hf_decentral.plugin.report.figures import (
     RunSummary,
     add_measured_speeds,
     add_row_shares,
@@ -19,8 +16,11 @@ from hf_decentral.plugin.figures import (
     format_early_line,
     format_report,
 )
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.sync.handlers.state import Shares
+from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.trainer.evaluation.limits import Freedom, Limit
-from hf_decentral.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import DETACHED_VARIABLE, LaunchInfo
 from hf_decentral.utils.log import warn_once
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.plugin.fastest import Baselines
-from hf_decentral.plugin.format_bits import FormatBits
-from hf_decentral.plugin.gain import describe_gain
+from hf_decentral.plugin.report.fastest import Baselines
+from hf_decentral.plugin.report.format_bits import FormatBits
+from hf_decentral.plugin.report.gain import describe_gain
+from hf_decentral.sync.handlers.job_clock import JobTimes
 
 
 def adapter(rank):

@@ -8,11 +8,11 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.handlers import job_clock, tally
-from hf_decentral.handlers.base import SyncConfig
-from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.elastic import ElasticRunLifecycle, make_elastic_handler
+from hf_decentral.sync.handlers import job_clock, tally
+from hf_decentral.sync.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from tests.elastic import hosts
 from tests.elastic.test_training import Model, prepared, take_step
 from tests.plugin.test_report import Loop, listen

@@ -9,7 +9,7 @@ from accelerate.state import AcceleratorState, GradientState
 from torch.utils.data import DataLoader
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from tests import processes
 from tests.balance.fallbacks import record_fallback_warnings
 from tests.elastic import hosts

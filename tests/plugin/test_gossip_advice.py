@@ -7,15 +7,20 @@ from dataclasses import replace
 import pytest
 import torch
 
-from hf_decentral.handlers import job_clock
-from hf_decentral.handlers.job_clock import JobClock, JobTimes
-from hf_decentral.handlers.tally import TrainingTotals
+from hf_decentral.job.planner.stream import StreamConditions, estimate_step_ratio
 from hf_decentral.plugin import lifecycle
-from hf_decentral.plugin.figures import RunSummary, compute_run_metrics, format_early_line, format_report
-from hf_decentral.plugin.gossip_advice import StreamOffer
-from hf_decentral.plugin.stream_gain import StreamCosts
-from hf_decentral.timing.stream import StreamConditions, estimate_step_ratio
-from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.plugin.report.figures import (
+    RunSummary,
+    compute_run_metrics,
+    format_early_line,
+    format_report,
+)
+from hf_decentral.plugin.report.gossip_advice import StreamOffer
+from hf_decentral.plugin.report.stream_gain import StreamCosts
+from hf_decentral.sync.handlers import job_clock
+from hf_decentral.sync.handlers.job_clock import JobClock, JobTimes
+from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.plugin.test_report import Loop, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs

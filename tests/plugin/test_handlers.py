@@ -20,12 +20,12 @@ import torch
 from torch import nn
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.codecs.gradients.formats import QUANTIZED
-from hf_decentral.elastic.lighthouse import serve_lighthouse
 from hf_decentral.errors import MismatchError, PeerLost
+from hf_decentral.job.elastic.lighthouse import serve_lighthouse
 from hf_decentral.plugin import report
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
+from hf_decentral.sync.transport import lost, messages
 from hf_decentral.trainer.residuals import QuantizationResidualCache
-from hf_decentral.transport import lost, messages
 from tests.elastic import hosts
 from tests.plugin.loops import accelerator
 from tests.processes import outcomes, run
@@ -182,7 +182,7 @@ def optimizers_at_different_rates(rank, how):
 
 def drift_is_reported_at_a_checkpoint(rank, how):
     loop, log = Loop(how), BufferingHandler(100)
-    logging.getLogger("hf_decentral.checkpoint").addHandler(log)
+    logging.getLogger("hf_decentral.job.checkpoint").addHandler(log)
     loop.train(range(3))
     loop.accelerator.save_state("equal")
     assert not log.buffer
@@ -196,7 +196,7 @@ def drift_is_reported_at_a_checkpoint(rank, how):
 
 def drift_is_repaired_and_named(rank, how):
     loop, log = Loop(how), BufferingHandler(100)
-    logging.getLogger("hf_decentral.workers.replicas").addHandler(log)
+    logging.getLogger("hf_decentral.sync.replicas.replicas").addHandler(log)
     loop.train(range(3))
     dict(loop.accelerator.unwrap_model(loop.model).named_parameters())["1.bias"].data[0] += rank
     loop.train(range(3, 13))

@@ -14,11 +14,11 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.allreduce.look_ahead import OFFSET, LookAhead
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError, SettingsError
-from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.patches import ScriptPatches
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.patches import ScriptPatches
+from hf_decentral.sync.allreduce.look_ahead import OFFSET, LookAhead
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs

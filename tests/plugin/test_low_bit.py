@@ -12,8 +12,8 @@ from torch import nn
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs
@@ -49,7 +49,7 @@ def load(module):
         lambda: resolve_settings({"algorithm": "dadam", "averaging": "int2"}, {}),
         lambda: resolve_settings({"topology": "auto", "write_cluster": "c.json", "averaging": "int1"}, {}),
         lambda: decentralize(torch.optim.SGD(nn.Linear(2, 2).parameters()), "ring", averaging="int1"),
-        lambda: load("bench.variants").parse_variant("aer+int1"),
+        lambda: load("tools.bench.variants").parse_variant("aer+int1"),
         lambda: (
             load("cli.reproduce")
             .ReproduceCommand("gpt2", variants="allreduce+int1,aer+int2")

@@ -18,7 +18,7 @@ class CustomAdam(torch.optim.Adam):
 
 def skip_steps(rank, kind, dtype=torch.float32, skipped=(4,), build=accelerator):
     """Return whether the weights end equal after worker 1 has skipped steps, and the warnings."""
-    logging.getLogger("hf_decentral.workers.replicas").addHandler(log := BufferingHandler(100))
+    logging.getLogger("hf_decentral.sync.replicas.replicas").addHandler(log := BufferingHandler(100))
     plugin = DecentralizedPlugin("allreduce", averaging="int1", hosts="1,1").attach(own := build())
     model = torch.nn.Linear(64, 64, dtype=dtype)
     model, optimizer = own.prepare(model, kind(model.parameters(), 0.01))

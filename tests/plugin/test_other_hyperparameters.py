@@ -12,8 +12,8 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 
-from hf_decentral.run.ddp import DDPPatches
-from hf_decentral.run.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.ddp import DDPPatches
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from tests.elastic import hosts
 from tests.plugin.loops import accelerator
 from tests.plugin.test_start import GOSSIP, MODES, PLAIN, attach, become_machine, observe

@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, LaunchError, ParameterError, PeerLost, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.sync.gossip import decentralize, gossip
 from tests.plugin.loops import WIDTH, Run, accelerator, data, mean, model, same
 from tests.processes import outcomes, run, run_cases
 

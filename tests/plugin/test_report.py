@@ -21,22 +21,22 @@ from tqdm import tqdm
 from transformers import TrainerCallback
 
 from hf_decentral import AccumAdamW, DecentralizedPlugin
-from hf_decentral.allreduce import reduction
-from hf_decentral.checkpoint.disks import warn_if_disks_not_shared
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError
-from hf_decentral.handlers.base import SyncConfig, SyncHandler
-from hf_decentral.handlers.job_clock import JobTimes
-from hf_decentral.handlers.tally import HostFaultCounts, TrainingTotals
+from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin import report
 from hf_decentral.plugin.elastic import ElasticRunReport
-from hf_decentral.plugin.figures import RunSummary, add_row_shares, compute_run_metrics, format_report
-from hf_decentral.plugin.start_line import describe_loop_optimizer, describe_run
-from hf_decentral.run import plain_loop
-from hf_decentral.run.plain_loop import PlainDDPLoopPatches
-from hf_decentral.transport.collectives import WorkerPosition
-from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.plugin.report.figures import RunSummary, add_row_shares, compute_run_metrics, format_report
+from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
+from hf_decentral.script_patches import plain_loop
+from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
+from hf_decentral.sync.allreduce import reduction
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
+from hf_decentral.sync.transport.collectives import WorkerPosition
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 from hf_decentral.utils.log import print_status
 from tests.plugin.loops import accelerator

@@ -5,9 +5,9 @@ from unittest.mock import MagicMock, patch
 import pytest
 import torch
 
-from hf_decentral.handlers.state import RunState
 from hf_decentral.plugin import lifecycle
-from hf_decentral.transport.link_test import LinkBandwidth
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 from tests.processes import run
 from tests.trainer import runs

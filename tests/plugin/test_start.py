@@ -18,14 +18,14 @@ from torch.utils.data import DataLoader
 from transformers import PreTrainedTokenizerFast
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin import lifecycle, report
-from hf_decentral.run.ddp import DDPPatches
-from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from hf_decentral.script_patches.ddp import DDPPatches
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
+from hf_decentral.sync.replicas import initial_weights
 from hf_decentral.utils.launched import LaunchInfo
-from hf_decentral.workers import initial_weights
 from tests.plugin import test_sharded_workers as sharded
 from tests.plugin.loops import accelerator
 from tests.processes import run
@@ -96,7 +96,7 @@ def _weights_in_loops(rank):
             model = add_base(nn.Linear(2, 1), changed and rank)
             model.original_module = nn.Linear(2, 1).requires_grad_(False)  # as PEFT keeps of a fresh head
             model.register_buffer("mask", torch.full((3, 2), bool(rank)).t())
-            with patch("hf_decentral.plugin.figures._LONG_TRANSFER", 1e-9), observe() as seen:
+            with patch("hf_decentral.plugin.report.figures._LONG_TRANSFER", 1e-9), observe() as seen:
                 train_loop(model, settings)
             if rank:
                 gc.collect()  # workers need not forget an earlier run at the same time

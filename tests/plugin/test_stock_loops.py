@@ -15,9 +15,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 from transformers import GPT2Config, GPT2LMHeadModel
 
-from hf_decentral.engine import gossip
 from hf_decentral.optimizers import table
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.sync.gossip import gossip
 from tests.plugin.loops import WIDTH, Run, accelerator, data, mean, same
 from tests.processes import run
 from tests.scripts.launches import environment

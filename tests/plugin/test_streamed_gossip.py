@@ -7,15 +7,15 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
-from hf_decentral.engine.bucket import BucketTransfer
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import default_to_all_reduce, default_to_auto_topology, resolve_settings
+from hf_decentral.job.planner.stream import format_stream
 from hf_decentral.plugin.elastic import make_elastic_handler
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.plugin.sync_config import build_sync_config
 from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.run.loop import UnmodifiedScriptPlugin
-from hf_decentral.timing.stream import format_stream
+from hf_decentral.script_patches.loop import UnmodifiedScriptPlugin
+from hf_decentral.sync.gossip.bucket import BucketTransfer
 from tests.plugin.loops import Run, accelerator, same
 from tests.processes import run_cases
 from tests.streamed import FAST, forbid_exact_means, launched

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.bench.variants import parse_variant
-from hf_decentral.codecs.gradients.formats import FORMATS
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.codecs.gradients.formats import FORMATS
+from hf_decentral.tools.bench.variants import parse_variant
 from hf_decentral.utils.log import warn_once
 from tests.elastic import hosts, test_training
 from tests.elastic.test_two_hosts import as_launched, meet
@@ -21,7 +21,7 @@ from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes
 # The link is really measured, but the result does not depend on this machine's load.
-hides_everything = patch("hf_decentral.codecs.gradients.formats.get_slack", lambda _: 1e9)
+hides_everything = patch("hf_decentral.sync.codecs.gradients.formats.get_slack", lambda _: 1e9)
 
 
 @hides_everything

@@ -2,8 +2,8 @@
 
 import torch
 
-from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncConfig
 
 
 class Wrapper:

@@ -6,9 +6,9 @@ import shlex
 import pytest
 from safetensors.torch import load_file
 
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.experiments.paper import PUBLISHED
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.optimizers import choose_horizon
+from hf_decentral.tools.experiments.paper import PUBLISHED
 from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, find_example, read_blocks, read_page
@@ -41,7 +41,7 @@ Trainer(model, args, train_dataset=[{"x": x} for x in torch.randn(32, 2)]).train
 print("weights", model.bias.tolist())
 """
 SHORT_WAITS = """
-import hf_decentral.workers.presence as p
+import hf_decentral.sync.replicas.presence as p
 p._PATIENCE_SECONDS = 1; p._GRACE_SECONDS = 0.5; p._WATCH_SECONDS = 0.2
 """
 

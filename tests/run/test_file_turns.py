@@ -14,7 +14,7 @@ from pathlib import Path
 from types import SimpleNamespace
 rank = int(os.environ.get("LOCAL_RANK", 0))
 if len(sys.argv) > 1:
-    from hf_decentral.run.single_gpu import files, turns
+    from hf_decentral.script_patches.single_gpu import files, turns
     turns.HEAD_START_SECONDS = float(sys.argv[3])
     files.FilePatches(SimpleNamespace(is_training=False), Path(sys.argv[1]))
     time.sleep(0.3 * (rank == int(sys.argv[2])))

@@ -12,10 +12,10 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader
 
-from hf_decentral.run import loop as gossip_loop
-from hf_decentral.run import plain_loop
-from hf_decentral.run.flags import DecentralFlagExtractor
-from hf_decentral.run.patches import ScriptPatches
+from hf_decentral.script_patches import loop as gossip_loop
+from hf_decentral.script_patches import plain_loop
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.patches import ScriptPatches
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.scripts.launches import environment

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from hf_decentral import AccumAdam, AccumAdamW
-from hf_decentral.config.settings import Settings
-from hf_decentral.config.sources import resolve_settings
-from hf_decentral.run.flags import are_decentral_flags
-from hf_decentral.run.optimizer import convert_to_accumadam
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.script_patches.flags import are_decentral_flags
+from hf_decentral.script_patches.optimizer import convert_to_accumadam
 from hf_decentral.utils.log import warn_once
 from tests.scripts.launches import accelerate, environment
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.workers import presence
+from hf_decentral.sync.replicas import presence
 from tests.processes import outcomes, run
 
 

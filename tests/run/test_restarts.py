@@ -10,7 +10,9 @@ from tests.warm import PYTHON
 
 pytestmark = pytest.mark.processes
 WORKER = {"LOCAL_RANK": "0", "TORCHELASTIC_RUN_ID": "none"}
-STARTED_AS = "import sys; sys.stdout.write(f'wrapped={\"hf_decentral.run.deferred\" in sys.modules}\\n')"
+STARTED_AS = (
+    "import sys; sys.stdout.write(f'wrapped={\"hf_decentral.script_patches.deferred\" in sys.modules}\\n')"
+)
 
 
 def run(folder, words, files, code=0, **variables):

@@ -11,8 +11,8 @@ import pytest
 import safetensors.torch
 import torch
 
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.launch.settings import add_hash_seed, make_settings_environment
 from tests.run.hub import TOKEN, serve_hub
 from tests.scripts.launches import accelerate, environment, torchrun
@@ -20,7 +20,7 @@ from tests.warm import PYTHON
 
 DRAWS = """
 import json, os, pickle, random, shutil, sys
-if turns := sys.modules.get("hf_decentral.run.single_gpu.turns"):
+if turns := sys.modules.get("hf_decentral.script_patches.single_gpu.turns"):
     turns.HEAD_START_SECONDS = 1000  # so that a needless wait fails the test
 from pathlib import Path
 rank = int(os.environ.get("RANK", 0))

@@ -12,8 +12,8 @@ import pytest
 from accelerate.commands.launch import launch_command_parser
 
 from hf_decentral import startup
-from hf_decentral.config.sources import read_raw_settings_with_sources
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import read_raw_settings_with_sources
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, environment
 
 RUN = ["-m", "hf_decentral.run"]

@@ -9,7 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.run.flags import DecentralFlagExtractor
+from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from tests.scripts.launches import accelerate, environment, torchrun
 from tests.warm import PYTHON
 
@@ -108,7 +108,7 @@ accelerator.load_state("state")
 record("loaded")
 train("last", 1)
 """
-    shorten = "import hf_decentral.run.loop as plugins; plugins.GRACE_SECONDS = 0.1"
+    shorten = "import hf_decentral.script_patches.loop as plugins; plugins.GRACE_SECONDS = 0.1"
     source = LOOP.format(attach=shorten, body=body)
     seen, log = launched(tmp_path, torchrun(2), source, "--topology=ring", "--averaging=int8", "--optim=dsgd")
     assert torch.equal(seen[1]["loaded"], seen[0]["saved"])

@@ -8,8 +8,8 @@ import torch
 from accelerate.state import AcceleratorState, GradientState
 from transformers import AutoModelForCausalLM
 
-from hf_decentral.experiments.experiment import GPT2_BATCH_SIZE
-from hf_decentral.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.experiments.experiment import GPT2_BATCH_SIZE
+from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from tests.scripts import launches, test_translation
 
 

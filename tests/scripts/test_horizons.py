@@ -3,7 +3,7 @@
 import pytest
 import yaml
 
-from hf_decentral.config.sources import resolve_settings
+from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.trainer import DecentralizedTrainer
 from tests.scripts.launches import ROOT, script
 

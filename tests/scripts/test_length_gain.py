@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from transformers import trainer_pt_utils
 
-from hf_decentral.balance.heads import explain_unknown_loss
+from hf_decentral.job.balance.heads import explain_unknown_loss
 from scripts.maintenance import length_gain, length_samples
 from scripts.maintenance.length_results import Run, describe
 from tests.launch.rig import needs_namespaces, needs_sshd

@@ -7,13 +7,13 @@ import datasets
 import pytest
 from safetensors.torch import load_file
 
-from hf_decentral.experiments import paper
-from hf_decentral.experiments.recipe import parse_flags_and_recipe
-from hf_decentral.experiments.reproduce_settings import ReproduceSettings
-from hf_decentral.experiments.results import FinishedRun, MethodRuns, read_run
-from hf_decentral.experiments.translation_scores import SCORES
-from hf_decentral.text import encoding, metrics, paper_protocol, tokenizer
-from hf_decentral.text import pairs as text_pairs
+from hf_decentral.tools.experiments import paper
+from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
+from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns, read_run
+from hf_decentral.tools.experiments.translation_scores import SCORES
+from hf_decentral.tools.text import encoding, metrics, paper_protocol, tokenizer
+from hf_decentral.tools.text import pairs as text_pairs
 from tests.scripts.launches import begin, summary_of, torchrun
 from tests.scripts.test_recipes import RECIPES
 from tests.scripts.test_translation import SCRIPT, pairs

@@ -6,9 +6,9 @@ import time
 
 import psutil
 
-from hf_decentral.bench.launch import reserve_port
-from hf_decentral.checkpoint.folder import lacks_averaged_weights, read_manifest
-from hf_decentral.experiments.results import read_last_step
+from hf_decentral.job.checkpoint.folder import lacks_averaged_weights, read_manifest
+from hf_decentral.tools.bench.launch import reserve_port
+from hf_decentral.tools.experiments.results import read_last_step
 from tests.scripts.launches import ROOT, finish, lines, start, torchrun
 from tests.warm import PYTHON
 

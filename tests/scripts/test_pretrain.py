@@ -13,8 +13,8 @@ import torch
 import yaml
 from transformers import AutoTokenizer, GPT2LMHeadModel
 
-from hf_decentral.config.settings import SettingsKwargs
-from hf_decentral.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.job.config.settings import SettingsKwargs
+from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from tests.scripts.launches import CONFIGS, ROOT, accelerate, lines, run, script, torchrun
 from tests.warm import PYTHON
 

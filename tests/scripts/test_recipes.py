@@ -6,10 +6,10 @@ import pytest
 from transformers import MarianConfig, T5Config
 
 from hf_decentral.errors import DecentralizedError, SettingsError
-from hf_decentral.experiments import paper
-from hf_decentral.experiments.recipe import parse_flags_and_recipe
-from hf_decentral.experiments.reproduce_settings import ReproduceSettings
-from hf_decentral.text.models import get_task_prefix
+from hf_decentral.tools.experiments import paper
+from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
+from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
+from hf_decentral.tools.text.models import get_task_prefix
 from hf_decentral.utils.files import read_config_dict
 from tests.scripts.launches import CONFIGS, ROOT, refused, script
 
@@ -116,7 +116,7 @@ def test_values_for_the_trainer_s_own_flags(translation, tmp_path):
 
 
 def test_a_missing_prefix_is_warned_of_and_a_given_one_is_saved(tmp_path, caplog):
-    caplog.set_level("WARNING", "hf_decentral.text.models")
+    caplog.set_level("WARNING", "hf_decentral.tools.text.models")
     assert get_task_prefix(MarianConfig(), "de", "en") == "" and not caplog.text
     config = T5Config()
     assert get_task_prefix(config, "de", "en") == "" and "--prefix" in caplog.text

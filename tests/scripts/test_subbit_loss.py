@@ -7,7 +7,7 @@ import pytest
 import torch
 from transformers import T5Config, T5ForConditionalGeneration
 
-from hf_decentral.allreduce.reduction import SimulatedAllReduce
+from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from tests.scripts.launches import ROOT
 
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from hf_decentral.experiments.report import load_comparison
+from hf_decentral.tools.experiments.report import load_comparison
 from tests.scripts.launches import ROOT, begin, lines, summary_of, torchrun
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -13,7 +13,7 @@ from huggingface_hub import hf_hub_download
 from huggingface_hub.errors import LocalEntryNotFoundError
 from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
-from hf_decentral.text import bleu
+from hf_decentral.tools.text import bleu
 from tests.scripts.launches import ROOT, accelerate, begin, environment, finish, lines, summary_of
 from tests.text import small_wordnet
 from tests.warm import PYTHON

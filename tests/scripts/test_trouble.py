@@ -12,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from hf_decentral.bench.launch import reserve_port
+from hf_decentral.tools.bench.launch import reserve_port
 from tests.scripts.launches import accelerate, finish, refused, start, workers_of
 from tests.warm import PYTHON
 

@@ -12,14 +12,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.lockstep import LockstepSimulation, build_gossip_plan, make_decentralize_arguments
-from hf_decentral.simulator.results import SimulationSettings, make_optimizer_factory
-from hf_decentral.simulator.shards import split_samples_among_workers
-from hf_decentral.transport import Transport
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import Transport
+from hf_decentral.tools.simulator import Problem, problems
+from hf_decentral.tools.simulator.lockstep import (
+    LockstepSimulation,
+    build_gossip_plan,
+    make_decentralize_arguments,
+)
+from hf_decentral.tools.simulator.results import SimulationSettings, make_optimizer_factory
+from hf_decentral.tools.simulator.shards import split_samples_among_workers
 from tests.engine.launches import shared_transport
 from tests.processes import run
 

@@ -11,9 +11,9 @@ import torch
 
 from hf_decentral import topology
 from hf_decentral.errors import DecentralizedError, SettingsError
-from hf_decentral.simulator import Problem, problems, simulate
-from hf_decentral.simulator.shards import split_samples_among_workers
-from hf_decentral.timing import Cluster
+from hf_decentral.job.planner import Cluster
+from hf_decentral.tools.simulator import Problem, problems, simulate
+from hf_decentral.tools.simulator.shards import split_samples_among_workers
 from tests.simulator.test_shards import get_indices
 
 

@@ -9,13 +9,13 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.planner import Cluster
 from hf_decentral.optimizers.algorithms import build
-from hf_decentral.simulator import Problem, problems, simulate
-from hf_decentral.simulator.deadline import apply_compute_deadline
-from hf_decentral.simulator.diagnostics import measure_consensus_error_effects
-from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.results import SimulationSettings
-from hf_decentral.timing import Cluster
+from hf_decentral.tools.simulator import Problem, problems, simulate
+from hf_decentral.tools.simulator.deadline import apply_compute_deadline
+from hf_decentral.tools.simulator.diagnostics import measure_consensus_error_effects
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation
+from hf_decentral.tools.simulator.results import SimulationSettings
 
 
 def power(n, inputs):
@@ -78,7 +78,7 @@ def test_descent_ascent_spirals_outwards():
 
 def test_the_flags_reach_the_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hf_decentral.simulator.plots.X_AXES", ())  # plots take seconds
+    monkeypatch.setattr("hf_decentral.tools.simulator.plots.X_AXES", ())  # plots take seconds
     command = "simulate --workers 4 --steps 2 --slow-worker 0=5 --json a.json --resume "
     for flags, seconds in (
         ("--algorithms lock_free_sgd --averaging server(4) --period 1", [1]),
@@ -94,7 +94,7 @@ def test_the_flags_reach_the_runs(tmp_path, monkeypatch):
 
 def test_a_run_with_another_delay_is_not_taken_from_the_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("hf_decentral.simulator.plots.X_AXES", ())
+    monkeypatch.setattr("hf_decentral.tools.simulator.plots.X_AXES", ())
     command = "simulate --problem quadratic --algorithms local_sgd --period 4 --workers 4 --steps 10 --resume"
     distances = []
     for delay in (None, 0, 3):

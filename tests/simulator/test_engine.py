@@ -11,9 +11,9 @@ from torch import nn
 
 from hf_decentral import simulate, topology
 from hf_decentral.errors import DecentralizedError, SettingsError
+from hf_decentral.job.planner import Cluster
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import Problem, problems
-from hf_decentral.timing import Cluster
+from hf_decentral.tools.simulator import Problem, problems
 
 
 def small(**settings: object) -> Problem:

@@ -9,12 +9,12 @@ import torch
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator import event_rules, problems, simulate
-from hf_decentral.simulator.base import Problem, seed_torch
-from hf_decentral.simulator.members import find_neighbours
-from hf_decentral.simulator.pairs import Replicas
-from hf_decentral.simulator.sweep_settings import SweepSettings
-from hf_decentral.timing import Cluster
+from hf_decentral.job.planner import Cluster
+from hf_decentral.tools.simulator import event_rules, problems, simulate
+from hf_decentral.tools.simulator.base import Problem, seed_torch
+from hf_decentral.tools.simulator.members import find_neighbours
+from hf_decentral.tools.simulator.pairs import Replicas
+from hf_decentral.tools.simulator.sweep_settings import SweepSettings
 
 NAMES = ["swarm_sgd", "adsgd", "layup", "lock_free_sgd", "large_delay_sgd"]
 QUADRATIC = problems.build("quadratic", 4, samples=40, dtype=torch.float64)

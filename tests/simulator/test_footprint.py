@@ -10,16 +10,17 @@ import pytest
 
 from hf_decentral import simulate
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator import problems
+from hf_decentral.tools.simulator import problems
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
 
 RUN = """
 import re, sys
 from pathlib import Path
-from hf_decentral.simulator import problems, footprint
-from hf_decentral.simulator.lockstep import LockstepSimulation, make_decentralize_arguments, build_gossip_plan
-from hf_decentral.simulator.results import Setup, make_optimizer_factory
+from hf_decentral.tools.simulator import problems, footprint
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation, make_decentralize_arguments
+from hf_decentral.tools.simulator.lockstep import build_gossip_plan
+from hf_decentral.tools.simulator.results import Setup, make_optimizer_factory
 from hf_decentral import algorithms
 
 def peak():

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral.errors import ParameterError
-from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.gradients import CHUNK_BYTES, WorkerGradientComputer, stack_parameters
-from hf_decentral.simulator.shards import DataShards, split_samples_among_workers
+from hf_decentral.tools.simulator import Problem, problems
+from hf_decentral.tools.simulator.gradients import CHUNK_BYTES, WorkerGradientComputer, stack_parameters
+from hf_decentral.tools.simulator.shards import DataShards, split_samples_among_workers
 
 WORKERS = 5
 

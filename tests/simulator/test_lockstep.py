@@ -10,11 +10,11 @@ from hf_decentral import topology
 from hf_decentral.errors import DecentralizedError, SettingsError, TopologyError
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.algorithms import Algorithm
-from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.lockstep import LockstepSimulation
-from hf_decentral.simulator.members import Members
-from hf_decentral.simulator.results import SimulationSettings
-from hf_decentral.simulator.shards import split_samples_among_workers
+from hf_decentral.tools.simulator import Problem, problems
+from hf_decentral.tools.simulator.lockstep import LockstepSimulation
+from hf_decentral.tools.simulator.members import Members
+from hf_decentral.tools.simulator.results import SimulationSettings
+from hf_decentral.tools.simulator.shards import split_samples_among_workers
 from tests.simulator.test_shards import get_indices
 
 WORKERS, STEPS, RATE = 6, 8, 0.3

@@ -7,9 +7,9 @@ import torch
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
-from hf_decentral.simulator.members import Members, find_neighbours, find_workers_to_copy_from
-from hf_decentral.timing.clock import RoundTraffic, SimulatedClock
-from hf_decentral.timing.cluster import Cluster
+from hf_decentral.job.planner.clock import RoundTraffic, SimulatedClock
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.tools.simulator.members import Members, find_neighbours, find_workers_to_copy_from
 
 
 def test_the_neighbours_of_all_rounds_of_a_period():

@@ -12,9 +12,9 @@ from torch import nn
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.optimizers import table
-from hf_decentral.simulator import per_worker
+from hf_decentral.sync.transport import InMemoryTransport
+from hf_decentral.tools.simulator import per_worker
 from hf_decentral.topology import build
-from hf_decentral.transport import InMemoryTransport
 
 WORKERS, STEPS, RATE, DECAY, MU = 6, 12, 0.05, 0.3, 0.95
 Array = np.ndarray

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
-from hf_decentral.simulator.members import find_neighbours, find_partners
-from hf_decentral.simulator.pairs import PairwiseGossipSimulator, Replicas
-from hf_decentral.timing.cluster import Cluster
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.tools.simulator.members import find_neighbours, find_partners
+from hf_decentral.tools.simulator.pairs import PairwiseGossipSimulator, Replicas
 
 NOISY = Cluster("lognormal(1, 0.5)")
 

@@ -10,8 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral.optimizers import table
-from hf_decentral.simulator.gradients import stack_parameters
-from hf_decentral.simulator.per_worker import OptimizerFactory, StackedOptimizer, build_stacked_optimizer
+from hf_decentral.tools.simulator.gradients import stack_parameters
+from hf_decentral.tools.simulator.per_worker import (
+    OptimizerFactory,
+    StackedOptimizer,
+    build_stacked_optimizer,
+)
 
 WORKERS, STEPS = 4, 9
 IDLE = {0: {3}, 2: {1}, 5: {0, 1}, 6: {1}}  # by step

@@ -13,8 +13,8 @@ from matplotlib.figure import Figure
 from matplotlib.text import Text
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator import plots
-from hf_decentral.simulator.tables import (
+from hf_decentral.tools.simulator import plots
+from hf_decentral.tools.simulator.tables import (
     RunsAcrossSeeds,
     build_failures_table,
     build_results_table,

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.networks import MNIST_VARIABLE
+from hf_decentral.tools.simulator import Problem, problems
+from hf_decentral.tools.simulator.networks import MNIST_VARIABLE
 
 DIGITS = Path(__file__).resolve().parents[3] / "shared" / "data" / "mnist" / "mnist10k.npz"
 needs_digits = pytest.mark.skipif(not DIGITS.is_file(), reason="../shared/data is absent")

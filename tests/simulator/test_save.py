@@ -15,10 +15,10 @@ from torch import nn
 
 from hf_decentral import simulate
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.planner import Cluster
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import SimulationResult, problems
-from hf_decentral.simulator.save import SimulationCheckpoint, defer_interrupt
-from hf_decentral.timing import Cluster
+from hf_decentral.tools.simulator import SimulationResult, problems
+from hf_decentral.tools.simulator.save import SimulationCheckpoint, defer_interrupt
 
 STEPS = 9
 

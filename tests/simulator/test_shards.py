@@ -8,8 +8,8 @@ import torch
 from torch import Tensor, nn
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator import Problem, problems
-from hf_decentral.simulator.shards import get_sample_group_labels, split_samples_among_workers
+from hf_decentral.tools.simulator import Problem, problems
+from hf_decentral.tools.simulator.shards import get_sample_group_labels, split_samples_among_workers
 
 
 def get_indices(shards, worker):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.simulator.sweep import SweepRunStore
+from hf_decentral.tools.simulator.sweep import SweepRunStore
 from hf_decentral.utils.files import to_jsonable
 
 ABOUT = {"algorithm": "dadam", "topology": "ring", "workers": 4, "seed": 0, "lr": 0.1}

@@ -6,9 +6,9 @@ import pytest
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.simulator import event_rules
-from hf_decentral.simulator.sweep import collect_run_identity, list_combinations, make_run_file_name
-from hf_decentral.simulator.sweep_settings import SweepSettings, list_async_algorithm_names
+from hf_decentral.tools.simulator import event_rules
+from hf_decentral.tools.simulator.sweep import collect_run_identity, list_combinations, make_run_file_name
+from hf_decentral.tools.simulator.sweep_settings import SweepSettings, list_async_algorithm_names
 
 
 def test_lists_are_read_each_value_once():

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from hf_decentral.simulator import simulate
-from hf_decentral.timing import Cluster
+from hf_decentral.job.planner import Cluster
+from hf_decentral.tools.simulator import simulate
 
 STEPS = 16
 MEAN = 4 * 0.5  # of all workers, on a tree

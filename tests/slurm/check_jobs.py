@@ -8,7 +8,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from hf_decentral.experiments.results import read_last_step
+from hf_decentral.tools.experiments.results import read_last_step
 from tests.run import test_cluster as guide
 from tests.scripts.launches import ROOT, SMALL
 from tests.slurm.cluster import Cluster, Job, needs_slurm

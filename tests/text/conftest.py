@@ -9,7 +9,7 @@ from typing import Any
 import datasets
 import pytest
 
-from hf_decentral.text import load_or_train_joint_bpe, load_pairs
+from hf_decentral.tools.text import load_or_train_joint_bpe, load_pairs
 from tests import warm
 
 SHARED = Path(__file__).resolve().parents[3] / "shared" / "data"

@@ -18,20 +18,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.text import (
+from hf_decentral.tools.text import (
     TokenBudgetBatchSampler,
     get_token_counts,
     load_or_train_joint_bpe,
     load_pairs,
     tokenize_pairs,
 )
-from hf_decentral.text.batches import (
+from hf_decentral.tools.text.batches import (
     PackedSequenceBatches,
     StreamBatches,
     make_validation_batches,
     read_validation_tokens,
 )
-from hf_decentral.text.corpus import Corpus, open_corpus
+from hf_decentral.tools.text.corpus import Corpus, open_corpus
 from tests.text.test_packing import Bytes
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text import metrics, pretraining
-from hf_decentral.text.metrics import bleu
+from hf_decentral.tools.text import metrics, pretraining
+from hf_decentral.tools.text.metrics import bleu
 
 CHINESE = (["我们在北京的大学里学习机器翻译。"], ["我们在北京大学学习机器翻译。"])
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.text import corpus, load_text, readers
+from hf_decentral.tools.text import corpus, load_text, readers
 
 
 def write(path: Path, content: str | bytes) -> Path:
@@ -205,7 +205,7 @@ def test_splits_are_told_by_name_and_logged(tmp_path: Path, caplog, pattern: str
     for split in ("train", "valid", "test"):
         write(tmp_path / pattern.format(split), split)
     write(tmp_path / ".ipynb_checkpoints" / "a.txt", "hidden")
-    with caplog.at_level("INFO", logger="hf_decentral.text"):
+    with caplog.at_level("INFO", logger="hf_decentral.tools.text"):
         found = corpus.open_corpus(str(tmp_path))
     assert (list(found.documents(0)), list(found.iter_valid_documents(0.1))) == (["train"], ["valid"])
     assert f"validation: {pattern.format('valid')}; unused: {pattern.format('test')}" in caplog.text

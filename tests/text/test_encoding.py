@@ -12,7 +12,7 @@ import pytest
 import transformers
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text import (
+from hf_decentral.tools.text import (
     get_language_id,
     get_token_counts,
     load_or_train_joint_bpe,

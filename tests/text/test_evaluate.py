@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text.metrics import bleu, get_metric_script_path, meteor
+from hf_decentral.tools.text.metrics import bleu, get_metric_script_path, meteor
 from tests.text import small_wordnet
 from tests.warm import PYTHON
 
@@ -43,8 +43,8 @@ def no_network(event, arguments):
 sys.addaudithook(no_network)
 os.environ.update(HF_EVALUATE_OFFLINE="1", HF_HOME=os.path.abspath("home"))
 import evaluate
-from hf_decentral.text.metrics import get_metric_script_path
-from hf_decentral.text.decentral_bleu import DecentralBleu
+from hf_decentral.tools.text.metrics import get_metric_script_path
+from hf_decentral.tools.text.decentral_bleu import DecentralBleu
 
 given = json.load(open(sys.argv[1]))
 options = {"bleu": {"target_lang": "de", "lowercase": True}, "meteor": {"wordnet": given["wordnet"]}}
@@ -147,7 +147,7 @@ def test_the_functions_need_neither_evaluate_nor_torch(tmp_path):
     place = small_wordnet.unpacked(tmp_path)
     ask = (
         "import sys; sys.modules['evaluate'] = None; sys.modules['torch'] = None\n"
-        "from hf_decentral.text.metrics import bleu, meteor\n"
+        "from hf_decentral.tools.text.metrics import bleu, meteor\n"
         f"print(bleu(['a b c d'], ['a b c d']).score, meteor(['auto'], ['car'], wordnet={str(place)!r}))"
     )
     run = subprocess.run(

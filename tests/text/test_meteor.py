@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text import metrics
-from hf_decentral.text.metrics import find_wordnet, get_meteor_unavailable_warning, meteor
+from hf_decentral.tools.text import metrics
+from hf_decentral.tools.text.metrics import find_wordnet, get_meteor_unavailable_warning, meteor
 from tests.text import small_wordnet
 
 GUIDE = "It is a guide to action which ensures that the military always obeys the commands of the party"

@@ -10,7 +10,7 @@ import numpy
 import pytest
 
 from hf_decentral.errors import DataError
-from hf_decentral.text.metrics import bleu, meteor, validate_inputs
+from hf_decentral.tools.text.metrics import bleu, meteor, validate_inputs
 from tests.text import small_wordnet
 
 

@@ -16,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from hf_decentral.errors import DataError
-from hf_decentral.text import corpus, packing
-from hf_decentral.text import tokenizer as tokenizers
-from hf_decentral.text.pretraining import load_text
+from hf_decentral.tools.text import corpus, packing
+from hf_decentral.tools.text import tokenizer as tokenizers
+from hf_decentral.tools.text.pretraining import load_text
 from tests.characters import CHARACTERS
 
 

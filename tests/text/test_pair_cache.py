@@ -5,14 +5,14 @@ import subprocess
 import datasets
 import pytest
 
-from hf_decentral.text import load_pairs, tokenize_pairs
+from hf_decentral.tools.text import load_pairs, tokenize_pairs
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
 
 # A reader that reports each batch that it computes, and then the file that it has mapped.
 READER = """
 import os, sys
-from hf_decentral.text import encoding, load_or_train_joint_bpe, load_pairs, pairs
+from hf_decentral.tools.text import encoding, load_or_train_joint_bpe, load_pairs, pairs
 
 def report(module, name):
     function = getattr(module, name)

@@ -12,8 +12,8 @@ import datasets
 import pytest
 
 from hf_decentral.errors import DataError, SettingsError
-from hf_decentral.text import load_pairs
-from hf_decentral.text.pairs import normalize_to_one_line
+from hf_decentral.tools.text import load_pairs
+from hf_decentral.tools.text.pairs import normalize_to_one_line
 
 ROWS = [("One.", "Eins."), ("Two.", "Zwei."), ("Three.", "Drei.")]
 

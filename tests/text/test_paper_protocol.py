@@ -6,9 +6,9 @@ import torch
 from datasets import Dataset
 from transformers import T5Config, T5ForConditionalGeneration
 
-from hf_decentral.text import bleu, paper_protocol
-from hf_decentral.text.batches import MixedLengthBatchSampler, RandomOffsetBatches
-from hf_decentral.text.corpus import Corpus
+from hf_decentral.tools.text import bleu, paper_protocol
+from hf_decentral.tools.text.batches import MixedLengthBatchSampler, RandomOffsetBatches
+from hf_decentral.tools.text.corpus import Corpus
 
 
 def test_workers_draw_their_own_lengths_and_every_row_once():

@@ -12,8 +12,8 @@ import pandas as pd
 import pytest
 
 from hf_decentral.errors import DataError
-from hf_decentral.text import decoding, delimited, parallel, readers
-from hf_decentral.text.columns import ColumnSelection
+from hf_decentral.tools.text import decoding, delimited, parallel, readers
+from hf_decentral.tools.text.columns import ColumnSelection
 
 PAIRS = [
     ['"Come in, he said.', "Komm herein, sagte er."],

@@ -13,9 +13,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.text import load_or_train_joint_bpe, load_pairs
-from hf_decentral.text.pairs import normalize_to_one_line
-from hf_decentral.text.tokenizer import MIN_PAIR_VOCABULARY
+from hf_decentral.tools.text import load_or_train_joint_bpe, load_pairs
+from hf_decentral.tools.text.pairs import normalize_to_one_line
+from hf_decentral.tools.text.tokenizer import MIN_PAIR_VOCABULARY
 from tests.characters import CHARACTERS
 
 ODD = [

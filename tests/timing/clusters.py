@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost, ModelWorkload
 
 GPT2 = 124_439_808 * 4.0
 CODINGS = {"int8": CompressionCost(0.26, 0.004, 0.002), "int4": CompressionCost(0.14, 0.006, 0.003)}

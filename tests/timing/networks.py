@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from hf_decentral.timing.probe import ExchangePeers, Pattern, Times
+from hf_decentral.job.planner.probe import ExchangePeers, Pattern, Times
 
 
 @dataclass
 class Network:
-    """A stand-in for :class:`hf_decentral.timing.probe.TransferTimer`. Rates are bits per second.
+    """A stand-in for :class:`hf_decentral.job.planner.probe.TransferTimer`. Rates are bits per second.
 
     Attributes:
         hosts: the host of each worker.

@@ -10,17 +10,22 @@ import torch
 import yaml
 from typer.testing import CliRunner
 
-from hf_decentral.allreduce.reduction import QuantizedReducer
 from hf_decentral.cli.app import build_app
 from hf_decentral.cli.plan import PlanCommand
-from hf_decentral.codecs.gradients import formats
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.adapters import declare_adapter, find_rank, guess_adapter_shapes, schedule_chunks
-from hf_decentral.timing.measured import write_cluster_file
-from hf_decentral.timing.plan_report import list_table_footnotes
-from hf_decentral.timing.plan_settings import PlanSettings
-from hf_decentral.timing.planning import plan, recommend_strategy
-from hf_decentral.transport.collectives import WorkerPosition
+from hf_decentral.job.planner.adapters import (
+    declare_adapter,
+    find_rank,
+    guess_adapter_shapes,
+    schedule_chunks,
+)
+from hf_decentral.job.planner.measured import write_cluster_file
+from hf_decentral.job.planner.plan_report import list_table_footnotes
+from hf_decentral.job.planner.plan_settings import PlanSettings
+from hf_decentral.job.planner.planning import plan, recommend_strategy
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.timing.clusters import cluster
 
 JOB = "--params 42M --rank 16 --hosts 2 --round-trip 0.05"

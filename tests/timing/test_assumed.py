@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.assumed import (
+from hf_decentral.job.planner.assumed import (
     UNCERTAINTY,
     NominalClusterSpec,
     build_nominal_cluster_profile,
@@ -19,9 +19,9 @@ from hf_decentral.timing.assumed import (
     get_parameter_count,
     override_measurements,
 )
-from hf_decentral.timing.candidates import estimate_averaging_cost
-from hf_decentral.timing.cluster import parse_distribution
-from hf_decentral.timing.units import MODELS
+from hf_decentral.job.planner.candidates import estimate_averaging_cost
+from hf_decentral.job.planner.cluster import parse_distribution
+from hf_decentral.job.planner.units import MODELS
 from tests.timing.clusters import CODINGS, GPT2, cluster
 
 FIGURES = NominalClusterSpec(GPT2, hosts=4, workers_per_host=4, link="25gbit", step_seconds=0.245)

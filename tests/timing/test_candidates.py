@@ -6,12 +6,12 @@ import pytest
 import torch
 
 from hf_decentral import averaging
-from hf_decentral.timing.candidates import (
+from hf_decentral.job.planner.candidates import (
     estimate_averaging_cost,
     get_parameter_dtype,
     run_trial_exchange,
 )
-from hf_decentral.timing.measured import CompressionCost
+from hf_decentral.job.planner.measured import CompressionCost
 from tests.timing.clusters import CODINGS, cluster
 
 SHARES = {"plain": 1.0, "bf16": 0.5, "fp16": 0.5, "int8": 33 / 128, "int4": 17 / 128, "top_k(0.05)": 0.1}

@@ -8,9 +8,9 @@ import pytest
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.job.planner.clock import RoundTraffic, SimulatedClock
+from hf_decentral.job.planner.cluster import Cluster
 from hf_decentral.rounds import Round
-from hf_decentral.timing.clock import RoundTraffic, SimulatedClock
-from hf_decentral.timing.cluster import Cluster
 from hf_decentral.topology import Topology
 
 NOISY = Cluster("exponential(0.5, 0.5)")

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import (
+from hf_decentral.job.planner.cluster import (
     Cluster,
     Distribution,
     RandomStreamId,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from hf_decentral.timing.candidates import run_trial_exchange
-from hf_decentral.timing.codec_costs import METHODS, measure_codec_costs
+from hf_decentral.job.planner.candidates import run_trial_exchange
+from hf_decentral.job.planner.codec_costs import METHODS, measure_codec_costs
 
 
 def test_every_method_is_timed_and_its_payload_is_that_of_its_codec():

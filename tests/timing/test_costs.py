@@ -21,10 +21,10 @@ from hf_decentral._former.costs import (
     reduce_scatter,
     ring_all_reduce,
 )
-from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import StepTimeSimulator, SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.timing.links import NetworkCostModel
-from hf_decentral.timing.measured import ClusterProfile, ModelWorkload
+from hf_decentral.job.planner.cluster import Cluster, parse_distribution
+from hf_decentral.job.planner.iteration import StepTimeSimulator, SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.links import NetworkCostModel
+from hf_decentral.job.planner.measured import ClusterProfile, ModelWorkload
 from hf_decentral.topology import Topology
 
 P = 8e6  # eight seconds a message at 8 Mbit/s

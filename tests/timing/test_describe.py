@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from hf_decentral._former.costs import expected_slowest
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.candidates import get_parameter_dtype
-from hf_decentral.timing.cluster import Cluster, Distribution, parse_distribution
-from hf_decentral.timing.codec_costs import CodecCosts
-from hf_decentral.timing.describe import (
+from hf_decentral.job.planner.candidates import get_parameter_dtype
+from hf_decentral.job.planner.cluster import Cluster, Distribution, parse_distribution
+from hf_decentral.job.planner.codec_costs import CodecCosts
+from hf_decentral.job.planner.describe import (
     MAX_GRADIENT_GROUPS,
     build_cluster_profile,
     estimate_compute_time_correlation,
@@ -27,8 +27,8 @@ from hf_decentral.timing.describe import (
     fit_distribution,
     group_gradients_by_ready_time,
 )
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.timing.measured import (
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.measured import (
     EQUAL_LAYERS,
     CompressionCost,
     LinkEstimate,
@@ -37,7 +37,7 @@ from hf_decentral.timing.measured import (
     read_cluster_file,
     write_cluster_file,
 )
-from hf_decentral.timing.timers import StepTimeSummary
+from hf_decentral.job.planner.timers import StepTimeSummary
 from hf_decentral.topology import build
 
 READY = ((1.0, 100), (0.8, 300), (0.6, 100))

@@ -5,9 +5,8 @@ import re
 
 import pytest
 
-from hf_decentral.experiments import paper
-from hf_decentral.timing import gossip_ratios
-from hf_decentral.timing.gossip_ratios import (
+from hf_decentral.job.planner import gossip_ratios
+from hf_decentral.job.planner.gossip_ratios import (
     FINE_TUNING,
     MEASURED_RATIOS,
     PRETRAINING,
@@ -15,7 +14,8 @@ from hf_decentral.timing.gossip_ratios import (
     TrainingKind,
     estimate_gossip_ratio,
 )
-from hf_decentral.timing.prices import get_steps_to_loss_ratio
+from hf_decentral.job.planner.prices import get_steps_to_loss_ratio
+from hf_decentral.tools.experiments import paper
 from tests.cli.test_plan import typed  # noqa: F401
 from tests.manual import read_page
 

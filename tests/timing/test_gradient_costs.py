@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 import torch
 
-from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.codecs.gradients.formats import QUANTIZED, build_format
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.candidates import CandidateStrategy, estimate_quantizer_cost
-from hf_decentral.timing.codec_costs import measure_quantizer_costs
-from hf_decentral.timing.measured import CompressionCost, read_cluster_file, write_cluster_file
-from hf_decentral.timing.planning import plan, recommend_strategy
-from hf_decentral.timing.predict import predict_candidate_performance
-from hf_decentral.timing.prices import validate_steps_to_loss_ratios
-from hf_decentral.transport.collectives import WorkerPosition
+from hf_decentral.job.planner.candidates import CandidateStrategy, estimate_quantizer_cost
+from hf_decentral.job.planner.codec_costs import measure_quantizer_costs
+from hf_decentral.job.planner.measured import CompressionCost, read_cluster_file, write_cluster_file
+from hf_decentral.job.planner.planning import plan, recommend_strategy
+from hf_decentral.job.planner.predict import predict_candidate_performance
+from hf_decentral.job.planner.prices import validate_steps_to_loss_ratios
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.sync.transport.collectives import WorkerPosition
 from tests.timing.clusters import cluster
 
 CPU = torch.device("cpu")

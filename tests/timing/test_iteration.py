@@ -17,9 +17,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.clock import RoundTraffic, SimulatedClock
-from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import (
+from hf_decentral.job.planner.clock import RoundTraffic, SimulatedClock
+from hf_decentral.job.planner.cluster import Cluster, parse_distribution
+from hf_decentral.job.planner.iteration import (
     DDP_BUCKET,
     DDP_FIRST,
     MIB,
@@ -30,7 +30,7 @@ from hf_decentral.timing.iteration import (
     plan_ddp_buckets,
     simulate_step_breakdown,
 )
-from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
+from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost, ModelWorkload
 
 P = 1e6  # one second a message at 8 Mbit/s
 LAWS = ["0.5", "gaussian(0.5, 0.1)", "lognormal(0.5, 0.5)", "exponential(0.2, 0.3)", "empirical(0.3, 0.5, 2)"]

@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from hf_decentral import topology
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.links import NetworkCostModel
 from hf_decentral.rounds import Round
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.links import NetworkCostModel
 
 P, L = 1e6, 0.01
 NETWORK = Cluster(link="8mbit", latency=L)

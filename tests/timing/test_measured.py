@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from hf_decentral import topology
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import Cluster, parse_distribution
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.timing.measured import (
+from hf_decentral.job.planner.cluster import Cluster, parse_distribution
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.measured import (
     EQUAL_LAYERS,
     ClusterProfile,
     CompressionCost,
@@ -28,7 +28,7 @@ from hf_decentral.timing.measured import (
     summarize_message_timings,
     write_cluster_file,
 )
-from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.job.planner.units import parse_bit_rate
 from tests.characters import CHARACTERS
 
 seconds = st.floats(0, 1e4)

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from hf_decentral import topology
-from hf_decentral.bench.calibrate import predict_step_time_without_overhead
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing import measured as files
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_time
-from hf_decentral.timing.measured import ClusterProfile, CompressionCost, ModelWorkload
+from hf_decentral.job.planner import measured as files
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_time
+from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost, ModelWorkload
+from hf_decentral.tools.bench.calibrate import predict_step_time_without_overhead
 
 OVERHEADS = {
     "message_overhead_seconds": 0.01,

@@ -15,22 +15,22 @@ from accelerate.commands.config.config_args import load_config_from_file
 import hf_decentral
 from hf_decentral import averaging
 from hf_decentral import topology as topologies
-from hf_decentral.bench import doctor
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing import plan, recommend_strategy
-from hf_decentral.timing.assumed import NominalClusterSpec, build_nominal_cluster_profile
-from hf_decentral.timing.candidates import list_candidates
-from hf_decentral.timing.iteration import SyncMethodSpec, simulate_step_breakdown
-from hf_decentral.timing.measured import read_cluster_file, write_cluster_file
-from hf_decentral.timing.planning import (
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.planner import plan, recommend_strategy
+from hf_decentral.job.planner.assumed import NominalClusterSpec, build_nominal_cluster_profile
+from hf_decentral.job.planner.candidates import list_candidates
+from hf_decentral.job.planner.iteration import SyncMethodSpec, simulate_step_breakdown
+from hf_decentral.job.planner.measured import read_cluster_file, write_cluster_file
+from hf_decentral.job.planner.planning import (
     SCALING_TOPOLOGIES,
     TIE_RATIO,
     Recommendation,
     format_launch_file,
     predict_scaling,
 )
-from hf_decentral.timing.predict import predict_step_time
+from hf_decentral.job.planner.predict import predict_step_time
+from hf_decentral.tools.bench import doctor
 from tests.timing.clusters import CODINGS, GPT2, cluster
 
 

@@ -9,17 +9,17 @@ import torch
 from torch import nn
 
 from hf_decentral import topology as topologies
-from hf_decentral.codecs.gradients.tiles import choose_chunk_size
-from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.simulator import simulate
-from hf_decentral.timing.candidates import CandidateStrategy
-from hf_decentral.timing.predict import (
+from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.job.planner.candidates import CandidateStrategy
+from hf_decentral.job.planner.predict import (
     MAX_DRIFT,
     build_sync_method,
     compute_mixing_rate,
     estimate_worker_drift,
     explain_poor_mixing,
 )
+from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
+from hf_decentral.tools.simulator import simulate
 from hf_decentral.topology.spectrum import spectrum
 from tests.timing.clusters import cluster
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.prices import (
+from hf_decentral.job.planner.prices import (
     get_steps_to_loss_ratio,
     read_steps_to_loss_ratios,
     validate_steps_to_loss_ratios,

@@ -8,9 +8,9 @@ from unittest.mock import patch
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing.cluster import Cluster
-from hf_decentral.timing.measured import LinkProbeResult, MessageTiming, estimate_all_reduce_slowdown
-from hf_decentral.timing.probe import (
+from hf_decentral.job.planner.cluster import Cluster
+from hf_decentral.job.planner.measured import LinkProbeResult, MessageTiming, estimate_all_reduce_slowdown
+from hf_decentral.job.planner.probe import (
     LARGE_BYTES,
     MAX_MESSAGE_BYTES,
     MIN_RATE_BYTES,
@@ -96,7 +96,7 @@ LARGEST = 5_000_000
 
 def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbeResult, list[str]]:
     messages: list[str] = []
-    with patch("hf_decentral.timing.probe.MAX_REPEATS", 11):  # enough for a median
+    with patch("hf_decentral.job.planner.probe.MAX_REPEATS", 11):  # enough for a median
         result = probe_links(hosts, largest_bytes=LARGEST, seconds=seconds, progress=messages.append)
     return result, messages
 

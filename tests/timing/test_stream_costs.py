@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from hf_decentral.timing import stream
-from hf_decentral.timing.planning import format_launch_flags, pick_best_prediction, plan
-from hf_decentral.timing.stream import estimate_step_ratio, fit_stream, format_stream
-from hf_decentral.timing.stream_costs import derive_conditions
+from hf_decentral.job.planner import stream
+from hf_decentral.job.planner.planning import format_launch_flags, pick_best_prediction, plan
+from hf_decentral.job.planner.stream import estimate_step_ratio, fit_stream, format_stream
+from hf_decentral.job.planner.stream_costs import derive_conditions
 from tests.timing.clusters import cluster
 
 SLOW = cluster(hosts=2, link="2mbit")

@@ -9,9 +9,14 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.bench.models import EmulatedModel
-from hf_decentral.engine import decentralize
-from hf_decentral.timing.timers import MAX_RECORDS, StepPhaseTimer, StepPhaseTimes, summarize_step_records
+from hf_decentral.job.planner.timers import (
+    MAX_RECORDS,
+    StepPhaseTimer,
+    StepPhaseTimes,
+    summarize_step_records,
+)
+from hf_decentral.sync.gossip import decentralize
+from hf_decentral.tools.bench.models import EmulatedModel
 
 
 def loop(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int, passes: int = 1) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from hf_decentral.errors import SettingsError
-from hf_decentral.timing import units
-from hf_decentral.timing.units import parse_bit_rate
+from hf_decentral.job.planner import units
+from hf_decentral.job.planner.units import parse_bit_rate
 
 
 @pytest.mark.parametrize(

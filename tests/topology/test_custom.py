@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from hf_decentral import decentralize
 from hf_decentral.errors import SettingsError, TopologyError
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology, build, custom, every, from_graph, rounds, spectrum, then, without
 from hf_decentral.topology.spectrum import spectral_radius
-from hf_decentral.transport import InMemoryTransport
 
 RING = build("ring", 6)(0).matrix()
 PAIRS = [round.matrix() for round in build("base_graph", 4).rounds()]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from hf_decentral import topology
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.config.sources import resolve_settings
 
 
 @pytest.mark.parametrize(

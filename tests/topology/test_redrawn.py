@@ -9,9 +9,9 @@ import torch
 
 from hf_decentral import decentralize
 from hf_decentral.errors import SettingsError
+from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import build, every, spectrum
 from hf_decentral.topology.base import draw_permutation
-from hf_decentral.transport import InMemoryTransport
 
 
 def test_a_draw_is_this_one_for_ever() -> None:

@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch import Tensor
 
+from hf_decentral.job.planner import Recommendation
 from hf_decentral.plugin import auto
 from hf_decentral.plugin.trial import TRIAL_STEPS
-from hf_decentral.timing import Recommendation
 from hf_decentral.trainer import DecentralizedTrainingArguments
 from tests.processes import run, run_cases
 from tests.trainer.runs import Replicas, settings, shallow_trainer, weights

@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from transformers import GPT2LMHeadModel, TrainerCallback
 
-from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.processes import run
 from tests.trainer import runs
 

@@ -14,8 +14,8 @@ from accelerate.utils import is_compiled_module
 from torch import Tensor
 from transformers import TrainerCallback
 
+from hf_decentral.sync.transport.link.channel import Channel
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.transport.link.channel import Channel
 from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, model, settings, shallow_trainer, stock, trainer, weights
 from tests.versions import IS_OLD, needs_exact_losses

@@ -27,7 +27,7 @@ class Drift(TrainerCallback):
 
 
 def _count_warnings(rank, folder):
-    logging.getLogger("hf_decentral.checkpoint").addHandler(log := BufferingHandler(100))
+    logging.getLogger("hf_decentral.job.checkpoint").addHandler(log := BufferingHandler(100))
     how, counts = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1", "max_steps": 3}, []
     for amount in (0, rank):
         trainer(folder, **how, callbacks=[Drift(amount)]).train()

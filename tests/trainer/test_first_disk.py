@@ -12,7 +12,7 @@ import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 from transformers.trainer_utils import get_last_checkpoint
 
-from hf_decentral.checkpoint.folder import MANIFEST, RESCUED, read_manifest, write_manifest
+from hf_decentral.job.checkpoint.folder import MANIFEST, RESCUED, read_manifest, write_manifest
 from tests.checkpoint.test_checkpoint import same
 from tests.checkpoint.test_saves import _numbered
 from tests.processes import run_cases

@@ -9,7 +9,7 @@ import torch
 import transformers.trainer
 from transformers import BertConfig, BertForSequenceClassification, T5Config, T5ForConditionalGeneration
 
-from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, losses
 from hf_decentral.trainer.losses import ignores_num_items_in_batch
 from tests.checkpoint.test_preemption import SignalAt

@@ -10,8 +10,8 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.checkpoint.folder import read_manifest
-from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
 

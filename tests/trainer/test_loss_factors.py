@@ -6,7 +6,7 @@ from accelerate import Accelerator
 
 from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import MismatchError
-from hf_decentral.run.plain_loop import PlainDDPLoopPatches
+from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from tests import processes
 from tests.balance.fallbacks import record_fallback_warnings
 from tests.balance.test_heads import build

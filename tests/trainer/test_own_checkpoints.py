@@ -15,9 +15,9 @@ from safetensors.torch import load_file, save_file
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.checkpoint.folder import is_checkpoint_complete
-from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer.checkpoints import calls
 from hf_decentral.utils.log import warn_once
 from tests.processes import run_cases

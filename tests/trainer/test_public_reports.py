@@ -10,8 +10,8 @@ import torch
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import CheckpointError, LaunchError, SettingsError
+from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.plugin import launch
 from tests.processes import run
 from tests.trainer.runs import Rows, model, settings, shallow_trainer, trainer, weights

@@ -8,8 +8,8 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.checkpoint.preemption import Preempted
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer.checkpoints import calls
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights

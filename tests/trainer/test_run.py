@@ -13,7 +13,7 @@ import pytest
 from transformers import GPT2LMHeadModel
 
 from hf_decentral.errors import LaunchError
-from hf_decentral.run import run_module
+from hf_decentral.script_patches import run_module
 from tests.scripts.launches import accelerate, environment
 from tests.warm import PYTHON
 

@@ -13,9 +13,9 @@ from datasets import Dataset
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 from hf_decentral import DecentralizedError, DecentralizedTrainer, DecentralizedTrainingArguments
-from hf_decentral.config.sources import resolve_settings
 from hf_decentral.errors import MismatchError, SettingsError
-from hf_decentral.handlers.job_clock import JobClock
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.sync.handlers.job_clock import JobClock
 from tests import processes
 from tests.balance import cases
 from tests.balance.fallbacks import record_fallback_warnings

@@ -14,7 +14,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from safetensors.torch import load_file
 from transformers import GPT2LMHeadModel
 
-from hf_decentral.checkpoint import model_files
+from hf_decentral.job.checkpoint import model_files
 from tests.checkpoint.test_checkpoint import Run
 from tests.processes import run_cases
 from tests.trainer import runs

@@ -8,7 +8,7 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from hf_decentral.checkpoint.preemption import Preempted
+from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.processes import run
 from tests.trainer.runs import Rows, shallow_trainer, weights
 

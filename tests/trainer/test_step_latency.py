@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from transformers import TrainerCallback
 
-from hf_decentral.allreduce import hooks
-from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.link.core import Link
+from hf_decentral.sync.allreduce import hooks
+from hf_decentral.sync.transport.background import BackgroundThread
+from hf_decentral.sync.transport.link.core import Link
 from tests.processes import run
 from tests.trainer.runs import Rows, trainer, weights
 

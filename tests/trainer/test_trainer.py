@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import GPT2LMHeadModel, TrainerCallback
 
-from hf_decentral.engine.registry import list_gossip_handles
+from hf_decentral.sync.gossip.registry import list_gossip_handles
 from hf_decentral.trainer import DecentralizedTrainer
 from tests.processes import outcomes, run, run_cases
 from tests.trainer.runs import Replicas, Rows, stock, trainer, weights

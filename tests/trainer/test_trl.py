@@ -123,7 +123,7 @@ class ExchangeCounter(TrainerCallback):
             for name in ("_gpu_gather", "_gpu_gather_object"):
                 count(sys.modules["accelerate.utils.operations"], name)
             count(trainer.accelerator, "reduce")
-            count(sys.modules["hf_decentral.transport.messages"], "_gather_bytes")
+            count(sys.modules["hf_decentral.sync.transport.messages"], "_gather_bytes")
             yield
 
 

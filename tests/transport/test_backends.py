@@ -13,10 +13,10 @@ import torch.distributed as dist
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import LaunchError
-from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.groups import TransportGroups, get_backend_string_with_gloo
-from hf_decentral.transport.layout import ShardLayout, destroy_group
-from hf_decentral.transport.processes import ProcessTransport, get_backend, get_comm_device
+from hf_decentral.sync.transport.background import BackgroundThread
+from hf_decentral.sync.transport.groups import TransportGroups, get_backend_string_with_gloo
+from hf_decentral.sync.transport.layout import ShardLayout, destroy_group
+from hf_decentral.sync.transport.processes import ProcessTransport, get_backend, get_comm_device
 from tests.processes import run
 
 CPU, CUDA, XPU = torch.device("cpu"), torch.device("cuda", 1), torch.device("xpu", 0)

@@ -7,9 +7,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.transport.link import channel as module
-from hf_decentral.transport.link.core import Link
-from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.sync.transport.link import channel as module
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.lost import is_connection_error
 from tests.processes import run
 from tests.virtual_gpu.collectives import check_ddp_messages
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from hf_decentral.transport.combine import _CHUNK, WeightedSumCalculator
+from hf_decentral.sync.transport.combine import _CHUNK, WeightedSumCalculator
 
 LENGTH = 2 * _CHUNK + 17
 

@@ -14,9 +14,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import MismatchError
-from hf_decentral.handlers.all_reduce import AllReduceHandler
-from hf_decentral.handlers.base import SyncConfig, SyncHandler
-from hf_decentral.transport import ProcessTransport
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.transport import ProcessTransport
 from tests.launch.rig import Machines, needs_namespaces
 from tests.processes import run
 from tests.streams import stand_in_gpu
@@ -118,7 +118,7 @@ def test_workers_get_more_cuda_queues_unless_the_user_chose(given, expected):
 GLOO_BESIDE_NCCL = """
 import os
 import torch.distributed as dist
-from hf_decentral.transport.groups import get_backend_string_with_gloo
+from hf_decentral.sync.transport.groups import get_backend_string_with_gloo
 
 dist.init_process_group("gloo")
 dist.get_backend_config = lambda group=None: "cuda:nccl"

@@ -4,11 +4,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.codecs.gradients.quantizer import Quantizer
-from hf_decentral.transport.link import compression
-from hf_decentral.transport.link.channel import Channel
-from hf_decentral.transport.link.core import Link
-from hf_decentral.transport.link_test import measure_link_bandwidth
+from hf_decentral.sync.codecs.gradients.quantizer import Quantizer
+from hf_decentral.sync.transport.link import compression
+from hf_decentral.sync.transport.link.channel import Channel
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.link_test import measure_link_bandwidth
 from tests.processes import run
 
 

@@ -12,13 +12,13 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from hf_decentral import decentralize, gossip
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.bench.models import EmulatedGPT2
-from hf_decentral.codecs.gradients import tiles
-from hf_decentral.engine import attach
-from hf_decentral.engine import step as gossip_step
 from hf_decentral.errors import LaunchError
-from hf_decentral.transport import ProcessTransport, background, collectives
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.codecs.gradients import tiles
+from hf_decentral.sync.gossip import attach
+from hf_decentral.sync.gossip import step as gossip_step
+from hf_decentral.sync.transport import ProcessTransport, background, collectives
+from hf_decentral.tools.bench.models import EmulatedGPT2
 from tests.cases import each
 from tests.processes import run
 from tests.streams import COLLECTIVE_SECONDS, Gpu, Stream, stand_in_gpu

@@ -36,7 +36,9 @@ def early_frees():
             gpu.main_guards = False
             model(torch.randn(4, 64)).float().square().mean().backward()
     coded.close()
-    return {place for place in gpu.early_frees if place.startswith("hf_decentral.codecs.gradients.tiles")}
+    return {
+        place for place in gpu.early_frees if place.startswith("hf_decentral.sync.codecs.gradients.tiles")
+    }
 
 
 def with_and_without_recording(rank):

@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import PeerLost
+from hf_decentral.sync.gossip import decentralize, gossip
 from tests.processes import outcomes, run
 
 

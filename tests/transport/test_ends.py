@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from hf_decentral import topology
 from hf_decentral.errors import LaunchError, PeerLost
-from hf_decentral.transport import ProcessTransport, Send
+from hf_decentral.sync.transport import ProcessTransport, Send
 from tests.processes import run
 
 

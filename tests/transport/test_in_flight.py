@@ -8,9 +8,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from hf_decentral.balance.speed import ComputeTimer
-from hf_decentral.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest
-from hf_decentral.transport.layout import ShardLayout
+from hf_decentral.job.balance.speed import ComputeTimer
+from hf_decentral.sync.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest
+from hf_decentral.sync.transport.layout import ShardLayout
 from tests.processes import run
 
 

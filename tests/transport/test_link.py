@@ -7,10 +7,10 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral import topology
-from hf_decentral.transport import ProcessTransport, Send, messages
-from hf_decentral.transport.link import rings, staging
-from hf_decentral.transport.link.core import Link
-from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.sync.transport import ProcessTransport, Send, messages
+from hf_decentral.sync.transport.link import rings, staging
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.lost import is_connection_error
 from hf_decentral.utils.launched import LaunchInfo
 from hf_decentral.utils.log import warn_once
 from tests.processes import run

@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch.distributed.device_mesh import init_device_mesh
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import PeerLost
-from hf_decentral.transport import ProcessTransport
-from hf_decentral.transport.exchange import DeadlineWaiter
-from hf_decentral.transport.lost import WorkerStatusStore
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import ProcessTransport
+from hf_decentral.sync.transport.exchange import DeadlineWaiter
+from hf_decentral.sync.transport.lost import WorkerStatusStore
 from tests.engine.launches import run_among, shared_transport
 from tests.processes import outcomes, run
 

@@ -19,8 +19,8 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import MismatchError
-from hf_decentral.transport import ProcessTransport
-from hf_decentral.transport.messages import decode, encode, gather
+from hf_decentral.sync.transport import ProcessTransport
+from hf_decentral.sync.transport.messages import decode, encode, gather
 from tests.processes import run
 
 Point = namedtuple("Point", "x y")

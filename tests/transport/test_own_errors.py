@@ -7,11 +7,11 @@ import torch
 import torch.distributed as dist
 
 from hf_decentral.errors import PeerLost
-from hf_decentral.transport import ProcessTransport
-from hf_decentral.transport.link.core import Link
-from hf_decentral.transport.link.errors import LinkError
-from hf_decentral.transport.link.staging import HostBuffers, StagedWork
-from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.sync.transport import ProcessTransport
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.link.errors import LinkError
+from hf_decentral.sync.transport.link.staging import HostBuffers, StagedWork
+from hf_decentral.sync.transport.lost import is_connection_error
 from tests.processes import run
 
 HINT = "(run with NCCL_DEBUG=WARN for details)"

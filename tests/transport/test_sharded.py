@@ -13,12 +13,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from hf_decentral.engine import decentralize, gossip
 from hf_decentral.errors import DecentralizedError, PeerLost
+from hf_decentral.sync.gossip import decentralize, gossip
+from hf_decentral.sync.transport import InMemoryTransport, ProcessTransport, Send
+from hf_decentral.sync.transport.background import BackgroundThread
+from hf_decentral.sync.transport.link.core import Link
 from hf_decentral.topology import build
-from hf_decentral.transport import InMemoryTransport, ProcessTransport, Send
-from hf_decentral.transport.background import BackgroundThread
-from hf_decentral.transport.link.core import Link
 from tests import allocations
 from tests.engine.launches import run_among
 from tests.processes import outcomes, run

@@ -8,10 +8,10 @@ import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.run.methods import wrap_method
-from hf_decentral.run.process_groups import _create_group
-from hf_decentral.transport.small_collectives import shorten_small_collectives
-from hf_decentral.transport.staged import StagedGroup
+from hf_decentral.script_patches.methods import wrap_method
+from hf_decentral.script_patches.process_groups import _create_group
+from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
+from hf_decentral.sync.transport.staged import StagedGroup
 from hf_decentral.utils.launched import LaunchInfo
 from tests.processes import run
 

@@ -2,11 +2,11 @@
 
 from itertools import combinations, islice
 
-from hf_decentral.allreduce import ddp_messages
-from hf_decentral.elastic.group import MessageTag
-from hf_decentral.transport import frames
-from hf_decentral.transport.collectives import CollectiveKind
-from hf_decentral.transport.link import tags
+from hf_decentral.job.elastic.group import MessageTag
+from hf_decentral.sync.allreduce import ddp_messages
+from hf_decentral.sync.transport import frames
+from hf_decentral.sync.transport.collectives import CollectiveKind
+from hf_decentral.sync.transport.link import tags
 
 RANGES = {name: value for name, value in vars(tags).items() if isinstance(value, range)}
 

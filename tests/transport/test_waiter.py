@@ -3,7 +3,7 @@
 import threading
 from itertools import count
 
-from hf_decentral.transport.exchange import DeadlineWaiter
+from hf_decentral.sync.transport.exchange import DeadlineWaiter
 
 
 def watcher_that_frees_its_waiter(at):

@@ -11,10 +11,10 @@ import torch.distributed as dist
 from accelerate import Accelerator
 from torch.nn.parallel import DistributedDataParallel
 
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.allreduce.look_ahead import LookAhead
-from hf_decentral.bench.models import init_worker_context
-from hf_decentral.bench.settings import WorkloadSettings
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.tools.bench.models import init_worker_context
+from hf_decentral.tools.bench.settings import WorkloadSettings
 from tests.plugin.test_optimizer_repair import skip_steps
 from tests.virtual_gpu import events
 

@@ -11,8 +11,8 @@ import torch
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.checkpoint import checkpoint
 
-from hf_decentral.gradients.arrivals import ArrivalHooks
-from hf_decentral.gradients.buckets import Bucket
+from hf_decentral.sync.allreduce.reducer.arrivals import ArrivalHooks
+from hf_decentral.sync.allreduce.reducer.buckets import Bucket
 
 
 def make_buckets():

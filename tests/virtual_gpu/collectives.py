@@ -12,9 +12,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.testing import assert_close
 
 from hf_decentral import QuantizedAllReduce
-from hf_decentral.balance.collectives import CollectiveWatch
-from hf_decentral.transport.frames import FrameExchange
-from hf_decentral.transport.small_collectives import shorten_small_collectives
+from hf_decentral.job.balance.collectives import CollectiveWatch
+from hf_decentral.sync.transport.frames import FrameExchange
+from hf_decentral.sync.transport.small_collectives import shorten_small_collectives
 
 
 @contextmanager

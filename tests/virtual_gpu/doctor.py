@@ -4,8 +4,8 @@ import os
 import sys
 import time
 
-from hf_decentral.bench import two_gpus, two_gpus_report
 from hf_decentral.cli import main
+from hf_decentral.tools.bench import two_gpus, two_gpus_report
 
 RAISES, HANGS = "tunnel-full-plain", "tunnel-lora-plain"
 PASS = "direct-full-stock", "direct-lora-stock", "direct-lora_bf16-stock", "direct-full-int4"
@@ -25,7 +25,7 @@ def wait_briefly_for_hang(pair, run, seconds):
 
 
 if __name__ == "__main__" and "RANK" in os.environ:
-    from hf_decentral.bench import two_gpus_worker
+    from hf_decentral.tools.bench import two_gpus_worker
 
     train, two_gpus_worker.train = two_gpus_worker.train, train_with_faults
     two_gpus_worker.main()

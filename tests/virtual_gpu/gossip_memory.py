@@ -45,7 +45,7 @@ def train(averaging, dtype=torch.float32, saved=None):
     return copies, saved, end
 
 
-@patch("hf_decentral.transport.pinned._PAGE", 1 << 12)
+@patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
 def compare_with_resident_state(*case):
     """Return the copies with and without offloading."""
     with patch.dict(os.environ, LOCAL_WORLD_SIZE=str(10**12)):  # the machine's memory does not suffice

@@ -14,12 +14,12 @@ from typing import Any
 
 import torch
 
-from hf_decentral.allreduce.look_ahead import LookAhead
-from hf_decentral.allreduce.reduction import QuantizedReducer
-from hf_decentral.bench.models import build_model
-from hf_decentral.bench.settings import WorkloadSettings
-from hf_decentral.codecs.gradients.formats import build_format, resolve_look_ahead_setting
-from hf_decentral.transport.collectives import WorkerPosition
+from hf_decentral.sync.allreduce.look_ahead import LookAhead
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients.formats import build_format, resolve_look_ahead_setting
+from hf_decentral.sync.transport.collectives import WorkerPosition
+from hf_decentral.tools.bench.models import build_model
+from hf_decentral.tools.bench.settings import WorkloadSettings
 from tests.virtual_gpu import events
 
 

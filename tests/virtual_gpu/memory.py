@@ -14,14 +14,14 @@ from torch.testing import assert_close
 from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments, QuantizedAllReduce
-from hf_decentral.allreduce.choice import RunConditions
-from hf_decentral.allreduce.reduction import OffloadingReducer, QuantizedReducer
-from hf_decentral.codecs.gradients import tiles
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
-from hf_decentral.elastic.group import HostGroup
+from hf_decentral.job.elastic.gradient_mean import GradientAverager, ScalarsSentWithGradients
+from hf_decentral.job.elastic.group import HostGroup
+from hf_decentral.sync.allreduce.choice import RunConditions
+from hf_decentral.sync.allreduce.reduction import OffloadingReducer, QuantizedReducer
+from hf_decentral.sync.codecs.gradients import tiles
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.transport import collectives, pinned
 from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
-from hf_decentral.transport import collectives, pinned
 from tests.virtual_gpu.install import CARD
 
 RANK = int(os.environ["RANK"])

@@ -2,8 +2,8 @@
 
 import sys
 
-from hf_decentral.experiments.recipe import parse_flags_and_recipe
-from hf_decentral.gradients.owners import find_synchronizer
+from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
+from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from tests.scripts import launches
 from tests.virtual_gpu import events
 
@@ -28,4 +28,4 @@ if __name__ == "__main__":
     assert len(baseline.model.reducer._get_zeros_like_grad_buckets()[0].parameters()) > 1
     # Gossip itself may wait, to learn of an overflow.
     waits = list_waits(build_run("complete"))
-    assert all("/engine/" in wait or "/workers/" in wait for wait in waits), waits
+    assert all("/gossip/" in wait or "/replicas/" in wait for wait in waits), waits

@@ -17,10 +17,10 @@ ROWS = (288, *[128] * 5)  # the first has 31 % of the weights, as GPT-2's embedd
 
 
 # The model has a thousandth of GPT-2's weights, and so have the parts that are handled at once.
-@patch("hf_decentral.averaging.stream._MAX_CHUNK_ELEMENTS", 1 << 11)
-@patch("hf_decentral.engine.machines._AVERAGE_ELEMENTS", 1 << 12)
-@patch("hf_decentral.engine.stream._CATCH_UP_BYTES", 1 << 13)
-@patch("hf_decentral.transport.pinned._PAGE", 1 << 12)
+@patch("hf_decentral.sync.gossip.averaging.stream._MAX_CHUNK_ELEMENTS", 1 << 11)
+@patch("hf_decentral.sync.gossip.machines._AVERAGE_ELEMENTS", 1 << 12)
+@patch("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 1 << 13)
+@patch("hf_decentral.sync.transport.pinned._PAGE", 1 << 12)
 def check(hosts, dtype, averaging="stream(8, 2)"):
     torch.manual_seed(RANK)
     model = nn.ParameterList(torch.randn(rows, 128).to(GPU, dtype) for rows in ROWS)

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from hf_decentral.codecs.gradients.formats import build_format
-from hf_decentral.codecs.gradients.tiles import choose_chunk_size
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
 from tests.operations import Operations
 from tests.virtual_gpu.kernels import prepare_step
 

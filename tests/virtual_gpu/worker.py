@@ -12,15 +12,20 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from transformers import GPT2Config, GPT2LMHeadModel, HfArgumentParser, Trainer, TrainingArguments
 
-from hf_decentral.allreduce.choice import RunConditions
-from hf_decentral.allreduce.hooks import QuantizedAllReduce
-from hf_decentral.bench import verify
-from hf_decentral.bench.models import init_worker_context
-from hf_decentral.bench.settings import WorkloadSettings
 from hf_decentral.errors import PeerLost
-from hf_decentral.transport.collectives import CollectiveKind, CollectivePipeline, CollectiveRequest, Steps
-from hf_decentral.transport.layout import ShardLayout
-from hf_decentral.transport.lost import is_connection_error
+from hf_decentral.sync.allreduce.choice import RunConditions
+from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+from hf_decentral.sync.transport.collectives import (
+    CollectiveKind,
+    CollectivePipeline,
+    CollectiveRequest,
+    Steps,
+)
+from hf_decentral.sync.transport.layout import ShardLayout
+from hf_decentral.sync.transport.lost import is_connection_error
+from hf_decentral.tools.bench import verify
+from hf_decentral.tools.bench.models import init_worker_context
+from hf_decentral.tools.bench.settings import WorkloadSettings
 from tests.virtual_gpu import collectives, events
 
 GPU = torch.device("cuda", int(os.environ["LOCAL_RANK"]))

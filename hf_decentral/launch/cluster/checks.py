@@ -6,9 +6,9 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import permutations, zip_longest
 
-from hf_decentral.config.speeds import assign_speeds_to_workers, parse_speeds
-from hf_decentral.config.values import EQUAL, SPEED
 from hf_decentral.errors import DecentralizedError, LaunchError, MismatchError, SettingsError
+from hf_decentral.job.config.speeds import assign_speeds_to_workers, parse_speeds
+from hf_decentral.job.config.values import EQUAL, SPEED
 from hf_decentral.launch.addresses import NO_ROUTE
 from hf_decentral.launch.cluster.probe import STALLS
 from hf_decentral.launch.devices import describe_devices

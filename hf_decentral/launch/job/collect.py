@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 
-from hf_decentral.checkpoint.folder import WEIGHTS
 from hf_decentral.errors import LaunchError
+from hf_decentral.job.checkpoint.folder import WEIGHTS
 from hf_decentral.launch.output import get_first_line, print_message
 from hf_decentral.launch.remote.agent.idle import keep_awake
 from hf_decentral.launch.remote.agent.records import RUNNING

@@ -10,8 +10,8 @@ import os
 import sys
 from contextlib import closing
 
-from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.errors import LaunchError
+from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 from hf_decentral.launch import commands, config_file, devices, settings
 from hf_decentral.launch.job.collect import Problems
 from hf_decentral.launch.job.follow import RunFollower

@@ -9,8 +9,8 @@ from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 
-from hf_decentral.elastic import lighthouse
 from hf_decentral.errors import DecentralizedError, LaunchError
+from hf_decentral.job.elastic import lighthouse
 from hf_decentral.launch import addresses, commands
 from hf_decentral.launch.cluster import checks, rendezvous, route
 from hf_decentral.launch.cluster.admission import MachineAdmitter

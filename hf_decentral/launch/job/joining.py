@@ -39,7 +39,7 @@ class MachineLauncher:
     def _open_probe_server(self, store_port: int) -> ProbeServer:
         if not self._me.tunnelled:
             return ProbeServer(self._me.id, LOOPBACK if self._options.machines == 1 else "")
-        from hf_decentral.transport.tunnel import open_forwarded  # imports torch
+        from hf_decentral.sync.transport.tunnel import open_forwarded  # imports torch
 
         def listen() -> tuple[ProbeServer, int]:
             server = ProbeServer(self._me.id, LOOPBACK)

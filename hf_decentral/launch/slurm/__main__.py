@@ -28,7 +28,7 @@ def _read_requeue_limit() -> int:
 
 def train(arguments: Sequence[str]) -> None:
     """Run ``accelerate launch`` with these arguments on each node of the job."""
-    from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+    from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
 
     job, limit = SlurmJob.from_environment(), _read_requeue_limit()
     restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))

@@ -23,14 +23,16 @@ from pathlib import Path
 import psutil
 
 from hf_decentral.launch import guard
-from hf_decentral.run.failure import CONSEQUENCE_FILE, PERMANENT_FILE
+from hf_decentral.script_patches.failure import CONSEQUENCE_FILE, PERMANENT_FILE
 from hf_decentral.utils.launched import FOLDER_VARIABLE
 
 _RELEASE_SECONDS = 2.0  # for killed workers to release their GPU memory
 _TRACEBACK_LINES, _OTHER_LINES, _LINE_LENGTH = 30, 6, 500
 _RANK_PREFIX = re.compile(r"^\[rank\d+\]: ?")
 _ERROR_START = re.compile(r"Traceback \(most recent call last\):$|^\w+ \(worker \d+\): ")
-_RUNNER_FRAME = re.compile(r'^  File "(<frozen runpy>|.*/hf_decentral/run/__\w+__\.py)".*\n(    .*\n)*', re.M)
+_RUNNER_FRAME = re.compile(
+    r'^  File "(<frozen runpy>|.*/hf_decentral/(run|script_patches/__init__)\.py)".*\n(    .*\n)*', re.M
+)
 
 
 def _is_alive(process: psutil.Process) -> bool:

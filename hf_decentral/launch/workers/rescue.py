@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from hf_decentral.checkpoint.folder import CheckpointWriter, install_checkpoint
-from hf_decentral.checkpoint.rescue import (
+from hf_decentral.job.checkpoint.folder import CheckpointWriter, install_checkpoint
+from hf_decentral.job.checkpoint.rescue import (
     CALL_VARIABLE,
     RESUME_VARIABLE,
     RescueFolder,
@@ -31,7 +31,7 @@ _REPEATED_VARIABLES = ("DECENTRAL_", "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME
 
 
 class LocalRescue:
-    """The launcher's side of :mod:`hf_decentral.checkpoint.rescue`, for workers that have just started."""
+    """The launcher's side of :mod:`hf_decentral.job.checkpoint.rescue`, for newly started workers."""
 
     def __init__(self, folder: str, kill_workers: Callable[[], None], machine_id: str = "") -> None:
         self._kill_workers, self._machine_id = kill_workers, machine_id

@@ -19,12 +19,12 @@ from typing import NamedTuple
 
 from transformers.trainer_utils import has_length
 
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.position import ScriptPosition, hash_hostname, read_position
-from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
-from hf_decentral.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.errors import SettingsError
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.position import ScriptPosition, hash_hostname, read_position
+from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE

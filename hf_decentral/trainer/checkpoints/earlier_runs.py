@@ -9,12 +9,12 @@ from pathlib import Path
 
 from torch import nn
 
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.folder import TRAINER_STATE
-from hf_decentral.checkpoint.position import read_position
-from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE
+from hf_decentral.job.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.sync.replicas.configs import describe_adapter, list_differences
 from hf_decentral.utils.log import print_status, warn_once
-from hf_decentral.workers.configs import describe_adapter, list_differences
 
 _COPY_SECONDS = 60  # the files of one copy have times this close, in any order
 

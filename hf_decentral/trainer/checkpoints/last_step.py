@@ -23,14 +23,14 @@ import torch
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState, TrainerControl
 
-from hf_decentral.checkpoint.model_saves import allow_save_pretrained_on_any_rank, suspend_model_saver
-from hf_decentral.checkpoint.position import ScriptPosition
+from hf_decentral.job.checkpoint.model_saves import allow_save_pretrained_on_any_rank, suspend_model_saver
+from hf_decentral.job.checkpoint.position import ScriptPosition
+from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.transport import interception
 from hf_decentral.trainer.checkpoints import unsaved_parameters
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
-from hf_decentral.transport import interception
 from hf_decentral.utils.patching import Overlay
-from hf_decentral.workers.parameters import to_local
 
 logger = logging.getLogger(__name__)
 DUE_FLAGS = ("should_evaluate", "should_save", "should_training_stop")

@@ -11,16 +11,21 @@ from typing import Any, cast
 
 from transformers import Trainer
 
-from hf_decentral.averaging import is_stream
-from hf_decentral.checkpoint import copies, snapshot
-from hf_decentral.checkpoint.clipping import read_headroom
-from hf_decentral.checkpoint.disks import Gather
-from hf_decentral.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
-from hf_decentral.checkpoint.folder import SURVIVOR, has_rescued_shards, lacks_averaged_weights, read_manifest
-from hf_decentral.checkpoint.position import read_position
-from hf_decentral.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
-from hf_decentral.checkpoint.workers import has_differing_replicas, has_same_world_size
-from hf_decentral.engine.registry import STATE_KEY
+from hf_decentral.job.checkpoint import copies, snapshot
+from hf_decentral.job.checkpoint.clipping import read_headroom
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES, has_lost_optimizer, list_changed_state_files
+from hf_decentral.job.checkpoint.folder import (
+    SURVIVOR,
+    has_rescued_shards,
+    lacks_averaged_weights,
+    read_manifest,
+)
+from hf_decentral.job.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.rescue import CALL_VARIABLE, RESUME_VARIABLE
+from hf_decentral.job.checkpoint.workers import has_differing_replicas, has_same_world_size
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.registry import STATE_KEY
 from hf_decentral.trainer.checkpoints import calls, earlier_runs, resuming, saving, unsaved_parameters
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
@@ -173,7 +178,7 @@ class CheckpointLoader:
 
     def _convert_state(self, folder: Path) -> AbstractContextManager[None]:
         """Return a context in which the optimizer converts another method's state. Collective."""
-        from hf_decentral.checkpoint import switch  # it loads AccumAdam
+        from hf_decentral.job.checkpoint import switch  # it loads AccumAdam
 
         trainer, plugin = self._trainer, self._trainer.plugin
         # Each disk has its own log, and all must convert alike.
@@ -213,7 +218,7 @@ class CheckpointLoader:
         if is_compared and len(set(self._trainer.plugin.handler.gather(has_files))) > 1:
             warn_once(f"{folder} has no optimizer state on one machine, so all resume without it.")
         else:
-            from hf_decentral.checkpoint.switch import load_sharded_adam_states
+            from hf_decentral.job.checkpoint.switch import load_sharded_adam_states
 
             with (
                 self._keep_chosen_stream(folder),

@@ -20,9 +20,9 @@ from typing import Any
 import torch
 from transformers.trainer_callback import DefaultFlowCallback, TrainerControl
 
-from hf_decentral.averaging import is_stream
-from hf_decentral.balance.heads import is_method_defined_in
-from hf_decentral.checkpoint.folder import (
+from hf_decentral.errors import PeerLost
+from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.job.checkpoint.folder import (
     LACKS,
     RESCUED,
     SHARDS,
@@ -32,26 +32,26 @@ from hf_decentral.checkpoint.folder import (
     install_checkpoint,
     read_manifest,
 )
-from hf_decentral.checkpoint.missing import list_missing_files, list_shared_files
-from hf_decentral.checkpoint.position import ScriptPosition
-from hf_decentral.checkpoint.rescue import RescueFolder, WorkerSaveStatus
-from hf_decentral.checkpoint.workers import describe_run, has_finite_weights
-from hf_decentral.codecs.gradients.formats import PLAIN
-from hf_decentral.config.strategy import is_auto_topology
-from hf_decentral.errors import PeerLost
+from hf_decentral.job.checkpoint.missing import list_missing_files, list_shared_files
+from hf_decentral.job.checkpoint.position import ScriptPosition
+from hf_decentral.job.checkpoint.rescue import RescueFolder, WorkerSaveStatus
+from hf_decentral.job.checkpoint.workers import describe_run, has_finite_weights
+from hf_decentral.job.config.strategy import is_auto_topology
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.replicas.machines import get_machine
+from hf_decentral.sync.replicas.parameters import all_finite, get_params, to_local
+from hf_decentral.sync.transport.lost import is_connection_error
 from hf_decentral.trainer.checkpoints import rescued_shards, saving
 from hf_decentral.trainer.checkpoints.calls import TrainCall
 from hf_decentral.trainer.checkpoints.last_step import StepProgress, WeightSample, write_model_and_optimizer
 from hf_decentral.trainer.checkpoints.writer import TrainerCheckpoints
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
-from hf_decentral.transport.lost import is_connection_error
 from hf_decentral.utils.combinations import FALLS_BACK, SAVE_ON_LOSS
 from hf_decentral.utils.patching import temporarily_set_attributes
-from hf_decentral.workers.machines import get_machine
-from hf_decentral.workers.parameters import all_finite, get_params, to_local
 
 Method = Callable[..., Any]
 PARTIAL_PREFIX = "partial-"

@@ -8,10 +8,11 @@ from typing import Any
 
 from transformers.trainer import TRAINER_STATE_NAME
 
-from hf_decentral.checkpoint import copies
-from hf_decentral.checkpoint import workers as checkpoint
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.folder import (
+from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.job.checkpoint import copies
+from hf_decentral.job.checkpoint import workers as checkpoint
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.folder import (
     JIT_MARKER,
     LACKS,
     RESCUED,
@@ -28,16 +29,15 @@ from hf_decentral.checkpoint.folder import (
     run_on_all_ranks,
     was_written_by_hf_decentral,
 )
-from hf_decentral.checkpoint.position import read_state_entry
-from hf_decentral.checkpoint.rescue import RESUME_VARIABLE
-from hf_decentral.checkpoint.rollback import find_deleted_checkpoints
-from hf_decentral.errors import CheckpointError, SettingsError
-from hf_decentral.handlers.base import describe_workers
+from hf_decentral.job.checkpoint.position import read_state_entry
+from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
+from hf_decentral.job.checkpoint.rollback import find_deleted_checkpoints
 from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.sync.handlers.base import describe_workers
+from hf_decentral.sync.replicas.machines import get_machine, name_ranks
 from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST, WORLD_SIZE_FILE, has_per_worker_states
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import print_status, warn_once
-from hf_decentral.workers.machines import get_machine, name_ranks
 
 logger = logging.getLogger(__name__)
 

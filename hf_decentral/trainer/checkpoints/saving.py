@@ -10,7 +10,7 @@ These files are added to transformers' ``checkpoint-500``:
 Resuming skips a folder whose save was interrupted. Hosts without a shared disk each write the stock Trainer's
 files too.
 
-After a signal under gossip there is no consensus (see :mod:`hf_decentral.checkpoint.replicas`) and no
+After a signal under gossip there is no consensus (see :mod:`hf_decentral.job.checkpoint.replicas`) and no
 optimizer.pt, but:
 
     frozen_weights.pt        the weights that the workers' files omit, except for an adapter's base model
@@ -29,13 +29,14 @@ from safetensors.torch import load_file
 from transformers.trainer import FSDP_MODEL_NAME, OPTIMIZER_NAME
 from transformers.trainer_utils import sort_checkpoints
 
-from hf_decentral.checkpoint import replicas, snapshot
-from hf_decentral.checkpoint import workers as checkpoint
-from hf_decentral.checkpoint.directory import (
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import replicas, snapshot
+from hf_decentral.job.checkpoint import workers as checkpoint
+from hf_decentral.job.checkpoint.directory import (
     TRAINER_PREFIX,
     CheckpointDir,
 )
-from hf_decentral.checkpoint.folder import (
+from hf_decentral.job.checkpoint.folder import (
     FROZEN_WEIGHTS,
     WORKER,
     CheckpointWriter,
@@ -44,9 +45,8 @@ from hf_decentral.checkpoint.folder import (
     read_manifest,
     run_on_all_ranks,
 )
-from hf_decentral.checkpoint.snapshot import State
-from hf_decentral.config.strategy import ALLREDUCE
-from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.config.strategy import ALLREDUCE
 from hf_decentral.optimizers import ACCUMADAM_NAMES
 from hf_decentral.plugin.launch import get_sharding_backend_name
 from hf_decentral.plugin.plugin import DecentralizedPlugin

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 from transformers.trainer_jit_checkpoint import JITCheckpointCallback
 
-from hf_decentral.balance.heads import is_method_defined_in
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.position import ScriptPosition
-from hf_decentral.checkpoint.preemption import StopSignalCoordinator
-from hf_decentral.checkpoint.replicas import has_multiple_gossip_workers
-from hf_decentral.checkpoint.rescue import RescueFolder
+from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.position import ScriptPosition
+from hf_decentral.job.checkpoint.preemption import StopSignalCoordinator
+from hf_decentral.job.checkpoint.replicas import has_multiple_gossip_workers
+from hf_decentral.job.checkpoint.rescue import RescueFolder
 from hf_decentral.trainer.checkpoints.calls import TrainCall
 from hf_decentral.trainer.checkpoints.saving import has_optimizer_state
 from hf_decentral.trainer.checkpoints.writer import SaveReason, SaveRequest, TrainerCheckpoints

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from hf_decentral.errors import CheckpointError
-from hf_decentral.workers.parameters import get_params, is_dtensor
+from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
 
 FILE = "decentral_parameters.safetensors"  # by each parameter's place in the optimizer
 

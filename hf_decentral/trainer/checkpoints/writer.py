@@ -16,25 +16,25 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from hf_decentral.checkpoint import disks, missing, replicas, workers
-from hf_decentral.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.checkpoint.edits import OPTIMIZER_FILES
-from hf_decentral.checkpoint.folder import TRAINER_STATE, CheckpointWriter
-from hf_decentral.checkpoint.model_saves import (
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import disks, missing, replicas, workers
+from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
+from hf_decentral.job.checkpoint.edits import OPTIMIZER_FILES
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE, CheckpointWriter
+from hf_decentral.job.checkpoint.model_saves import (
     allow_save_pretrained_on_any_rank,
     model_saver,
     suspend_model_saver,
 )
-from hf_decentral.checkpoint.position import ScriptPosition
-from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.position import ScriptPosition
 from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer.checkpoints import saving
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.upstream import is_overridden
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.method_wrappers import Method, TrainerLayer, wraps_method
 from hf_decentral.utils.patching import temporarily_set_attributes
-from hf_decentral.workers.machines import get_machine
 
 logger = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch import Tensor, nn
 
-from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.sync.replicas.checksums import compute_tensor_checksum, list_plain_tensors
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.own_code import join_models, name_own_callback, name_own_layer
 from hf_decentral.utils.log import warn_for_all_machines
-from hf_decentral.workers.checksums import compute_tensor_checksum, list_plain_tensors
 
 _LABEL_METHODS = ("prediction_step", "_prepare_inputs", "_get_num_items_in_batch")
 _PASS_METHODS = (*_LABEL_METHODS, "compute_loss")

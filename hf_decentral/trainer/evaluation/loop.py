@@ -19,8 +19,9 @@ from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import honor_type
 from torch import Tensor
 
-from hf_decentral.balance.heads import STOCK, is_defined_in, is_method_defined_in
+from hf_decentral.job.balance.heads import STOCK, is_defined_in, is_method_defined_in
 from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation.limits import (
     Freedom,
@@ -39,7 +40,6 @@ from hf_decentral.trainer.evaluation.rounds import (
 )
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.utils.patching import temporarily_set_attributes
-from hf_decentral.workers.machines import get_machine
 
 
 def run_evaluation_loop(

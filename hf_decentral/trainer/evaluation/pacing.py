@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from hf_decentral.balance.collectives import watch_collectives
+from hf_decentral.job.balance.collectives import watch_collectives
 from hf_decentral.trainer.evaluation.rounds import get_max_seconds_between_exchanges
 from hf_decentral.trainer.interface import PluginTrainer
 

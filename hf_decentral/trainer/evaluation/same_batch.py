@@ -16,9 +16,10 @@ from accelerate import Accelerator
 from accelerate.utils import recursively_apply
 from torch import nn
 
-from hf_decentral.balance.collectives import watch_collectives
-from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.job.balance.collectives import watch_collectives
+from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.sync.replicas.machines import get_machine
 from hf_decentral.trainer import data
 from hf_decentral.trainer.evaluation import limits
 from hf_decentral.trainer.evaluation.pacing import Pacer
@@ -30,7 +31,6 @@ from hf_decentral.trainer.trl import table as trl_table
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.log import warn_for_all_machines
 from hf_decentral.utils.patching import Overlay, temporarily_set_attributes
-from hf_decentral.workers.machines import get_machine
 
 _NOT_COMBINING = ("barrier", "monitored_barrier", "broadcast", "scatter")
 

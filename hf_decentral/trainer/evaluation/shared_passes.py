@@ -19,16 +19,16 @@ from typing import Any, NamedTuple, NoReturn
 from accelerate.utils import send_to_device
 from torch import Tensor
 
-from hf_decentral.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
-from hf_decentral.balance.fingerprint import compute_rows_checksum
+from hf_decentral.job.balance.collectives import PassInterrupted, count_backend_calls, watch_collectives
+from hf_decentral.job.balance.fingerprint import compute_rows_checksum
 from hf_decentral.plugin.launch import get_sharding_backend_name
+from hf_decentral.sync.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.trainer.evaluation import rounds, stored_data
 from hf_decentral.trainer.evaluation.pacing import Pacer
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, Plan
 from hf_decentral.trainer.evaluation.unsharded import UnshardedLoader
 from hf_decentral.trainer.interface import PluginTrainer
 from hf_decentral.trainer.trl.table import TOKENS
-from hf_decentral.transport.stopwatch import read_clock_after_device_sync
 from hf_decentral.utils.combinations import SAME_BATCH
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import warn_for_all_machines

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from hf_decentral.balance.fingerprint import Fingerprints, compute_fingerprints, describe_differences
-from hf_decentral.transport.places import Place
+from hf_decentral.job.balance.fingerprint import Fingerprints, compute_fingerprints, describe_differences
+from hf_decentral.sync.replicas.machines import name_ranks
+from hf_decentral.sync.transport.places import Place
 from hf_decentral.utils.launched import read_launch_info
 from hf_decentral.utils.log import warn_for_all_machines
-from hf_decentral.workers.machines import name_ranks
 
 
 def describe_samples(loader: object) -> Fingerprints:

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.trainer.upstream import TrainerMixin
 

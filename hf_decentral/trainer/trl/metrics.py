@@ -21,9 +21,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hf_decentral.balance.collectives import watch_collectives
-from hf_decentral.balance.heads import is_defined_in, is_method_defined_in
-from hf_decentral.checkpoint.disks import Gather
+from hf_decentral.job.balance.collectives import watch_collectives
+from hf_decentral.job.balance.heads import is_defined_in, is_method_defined_in
+from hf_decentral.job.checkpoint.disks import Gather
 from hf_decentral.trainer.trl import causes, samples, table
 from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.readers import Interval, Reader, WatchedAttribute, find_reader, list_overrides

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from hf_decentral.balance.heads import is_method_defined_in
-from hf_decentral.checkpoint.disks import elect_one_writer_per_disk
+from hf_decentral.job.balance.heads import is_method_defined_in
+from hf_decentral.job.checkpoint.disks import elect_one_writer_per_disk
 from hf_decentral.trainer.trl import causes, table
 from hf_decentral.trainer.trl.interface import TrlTrainer
 from hf_decentral.trainer.trl.metrics import DeferredMetrics

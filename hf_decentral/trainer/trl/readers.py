@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from transformers import Trainer
 
-from hf_decentral.balance.heads import is_defined_in, is_method_defined_in
+from hf_decentral.job.balance.heads import is_defined_in, is_method_defined_in
 from hf_decentral.trainer.own_code import LIBRARIES, name_own_callback
 
 # The last two are those of context managers and static methods; what these wrap is checked too.

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from hf_decentral.balance.heads import is_method_defined_in
+from hf_decentral.job.balance.heads import is_method_defined_in
 from hf_decentral.trainer.trl import table
 
 OUTPUTS = {"entropy": "entropy", "mean_token_accuracy": "is_top1"}

@@ -8,8 +8,8 @@ import torch
 import transformers
 from datasets import Dataset
 
-from hf_decentral.balance import token_sharing
-from hf_decentral.balance.heads import HEADS
+from hf_decentral.job.balance import token_sharing
+from hf_decentral.job.balance.heads import HEADS
 from tests import processes
 from tests.balance.fallbacks import record_fallback_warnings
 from tests.balance.lengths import scripts

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from hf_decentral.balance.lengths.costs import ASSUMED_OVERHEAD, TimedPass, TokenCost, TokenCostModel
-from hf_decentral.balance.lengths.plan import BatchLengths, group_without_more_passes, plan_step
+from hf_decentral.job.balance.lengths.costs import ASSUMED_OVERHEAD, TimedPass, TokenCost, TokenCostModel
+from hf_decentral.job.balance.lengths.plan import BatchLengths, group_without_more_passes, plan_step
 
 
 def make_batch(*lengths, is_divisible=True, pool=1):

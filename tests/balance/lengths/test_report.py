@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hf_decentral.allreduce.step_model import StepTimer, TimedStep
-from hf_decentral.balance import reader
-from hf_decentral.handlers import job_clock
-from hf_decentral.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
-from hf_decentral.handlers.state import Shares
-from hf_decentral.handlers.token_totals import TokenTotals
-from hf_decentral.plugin.fastest import Baselines
-from hf_decentral.plugin.gain import describe_doubt, describe_padding
+from hf_decentral.job.balance import reader
+from hf_decentral.plugin.report.fastest import Baselines
+from hf_decentral.plugin.report.gain import describe_doubt, describe_padding
+from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.handlers import job_clock
+from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.sync.handlers.state import Shares
+from hf_decentral.sync.handlers.token_totals import TokenTotals
 from tests import processes
 from tests.balance.cases import Clock
 from tests.balance.fallbacks import record_fallback_warnings

@@ -28,7 +28,7 @@ from hf_decentral.launch.remote.agent.protocol import (
 )
 from hf_decentral.launch.remote.agent.records import RUNNING, StoredRun
 
-# The names of checkpoint/folder.py, which is not installed here.
+# The names of job/checkpoint/folder.py, which is not installed here.
 MANIFEST, TRAINER_STATE = "decentral.json", "trainer_state.json"
 CHECKPOINT_NAME = re.compile(r"checkpoint[-_]\d+")
 SLOT_NAME = re.compile(r"slot-\d+")  # under --elastic, a machine's own part of the output folder

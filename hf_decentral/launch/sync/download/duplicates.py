@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from hf_decentral.checkpoint.folder import DESCRIPTIONS
+from hf_decentral.job.checkpoint.folder import DESCRIPTIONS
 from hf_decentral.launch.remote.agent.files import hash_files
 from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME, RemoteFile
 from hf_decentral.launch.remote.machine import RemoteMachine

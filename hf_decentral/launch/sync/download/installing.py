@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from hf_decentral.checkpoint.folder import is_checkpoint_complete
+from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.launch.output import print_message
 from hf_decentral.launch.remote.agent.files import hash_files, read_stamp
 from hf_decentral.launch.remote.agent.protocol import RECORDS

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from hf_decentral.checkpoint.folder import WEIGHTS
+from hf_decentral.job.checkpoint.folder import WEIGHTS
 from hf_decentral.launch.credentials import is_credential
 from hf_decentral.launch.remote.agent.files import is_outside
 from hf_decentral.launch.remote.agent.results import ENVIRONMENT_FILES

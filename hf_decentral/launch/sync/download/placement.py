@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from hf_decentral.averaging import is_stream
-from hf_decentral.checkpoint.folder import WORKER, is_checkpoint_complete, parse_file_rank, read_manifest
-from hf_decentral.checkpoint.missing import is_local_file
+from hf_decentral.job.checkpoint.folder import WORKER, is_checkpoint_complete, parse_file_rank, read_manifest
+from hf_decentral.job.checkpoint.missing import is_local_file
 from hf_decentral.launch.remote.agent.files import read_stamp
 from hf_decentral.launch.remote.agent.protocol import RECORDS
 from hf_decentral.launch.remote.agent.results import Listing, RemoteFile, identify_save
@@ -20,6 +19,7 @@ from hf_decentral.launch.remote.launch_folder import LaunchFolder
 from hf_decentral.launch.sync.download.duplicates import find_model_copies
 from hf_decentral.launch.sync.download.outputs import EVENTS_NAME, OutputFolders
 from hf_decentral.launch.sync.upload.inputs import list_checkpoints
+from hf_decentral.sync.gossip.averaging import is_stream
 
 # A resume on other machines does without a worker's random state and quantization residuals. If the first
 # machine's copy lacks the optimizer's files, the script has deleted them.

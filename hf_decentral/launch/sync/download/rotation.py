@@ -10,7 +10,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from hf_decentral.checkpoint.position import read_state_entry
+from hf_decentral.job.checkpoint.position import read_state_entry
 from hf_decentral.launch.remote.agent.results import CHECKPOINT_NAME, Output
 from hf_decentral.launch.remote.machine import RemoteMachine
 from hf_decentral.launch.sync.download.installing import is_unchanged

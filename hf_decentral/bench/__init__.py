@@ -1,4 +1,0 @@
-"""The step-time benchmark, the calibration for the planner, and fault drills.
-
-``hf-decentral bench`` and ``hf-decentral calibrate`` begin in :mod:`hf_decentral.bench.app`.
-"""

@@ -1,0 +1,1 @@
+"""What a training job needs around its steps: settings, shares of a batch, checkpoints and recovery."""

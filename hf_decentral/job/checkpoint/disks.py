@@ -1,0 +1,83 @@
+"""Find out which processes see the same folder, so that each disk gets a checkpoint, written once."""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+import uuid
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+Gather = Callable[[Any], list[Any]]  # takes this rank's value, and returns those of all ranks
+logger = logging.getLogger(__name__)
+
+
+def elect_one_writer_per_disk(
+    folder: Path, rank: int, gather: Gather, entry_name: str = "", token: str = ""
+) -> list[int]:
+    """Create ``folder``, and return the ranks that write to it: the lowest on each disk. Collective."""
+    writers = find_writer_of_each_rank(folder, rank, gather, entry_name, token)
+    return [other for other, writer in enumerate(writers) if writer == other]
+
+
+def find_writer_of_each_rank(
+    folder: Path, rank: int, gather: Gather, entry_name: str = "", token: str = ""
+) -> list[int]:
+    """Create ``folder``, and return for each rank the lowest one that sees the same folder. Collective.
+
+    To learn who shares a disk, each process leaves a marker file in the folder and looks for the others'.
+    Paths and host names do not show it.
+
+    ``entry_name`` is the file or subfolder about to be written. Each distinct name gets its own writers.
+    ``token`` is a new random string that all ranks share already, which saves a gather.
+    """
+    prefix = f".disk-{token or gather(uuid.uuid4().hex)[0]}-{zlib.crc32(os.fsencode(entry_name))}-"
+    marker = folder / f"{prefix}{rank}"
+    try:
+        with suppress(OSError):  # this process then counts as a writer, and its save reports the error
+            folder.mkdir(parents=True, exist_ok=True)
+            marker.touch()
+        gather(None)  # all markers exist
+        return gather(next((k for k in range(rank) if os.path.exists(folder / f"{prefix}{k}")), rank))
+    finally:
+        with suppress(OSError):
+            marker.unlink()
+
+
+@cache
+def warn_if_disks_not_shared(
+    folder: str, num_disks: int, on_each_host: bool = False, one_suffices: bool = False
+) -> None:
+    """Log once where checkpoints and the final model are saved, if there are several disks."""
+    from hf_decentral.sync.replicas.machines import (
+        get_machine,  # the launcher imports this module before torch
+    )
+
+    if num_disks > 1:
+        what = "every checkpoint" if one_suffices else "its part of a checkpoint; an exact resume needs all"
+        where = "every machine" if on_each_host else get_machine()[0]
+        logger.warning(
+            "The machines do not share %r, so each gets %s. The final model is saved on %s.",
+            *(folder, what, where),
+        )
+
+
+@contextmanager
+def write_files_atomically(folder: Path) -> Iterator[Path]:
+    """Yield a temporary folder; on exit, move each of its files atomically into ``folder``."""
+    folder.mkdir(parents=True, exist_ok=True)
+    private = Path(tempfile.mkdtemp(prefix=".saving-", dir=folder))
+    try:
+        yield private
+        for path in [path for path in private.rglob("*") if path.is_file()]:
+            target = folder / path.relative_to(private)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            path.replace(target)
+    finally:
+        shutil.rmtree(private, ignore_errors=True)

@@ -1,0 +1,240 @@
+"""Write a checkpoint of this package in the stock format of the Trainer or of Accelerate, in one process."""
+
+from __future__ import annotations
+
+import pickle
+import re
+import shutil
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import numpy as np
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import edits, mean_state, replicas, workers
+from hf_decentral.job.checkpoint import folder as layout
+from hf_decentral.job.checkpoint.clipping import read_headroom
+from hf_decentral.job.checkpoint.folder import TRAINER_STATE, WORKER, UnusableCheckpointError, read_manifest
+from hf_decentral.job.checkpoint.shards import place_shards, read_state
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.state import drop_tied_duplicates, get_weights_filename
+from hf_decentral.job.checkpoint.switch import Method, Switch
+from hf_decentral.optimizers import conversion
+from hf_decentral.sync.gossip.registry import STATE_KEY
+
+_INTERNAL = (layout.OWN_PREFIX, layout.NO_MODEL_NOTE, layout.FROZEN_WEIGHTS)
+_TRAINING_STATE = re.compile(r"(optimizer|scheduler|scaler|rng_state|random_states|trainer_state)([._].*)?")
+_PEFT_PREFIX = "base_model.model."
+# PEFT saves a tensor without its adapter's name.
+_ADAPTER_NAME = re.compile(r"(?<=\.lora_magnitude_vector)\.default\.weight$|(\.modules_to_save)?\.default\b")
+
+
+def export_checkpoint(
+    folder: Path, output: Path, model_only: bool = False, max_grad_norm: float | None = 1.0
+) -> list[str]:
+    """Write a checkpoint's averaged model and mean optimizer state to ``output``; return what to tell.
+
+    Raises:
+        CheckpointError: ``output`` exists, or the checkpoint is not complete. Nothing is written then.
+    """
+    if output.exists() or folder.resolve() in output.resolve().parents:
+        raise CheckpointError(
+            f"{output} exists, or is inside the checkpoint", "expected a new folder", "name another one"
+        )
+    try:
+        _verify(folder)
+        output.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix=".export-", dir=output.parent) as temporary:
+            staged = Path(temporary, "checkpoint")
+            _copy_stock_files(folder, staged, model_only)
+            notes = _write_model(folder, staged)
+            if not model_only:
+                notes += _write_training_state(folder, staged, max_grad_norm)
+            staged.rename(output)
+    except (UnusableCheckpointError, OSError, pickle.UnpicklingError) as error:
+        raise CheckpointError(
+            f"the checkpoint {folder} cannot be exported ({' '.join(str(error).split())})",
+            "expected a complete checkpoint of a Trainer or of save_state(); nothing was written",
+            "name another checkpoint, or copy the missing files from where it was written",
+        ) from error
+    return [f"Wrote {output}.", *notes]
+
+
+def _verify(folder: Path) -> None:
+    """Raise UnusableCheckpointError if the checkpoint is unfinished, or a file on this disk is damaged."""
+    if layout.was_written_by_hf_decentral(folder):
+        present = [path.name for path in folder.glob(f"{layout.OWN_PREFIX}_*")]
+        changed = [*edits.find_edited_files(folder), *edits.list_deleted_files(folder)]
+        layout.verify_file_checksums(folder, present, True, changed)
+    elif not layout.is_checkpoint_complete(folder) and not any(folder.glob("random_states_*.pkl")):
+        raise UnusableCheckpointError(f"it has neither {layout.MANIFEST} nor a whole {TRAINER_STATE}")
+
+
+def _copy_stock_files(folder: Path, staged: Path, model_only: bool) -> None:
+    def list_skipped(parent: str, names: list[str]) -> list[str]:
+        skipped = (
+            n for n in names if n.startswith(_INTERNAL) or (model_only and _TRAINING_STATE.fullmatch(n))
+        )
+        return list(skipped) if Path(parent) == folder else []
+
+    shutil.copytree(folder, staged, ignore=list_skipped, copy_function=shutil.copyfile)
+
+
+# ---- the model ----
+
+
+def _write_model(folder: Path, staged: Path) -> list[str]:
+    """Write the weights if only the workers' files hold them."""
+    manifest = read_manifest(folder)
+    if layout.SHARDS in manifest:
+        parts = [state["weights"] for state in _read_rescued_shards(folder)]
+        return _write_trainer_weights(place_shards([], *parts), staged)
+    if layout.REPLICAS not in manifest:
+        if not any(edits.holds_weights(path.name) for path in folder.rglob("*")):
+            raise UnusableCheckpointError(
+                "it has no model file; accelerate merge-weights joins FSDP's shards"
+            )
+        return ["Its model is the checkpoint's."]
+    if missing := [name for name in manifest[layout.REPLICAS] if not (folder / name).is_file()]:
+        raise UnusableCheckpointError(f"the mean of all workers needs {', '.join(missing)}")
+    means, first = replicas.average_local_weights(folder), read_state(folder / WORKER.format(0), mmap=True)
+    # Averaging has untied the tensors.
+    means = [
+        {name: mean[name] for name in _drop_tied(saved)}
+        for mean, saved in zip(means, first["models"], strict=True)
+    ]
+    notes = [f"Its model is the mean of {manifest['workers']} workers."]
+    if (folder / layout.FROZEN_WEIGHTS).is_file():
+        frozen = read_state(folder / layout.FROZEN_WEIGHTS, mmap=True)
+        return notes + _write_trainer_weights(frozen["weights"] | means[frozen["model"]], staged)
+    for number, weights in enumerate(means):
+        _save_weights(weights, staged / get_weights_filename(number, True))
+    return notes
+
+
+def _read_rescued_shards(folder: Path) -> list[State]:
+    return [read_state(folder / name, mmap=True) for name in read_manifest(folder)[layout.SHARDS]]
+
+
+def _write_trainer_weights(weights: State, staged: Path) -> list[str]:
+    """Write a model's or a LoRA adapter's weights as ``save_pretrained`` does."""
+    if not all(name.startswith(_PEFT_PREFIX) or "prompt_encoder" in name for name in weights):
+        _save_weights(weights, staged / get_weights_filename(0, True))
+        return []
+    adapter = {_ADAPTER_NAME.sub("", name): value for name, value in weights.items() if ".default" in name}
+    if not any(".lora_" in name for name in adapter):
+        raise UnusableCheckpointError(
+            "of adapters, only a LoRA named 'default' is written from the workers' files; resume the run, "
+            "and call save_model()"
+        )
+    _save_weights(adapter, staged / "adapter_model.safetensors")
+    (staged / "config.json").unlink(missing_ok=True)  # the base model's
+    has_config = (staged / "adapter_config.json").is_file()
+    return (
+        [] if has_config else ["It lacks adapter_config.json: copy that from another checkpoint of the run."]
+    )
+
+
+def _drop_tied(weights: State) -> dict[str, Tensor]:
+    """Return the tensors, with tied ones under their first name only. They may be shards."""
+    tensors = {name: value for name, value in weights.items() if isinstance(value, Tensor)}
+    kept = drop_tied_duplicates({name: getattr(value, "local", value) for name, value in tensors.items()})
+    return {name: tensors[name] for name in kept}
+
+
+def _save_weights(weights: State, path: Path) -> None:
+    save_file(drop_tied_duplicates(weights), path, metadata={"format": "pt"})
+
+
+# ---- the optimizer, the schedule and the random numbers ----
+
+
+def _write_training_state(folder: Path, staged: Path, max_grad_norm: float | None) -> list[str]:
+    """Write the optimizers' states for All-Reduce, and what else only the workers' files hold."""
+    is_trainer = (folder / TRAINER_STATE).is_file()
+    state, note = _read_training_state(folder)
+    if not state:
+        return [note]
+    switch = Switch(Method.read(folder), Method(), read_headroom(folder, max_grad_norm))
+    # A fused AdamW under a loss scale fails on a state that does not say so.
+    fused = True if is_trainer or state.get("scaler") else None
+    optimizers = [_convert_for_stock(saved, switch, fused) for saved in state["optimizers"]]
+    if state.get("scaler"):
+        torch.save(state["scaler"], staged / edits.SCALER)
+    if not is_trainer:
+        _write_loop_state(folder, staged, state | {"optimizers": optimizers})
+        return [note]
+    for path in [*staged.glob("optimizer*"), *staged.glob("pytorch_model_fsdp*")]:  # FSDP's, of one worker
+        if path.name == edits.FSDP_OPTIMIZER or re.fullmatch(
+            r"optimizer_\d+|pytorch_model_fsdp.*", path.name
+        ):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    torch.save(optimizers[0], staged / "optimizer.pt")
+    if "scheduler" in state:
+        torch.save(state["scheduler"], staged / "scheduler.pt")
+    (staged / TRAINER_STATE).touch()  # a newer file would count as edited
+    return [note]
+
+
+def _read_training_state(folder: Path) -> tuple[State, str]:
+    """Return a worker's saved state with the mean moments, and a sentence that says whose they are."""
+    manifest, one = read_manifest(folder), "Its optimizer state is the checkpoint's"
+    if layout.SHARDS in manifest:
+        shards = _read_rescued_shards(folder)
+        optimizer = place_shards([], *(shard["optimizer"] for shard in shards))
+        return {"optimizers": [optimizer], "scheduler": shards[0]["scheduler"]}, f"{one}."
+    files = {} if edits.list_changed_state_files(folder) else mean_state.list_replica_files(folder)
+    states = (read_state(paths[0], mmap=True) for paths in files.values())
+    state = next((state for state in states if "optimizers" in state), {})
+    if state and manifest["topology"] == Method().topology and len(files[min(files)]) == 1:
+        return state, f"{one}."
+    if found := list(filter(None, map(mean_state.read_replica, files.values()))):
+        mean = mean_state.average_states(state["optimizers"], found)
+        note = f"Its optimizer state is the mean of {len(found)} of the {manifest['workers']} workers."
+        return state | {"optimizers": mean}, note
+    whose = ", which is one worker's." if workers.has_differing_replicas(manifest) else "."
+    if state and len(files[min(files)]) == 1:
+        return state, one + whose
+    if (folder / "optimizer.pt").is_file():
+        return {"optimizers": [read_state(folder / "optimizer.pt", mmap=True)]}, one + whose
+    return {}, "No optimizer state was converted, since this disk has none that can be."
+
+
+def _convert_for_stock(state: State, switch: Switch, fused: bool | None) -> State:
+    """Return an optimizer's state without that of gossip, and an AccumAdam's as Adam's."""
+    noise = switch.compute_noise(state.get(STATE_KEY, {}).get("step", 0))
+    groups = [{"amsgrad": False, "fused": fused} for _ in state["param_groups"]]
+    if conversion.changes_kind(state, groups) or (noise != 1 and conversion.is_convertible(state)):
+        state = conversion.convert_state(state, groups, noise)
+    return {name: value for name, value in state.items() if name != STATE_KEY}
+
+
+def _write_loop_state(folder: Path, staged: Path, state: State) -> None:
+    """Write the files that Accelerate's ``load_state`` reads besides the weights."""
+    for kind in ("optimizer", "scheduler"):
+        for number, values in enumerate(state[f"{kind}s"]):
+            torch.save(values, staged / (f"{kind}_{number}.bin" if number else f"{kind}.bin"))
+    for number, loader in enumerate(state["loaders"]):
+        if loader["stateful"] is not None:
+            torch.save(loader["stateful"], staged / f"dl_state_dict{f'_{number}' if number else ''}.bin")
+    for path in sorted(folder.glob(workers.CUSTOM_OBJECTS.format("*")))[:1]:
+        for number, values in enumerate(torch.load(path, "cpu", weights_only=True)):
+            torch.save(values, staged / f"custom_checkpoint_{number}.pkl")
+    for path in folder.glob(WORKER.format("*")):
+        saved = read_state(path, mmap=True)
+        torch.save(
+            _convert_random_state(saved), staged / f"random_states_{layout.parse_file_rank(path.name)}.pkl"
+        )
+
+
+def _convert_random_state(state: State) -> State:
+    kind, keys, *rest = state["random"]["numpy"]
+    return {
+        "step": state["step"],
+        "random_state": state["random"]["python"],
+        "numpy_random_seed": (kind, keys.numpy().astype(np.uint32), *rest),
+        "torch_manual_seed": state["random"]["torch"],
+    }

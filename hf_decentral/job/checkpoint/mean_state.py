@@ -1,0 +1,183 @@
+"""Average the optimizer states in the workers' files, for a run that cannot give each worker its own.
+
+Each replica is read by one process, and one parameter at a time, so that no process holds all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from accelerate import Accelerator
+from torch import Tensor
+
+from hf_decentral.job.checkpoint.folder import (
+    WORKER,
+    compute_checksum,
+    describe_unreadable_checkpoint,
+    get_saved_world_size,
+    read_manifest,
+    run_on_all_ranks,
+)
+from hf_decentral.job.checkpoint.shards import SavedShard, place_shards, read_state
+from hf_decentral.job.checkpoint.snapshot import State, shard_like_dtensor
+from hf_decentral.optimizers import conversion
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.transport.link import rings
+from hf_decentral.sync.transport.processes import get_comm_device
+
+_MOMENTUM = "momentum_buffer"
+Replica = list[list[State]]  # for each of a worker's processes, the state of each optimizer
+
+
+class _Entry(NamedTuple):
+    """What one worker has saved for a parameter, without the values."""
+
+    step: int
+    shape: list[int]
+    strides: list[int]
+    dtype: str
+    has_moments: bool  # or else only momentum
+
+
+def list_replica_files(folder: Path) -> dict[int, list[Path]]:
+    """Return the files of each saved worker for which this disk has all."""
+    workers, processes = get_saved_world_size(read_manifest(folder))
+    if not workers:  # a stock checkpoint
+        return {}
+    shards = processes // workers
+    files = {k: [folder / WORKER.format(k * shards + j) for j in range(shards)] for k in range(workers)}
+    return {k: paths for k, paths in files.items() if all(path.is_file() for path in paths)}
+
+
+def read_replica(paths: Sequence[Path]) -> Replica | None:
+    """Return a worker's optimizer states, memory-mapped; None if they are damaged or cannot be averaged."""
+    checksums = read_manifest(paths[0].parent).get("crc32", {})  # older checkpoints have none
+    if any(path.name in checksums and compute_checksum(path) != checksums[path.name] for path in paths):
+        return None
+    replica = [read_state(path, mmap=True).get("optimizers", []) for path in paths]
+    return replica if all(replica) and all(map(_can_average, replica[0])) else None
+
+
+def _can_average(state: State) -> bool:
+    """Return whether an optimizer keeps only Adam's moments or momentum, sharded along at most one axis."""
+    for group in state.get("param_groups", ()):
+        for entry in filter(None, map(state["state"].get, group["params"])):
+            if not (conversion.has_moments(entry, group) or entry.keys() == {_MOMENTUM}):
+                return False
+            tensor = entry.get("exp_avg", entry.get(_MOMENTUM))
+            if not isinstance(tensor, Tensor) or not tensor.is_floating_point():
+                return False
+            if isinstance(tensor, SavedShard) and any(tensor.placements[:-1]):
+                return False
+    return "param_groups" in state
+
+
+def _describe_entry(entry: State) -> _Entry:
+    tensor = entry["exp_avg" if "exp_avg" in entry else _MOMENTUM]
+    dtype = str(tensor.dtype).removeprefix("torch.")
+    return _Entry(
+        int(entry.get("step", 0)), list(tensor.shape), list(tensor.stride()), dtype, "exp_avg" in entry
+    )
+
+
+def average_states(
+    states: Sequence[State],
+    replicas: Sequence[Replica],
+    gather: Callable[[Any], list[Any]] = lambda value: [value],
+    add_up: Callable[[Tensor], Tensor] = lambda total: total,
+    place: Callable[[int, int, Tensor], Tensor] = lambda _, __, tensor: tensor,
+) -> list[State]:
+    """Return ``states``, one for each optimizer, with the mean over all replicas in place of their moments.
+
+    Workers that have skipped steps have other bias corrections, so the corrected moments are averaged.
+
+    Args:
+        replicas: those that this process has read.
+        gather: returns a value of every process that takes part.
+        add_up: returns the sum of a tensor over these processes.
+        place: takes the number of an optimizer, that of its parameter, and a mean; returns what to keep.
+    """
+    means = []
+    for number, state in enumerate(states):
+        local = [
+            [index, *_describe_entry(entry)]
+            for replica in replicas
+            for index, entry in replica[0][number]["state"].items()
+            if entry and isinstance(index, int)
+        ]
+        saved: dict[int, list[_Entry]] = {}
+        for index, *fields in (row for rows in gather(local) for row in rows):
+            saved.setdefault(index, []).append(_Entry(*fields))
+        entries = {}
+        for group in state["param_groups"]:
+            for index in filter(saved.__contains__, group["params"]):
+                parts = [[shard[number]["state"].get(index) for shard in replica] for replica in replicas]
+                entry = _average_entry([part for part in parts if part[0]], saved[index], group, add_up)
+                entries[index] = {
+                    name: value if name == "step" else place(number, index, value)
+                    for name, value in entry.items()
+                }
+        means.append(state | {"state": entries})
+    return means
+
+
+def _average_entry(
+    local: list[list[State]], saved: list[_Entry], group: State, add_up: Callable[[Tensor], Tensor]
+) -> State:
+    """Return one parameter's mean state, given the shards of each local replica and a summary of all."""
+    latest = max(saved)
+    dtype = getattr(torch, latest.dtype)
+    shape = (2 if latest.has_moments else 1, *latest.shape)
+    total = torch.zeros(shape, dtype=torch.promote_types(dtype, torch.float32))
+    for shards in local:
+        entry = place_shards([], *shards)
+        total += torch.stack(
+            conversion.read_moments(entry, group) if latest.has_moments else [entry[_MOMENTUM]]
+        )
+    # A fused optimizer needs the parameter's memory layout, such as channels_last.
+    mean = [
+        torch.empty_strided(latest.shape, latest.strides, dtype=total.dtype).copy_(part)
+        for part in add_up(total) / len(saved)
+    ]
+    if latest.has_moments:
+        return conversion.write_moments(conversion.Moments(*mean), latest.step, group, dtype)
+    return {_MOMENTUM: mean[0].to(dtype)}
+
+
+def read_mean_states(
+    folder: Path, states: Sequence[State], handler: SyncHandler, accelerator: Accelerator
+) -> tuple[list[State], int]:
+    """Return ``states`` with the mean moments of the saved workers, and how many it covers. Collective.
+
+    A worker is left out if no disk has its files. Without any, the moments are empty.
+    """
+    files, readers = list_replica_files(folder), dict[int, int]()
+    seen = handler.gather(list(files))
+    for worker in sorted(set().union(*seen)):
+        ranks = [rank for rank, workers in enumerate(seen) if worker in workers]
+        readers[worker] = ranks[worker % len(ranks)]
+
+    def read() -> list[Replica]:
+        assigned = (worker for worker, rank in readers.items() if rank == accelerator.process_index)
+        return list(filter(None, (read_replica(files[worker]) for worker in assigned)))
+
+    def add_up(total: Tensor) -> Tensor:
+        if len(seen) > 1:
+            total = total.to(get_comm_device(accelerator.device))
+            rings.sum_(total)
+        return total.cpu()
+
+    params = [dict(enumerate(get_params(optimizer))) for optimizer in accelerator._optimizers]
+
+    def place(number: int, index: int, mean: Tensor) -> Tensor:
+        # Loading reports optimizers that do not fit.
+        return shard_like_dtensor(params[number].get(index), mean) if number < len(params) else mean
+
+    replicas = run_on_all_ranks(handler.gather, read, describe_unreadable_checkpoint(folder))
+    with handler.translate_errors():
+        means = average_states(states, replicas, handler.gather, add_up, place)
+    return means, sum(handler.gather(len(replicas)))

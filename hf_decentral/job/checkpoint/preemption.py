@@ -1,0 +1,250 @@
+"""Stop all workers at the same step after one of them has received SIGTERM or Ctrl-C.
+
+Steps do not communicate for this. A thread of each process polls one key of the launcher's store. After a
+signal, every thread appends the next step that its process can stop at, and the process waits there until all
+have answered. The highest step wins, because gossiping workers may be several steps apart.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import signal
+import threading
+import time
+import uuid
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, ClassVar, NoReturn
+
+import torch.distributed as dist
+from accelerate import Accelerator
+
+from hf_decentral.errors import CheckpointError, PeerLost
+from hf_decentral.job.checkpoint.signals import DeferredSignalHandler, shield_loader_workers_from_signals
+from hf_decentral.sync.gossip import last_round, stopping
+from hf_decentral.sync.transport import messages
+from hf_decentral.sync.transport.lost import summarize_distributed_error
+from hf_decentral.utils.launched import SAVED_VARIABLE, get_shutdown_timeout
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, install_wrappers, wraps_method
+
+logger = logging.getLogger(__name__)
+_POLL_SECONDS = 0.25
+_ANSWER_SECONDS = 20.0  # threads answer during a step, however long it is; torchrun kills after 30 s
+_WAIT_SECONDS = 1.0  # a step that has waited less for its exchange is not interrupted
+_NEVER = -1  # the answer of a process that has left its training loop
+
+
+class Preempted(SystemExit):
+    """Raised to exit once a stop signal's checkpoint is saved. The status is 128 plus the signal number."""
+
+
+class PreemptedByKeyboardInterrupt(Preempted, KeyboardInterrupt):
+    """Training was saved and stopped by Ctrl-C; ``except KeyboardInterrupt`` catches this too."""
+
+
+def _get_timeout_after_signal() -> float:
+    """Return how many seconds a step may still wait for communication after a stop signal.
+
+    This is a third of the time that the launcher grants before it kills the process.
+    """
+    return get_shutdown_timeout() / 3
+
+
+def _gather_from_ranks(value: Any) -> list[Any]:
+    return messages.gather(value) if dist.is_initialized() else [value]
+
+
+class StopSignalCoordinator:
+    """Watches for stop signals, and agrees with all ranks on the last step. Creating it is collective.
+
+    Args:
+        override: signals to handle even if the script has a handler for them.
+    """
+
+    _latest: ClassVar[StopSignalCoordinator | None] = None
+    _postponed: ClassVar[int] = 0
+
+    def __init__(self, override: Collection[int] = ()) -> None:
+        # An earlier loop without end_training() still holds the handlers.
+        if StopSignalCoordinator._latest is not None:
+            StopSignalCoordinator._latest.close()
+        tokens = _gather_from_ranks(uuid.uuid4().hex)  # the store may outlive a restart of the workers
+        self._key, self._size = f"hf_decentral/stop/{tokens[0]}", len(tokens)
+        self._rank = dist.get_rank() if self._size > 1 else 0
+        self._lock, self._wake, self._decided = threading.Lock(), threading.Event(), threading.Event()
+        self._ending = threading.Event()
+        self._step, self._stop_step = 0, _NEVER
+        self._answered = self.closed = False
+        self._cause: tuple[int, int] | None = None  # rank and signal
+        self._problem = "the launcher's store does not answer"
+        self._missing: tuple[int, ...] = ()
+        self._thread: threading.Thread | None = None
+        self.signals = DeferredSignalHandler(override)
+        self.signals.received, StopSignalCoordinator._postponed = (
+            self.signals.received or StopSignalCoordinator._postponed,
+            0,
+        )
+        if self._size > 1:
+            store = dist.distributed_c10d._get_default_store()
+            self._thread = threading.Thread(
+                target=self._coordinate_stop, args=(store,), name="preemption", daemon=True
+            )
+            self._thread.start()
+        StopSignalCoordinator._latest = self
+        stopping.set_stop_signal_callback(lambda: self._answered or bool(self.signals.received))
+        atexit.register(self.close)
+
+    def should_stop(self) -> bool:
+        """Return whether to stop now. Call it once after every step; all ranks get True at the same call.
+
+        Raises:
+            PeerLost: there was a signal, and a process did not answer.
+        """
+        with self._lock:
+            if self.closed or not (self._answered or self.signals.received):
+                self._step += 1
+                return False
+        if self._thread is None:
+            self._cause = (0, self.signals.received)
+            return True
+        self._wake.set()
+        if not self._decided.wait(_ANSWER_SECONDS + 5) or self._problem:
+            error = PeerLost(
+                f"no checkpoint could be saved after a signal: {self._problem}",
+                "all workers agree on a step and save together",
+                "resume from the last checkpoint",
+                self._missing,
+                -1,
+            )
+            error.is_consequence = False  # or the launcher would report an orderly stop
+            raise error
+        self._step += 1
+        return self._step == self._stop_step
+
+    def save_and_exit(self, save: Callable[[], object]) -> NoReturn:
+        """Save a checkpoint by calling ``save``, then raise :class:`Preempted`. Collective.
+
+        If ``save`` returns the checkpoint's folder, the log names it.
+        """
+        rank, number = self._cause or (self._rank, signal.SIGTERM)
+        self._ending.set()
+        try:
+            last_round.agree_on_pending_exchanges(_gather_from_ranks)
+            with stopping.saving_final_checkpoint():
+                folder = save()
+            if self._rank == 0:
+                name, where = signal.Signals(number).name, folder or "the checkpoint"
+                logger.warning("Stopped by %s on worker %d. Resume from %s.", name, rank, where)
+            _gather_from_ranks(None)  # a launcher ends the other processes as soon as one exits
+            if marker := os.environ.get(SAVED_VARIABLE):
+                with suppress(OSError):  # the stop then counts as unsaved
+                    Path(marker).touch()
+        finally:
+            self.close()
+        raise (PreemptedByKeyboardInterrupt if number == signal.SIGINT else Preempted)(128 + number)
+
+    def defer_signal_to_next_training(self) -> None:
+        """Keep a stop signal that arrived as training ended, so that the next training stops after a step."""
+        StopSignalCoordinator._postponed = self.signals.received
+
+    def close(self) -> None:
+        """Restore the signal handlers and end the threads."""
+        if self.closed:
+            return
+        self.closed = True
+        stopping.set_stop_signal_callback(None)
+        atexit.unregister(self.close)
+        self.signals.close()
+        if self._thread is not None:
+            self._wake.set()
+            self._ending.set()
+            self._thread.join(_ANSWER_SECONDS)
+
+    def _coordinate_stop(self, store: Any) -> None:
+        """Agree with all ranks on the step to stop at, then abort communication that delays it too long."""
+        self._agree_on_stop_step(store)
+        if self._stop_step != _NEVER and not self._ending.wait(_get_timeout_after_signal()):
+            while not self._ending.wait(_POLL_SECONDS):
+                last_round.abort_slow_exchanges(_WAIT_SECONDS)
+
+    def _agree_on_stop_step(self, store: Any) -> None:
+        """Wait for a stop signal on any rank, then agree through ``store`` on the step to stop at."""
+        try:
+            while not (self.closed or self.signals.received or store.check([self._key])):
+                self._wake.wait(_POLL_SECONDS)
+            if not (self.closed or self.signals.received) and self._choose_stop_step(store.get(self._key)):
+                return  # another process has finished, and may take the store with it
+            with self._lock:
+                self._answered = True
+                step = _NEVER if self.closed else self._step + 1
+            store.append(self._key, f"{self._rank},{step},{self.signals.received:d} ")
+            deadline = time.monotonic() + _ANSWER_SECONDS
+            while (
+                not self.closed
+                and not self._choose_stop_step(store.get(self._key))
+                and time.monotonic() < deadline
+            ):
+                time.sleep(_POLL_SECONDS / 5)
+        except RuntimeError as error:  # training itself does not need the store
+            self._problem = f"the launcher's store is gone ({summarize_distributed_error(error)})"
+        finally:
+            self._decided.set()
+
+    def _choose_stop_step(self, rank_reports: bytes) -> bool:
+        """Choose the highest step that any rank reported as the step at which all stop.
+
+        Returns False, without choosing, while a rank's report is missing.
+        """
+        answers = [tuple(map(int, answer.split(b","))) for answer in rank_reports.split()]
+        steps = {rank: step for rank, step, _ in answers}
+        if _NEVER not in steps.values():
+            self._missing = tuple(rank for rank in range(self._size) if rank not in steps)
+            if self._missing:
+                self._problem = f"no answer from worker {', '.join(map(str, self._missing))}"
+                return False
+            self._stop_step = max(steps.values())
+            self._cause = next((rank, number) for rank, _, number in answers if number)
+        self._problem = ""
+        return True
+
+
+class AccelerateLoopSignalHandler:
+    """Handles stop signals in an Accelerate loop, from the first check until ``end_training()``."""
+
+    def __init__(self, accelerator: Accelerator) -> None:
+        self._accelerator = accelerator
+        self._active: StopSignalCoordinator | None = None
+        shield_loader_workers_from_signals()  # they start before the first check
+
+    def exit_if_preempted(self, save: str | os.PathLike[str] | Callable[[], object] | None) -> None:
+        """Save a checkpoint and exit if a stop signal arrived; implements ``plugin.exit_if_preempted``."""
+        accelerator = self._accelerator
+        automatic = save is None and accelerator.project_configuration.automatic_checkpoint_naming
+        if not (automatic or callable(save) or isinstance(save, str | os.PathLike)):
+            raise CheckpointError(
+                f"exit_if_preempted() was given {save!r}",
+                "expected a folder, a function that saves, or automatic_checkpoint_naming",
+                "call plugin.exit_if_preempted(folder)",
+            )
+        if self._active is None or self._active.closed:
+            self._active = StopSignalCoordinator()
+            install_wrappers(accelerator, self._close_and_end_training)
+        # Gradients of an unfinished accumulation window are in no checkpoint.
+        if accelerator.sync_gradients and self._active.should_stop():
+            self._active.save_and_exit(self.make_save_function(save))
+
+    def make_save_function(
+        self, save: str | os.PathLike[str] | Callable[[], object] | None
+    ) -> Callable[[], object]:
+        """Return a function that saves a checkpoint, given either such a function or a folder to save to."""
+        return save if callable(save) else partial(self._accelerator.save_state, save)
+
+    @wraps_method(AcceleratorLayer.SIGNALS, "end_training")
+    def _close_and_end_training(self, original_end_training: Callable[[], None]) -> None:
+        if self._active is not None:
+            self._active.close()
+        original_end_training()

@@ -1,0 +1,205 @@
+"""Checkpoints that hold each worker's replica but not their mean, as saved after a signal under gossip.
+
+Averaging would send the whole model, which a slow link cannot do before the launcher kills the run. So the
+mean is computed at load time, and only if the run does not resume each replica. Such a folder has no file
+that ``from_pretrained`` reads. Its manifest lists the files of all processes, including those on other disks.
+
+``push_to_hub``, ``--average_last`` and a subclass's ``save_model`` skip such a checkpoint, and save hooks see
+one worker's weights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate import Accelerator
+from torch import Tensor, nn
+
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint.folder import (
+    NO_MODEL_NOTE,
+    REPLICAS,
+    WORKER,
+    CheckpointWriter,
+    UnusableCheckpointError,
+    compute_checksum,
+    describe_unreadable_checkpoint,
+    read_manifest,
+    run_on_all_ranks,
+)
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.sync.gossip import stopping
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import is_dtensor
+from hf_decentral.sync.transport.link import rings
+from hf_decentral.sync.transport.processes import get_comm_device
+
+_NOTE_TEXT = """A signal stopped this run. This folder holds each worker's own weights, but not their mean.
+To get a model that from_pretrained reads, run: hf-decentral export THIS_FOLDER NEW_FOLDER
+To resume, start the same command on all hosts with:
+
+    Trainer             trainer.train(resume_from_checkpoint=True), or --resume_from_checkpoint true
+    Accelerate loop     accelerator.load_state(THIS_FOLDER)
+    pretrain_gpt2.py    --resume
+"""
+
+
+def has_multiple_gossip_workers(handler: SyncHandler) -> bool:
+    """Return whether averaging the workers' weights requires sending the model over the network."""
+    return bool(handler.handles) and handler.config.workers > 1
+
+
+def must_save_without_averaging(handler: SyncHandler) -> bool:
+    """Return whether this is the final save after a signal, which has no time to average the weights."""
+    has_shared_model = all(handle.stream is not None for handle in handler.handles)
+    return stopping.is_saving_after_signal() and has_multiple_gossip_workers(handler) and not has_shared_model
+
+
+def describe_shard_layout(model: nn.Module) -> State:
+    """Return what is needed to average this process's saved weights with the others' later.
+
+    ``"private"`` lists the tensors that each worker keeps to itself. ``"cuts"`` gives, for each sharded
+    tensor, the ``(dimension, shard index, shard count)`` of this process's slice.
+    """
+    tensors = {name: t for name, t in model.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
+    cuts = {
+        name: [
+            (placement.dim, t.device_mesh.get_local_rank(axis), t.device_mesh.size(axis))  # type: ignore[attr-defined]
+            for axis, placement in enumerate(t.placements)
+            if placement.is_shard()
+        ]
+        for name, t in tensors.items()
+        if is_dtensor(t)
+    }
+    return {"private": [name for name, t in tensors.items() if is_worker_local(t)], "cuts": cuts}
+
+
+def gather_worker_file_checksums(
+    writer: CheckpointWriter, handler: SyncHandler, process_index: int
+) -> dict[str, Any]:
+    """Gather the checksum of every worker's file, and return them as a manifest entry. Collective."""
+    name, sums = WORKER.format(process_index), []
+
+    def finish_files() -> None:
+        sums.append(compute_checksum(writer.path / name))
+        if writer.is_writer:
+            (writer.path / NO_MODEL_NOTE).write_text(_NOTE_TEXT, encoding="utf-8")
+
+    writer.run_on_all_ranks(finish_files)
+    return {REPLICAS: dict(handler.gather((name, sums[0])))}
+
+
+def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accelerator) -> list[State]:
+    """Read all workers' saved weights, and return their average for each model, on the CPU. Collective.
+
+    Each file must be on the disk of some process. Nothing is sent if every process sees them all.
+
+    Raises:
+        CheckpointError: on every worker, if a file is on no disk or is damaged.
+    """
+    manifest = read_manifest(folder)
+    names = list(manifest[REPLICAS])
+    here = [k for k, name in enumerate(names) if (folder / name).is_file()]
+    seen = handler.gather(here)
+    readers = {k: rank for rank, files in reversed(list(enumerate(seen))) for k in files}
+    if missing := [name for k, name in enumerate(names) if k not in readers]:
+        raise CheckpointError(
+            f"{folder} was saved on a signal, without the mean, and no host has {', '.join(missing)}",
+            f"the mean of its {manifest['workers']} workers needs the files of all; nothing was loaded",
+            "copy those files into that folder on any host, or resume with the same workers on the same "
+            "hosts, or name an earlier checkpoint",
+        )
+    everywhere = all(len(files) == len(names) for files in seen)
+    own = [k for k in here if everywhere or readers[k] == accelerator.process_index]
+
+    add_files = partial(_add_weights, folder, min(here, default=0), own)
+    sums = run_on_all_ranks(handler.gather, add_files, describe_unreadable_checkpoint(folder))
+    with handler.translate_errors():
+        return [
+            total.compute_mean(None if everywhere else get_comm_device(accelerator.device)) for total in sums
+        ]
+
+
+def average_local_weights(folder: Path) -> list[State]:
+    """Return the average of the saved weights for each model, from a folder with every worker's file."""
+    processes = range(len(read_manifest(folder)[REPLICAS]))
+    return [total.compute_mean(None) for total in _add_weights(folder, 0, processes)]
+
+
+def _add_weights(folder: Path, template: int, processes: Iterable[int]) -> list[_StateDictAverager]:
+    """Return each model's sum over some saved processes. The file of ``template`` gives the shapes."""
+    manifest = read_manifest(folder)
+    first = _read_verified_worker_state(folder, manifest, template)
+    sums = [
+        _StateDictAverager(*model, manifest) for model in zip(first["models"], first["layouts"], strict=True)
+    ]
+    for k in processes:
+        state = first if k == template else _read_verified_worker_state(folder, manifest, k)
+        for total, values, layout in zip(sums, state["models"], state["layouts"], strict=True):
+            total.add(k, values, layout)
+    return sums
+
+
+def _read_verified_worker_state(folder: Path, manifest: dict[str, Any], process_index: int) -> State:
+    """Return the saved state of one process, after verifying its checksum."""
+    path = folder / WORKER.format(process_index)
+    if compute_checksum(path) != manifest[REPLICAS][path.name]:
+        raise UnusableCheckpointError(f"{path.name} is damaged, or comes from another save")
+    return load_memory_mapped(path)
+
+
+def load_memory_mapped(path: Path) -> State:
+    """Return the state in a worker's file, with its tensors memory-mapped."""
+    from hf_decentral.job.checkpoint.shards import read_state
+
+    return read_state(path, mmap=True)
+
+
+class _StateDictAverager:
+    """Sums one model's weights over the saved processes, in float64 so that equal weights stay exact.
+
+    Integer tensors and worker-local parameters are taken from the first worker, as in a regular checkpoint.
+    """
+
+    def __init__(self, like: State, layout: State, manifest: dict[str, Any]) -> None:
+        self._like, self._totals, self._terms = like, {}, {}
+        for name, tensor in like.items():
+            if isinstance(tensor, Tensor):
+                exact = not (tensor.is_floating_point() or tensor.is_complex())
+                wide = torch.int64 if exact else torch.complex128 if tensor.is_complex() else torch.float64
+                self._totals[name] = torch.zeros(tensor.shape, dtype=wide)
+                parts = prod(count for _, _, count in layout["cuts"].get(name, ()))
+                first_only = exact or name in layout["private"]
+                self._terms[name] = (parts if first_only else manifest["processes"]), parts
+
+    def add(self, process: int, values: State, layout: State) -> None:
+        """Add the weights of one process; a shard goes to its slice of the full tensor."""
+        for name, total in self._totals.items():
+            if process < self._terms[name][0]:
+                part: Any = getattr(values[name], "local", values[name])  # of a SavedShard
+                for dim, index, count in layout["cuts"].get(name, ()):
+                    size = total.shape[dim]
+                    total = total.narrow(dim, min(size, index * -(-size // count)), part.shape[dim])
+                if part.numel():
+                    total += part.to(total.dtype)
+
+    def compute_mean(self, all_reduce_device: torch.device | None) -> State:
+        """Return the mean of the added weights as a state dict on the CPU.
+
+        If ``all_reduce_device`` is a device, the sums of all processes are first all-reduced on it.
+        """
+        mean = dict(self._like)
+        for name, (processes, parts) in self._terms.items():
+            total = self._totals.pop(name)
+            if all_reduce_device is not None:
+                total = total.to(all_reduce_device)
+                rings.sum_(total)
+            total = total / (processes // parts) if processes > parts else total
+            mean[name] = total.to("cpu", self._like[name].dtype)
+        return mean

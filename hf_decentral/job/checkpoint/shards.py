@@ -1,0 +1,120 @@
+"""Store a DTensor as its plain local shard, since a pickled DeviceMesh opens only on the torch that wrote it.
+
+In a file, a shard is ``{"decentral_shard": tensor, "shape": [16, 24], "placements": [{}, {"dim": 0}]}``.
+Older files hold pickled DTensors. They are read into stand-ins, without torch's classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate.utils import load
+from torch import Tensor, nn, serialization
+from torch.utils._pytree import tree_any, tree_map, tree_map_only
+
+from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+
+_SHARD = "decentral_shard"
+_PACKAGE = "torch.distributed."
+# Each argument of a placement, with the class that it implies. Replicate has none.
+_PLACEMENTS = {"split_factor": "_StridedShard", "dim": "Shard", "reduce_op": "Partial"}
+
+
+class SavedShard(Tensor):
+    """A loaded shard. It has the shape and dtype of the full tensor, and supports no operation."""
+
+    local: Tensor
+    placements: list[dict[str, Any]]
+    __torch_dispatch__: Any = classmethod(lambda *_, **__: NotImplemented)
+
+    def __setstate__(self, state: Any) -> None:
+        _, slots = state  # of a pickled DTensor
+        self.local, self.placements = slots["_local_tensor"], _describe_placements(slots["_spec"])
+
+
+class _StandIn:
+    """Takes the pickled attributes of a mesh, a spec or a placement."""
+
+    def __init__(self, *_: Any) -> None: ...
+
+
+def _describe_placements(owner: Any) -> list[dict[str, Any]]:
+    return [{name: getattr(p, name) for name in _PLACEMENTS if hasattr(p, name)} for p in owner.placements]
+
+
+def write_state(state: dict[str, Any], path: Path) -> None:
+    """Save a state that may hold DTensors."""
+
+    def encode(item: Any) -> dict[str, Any]:
+        local = to_local(item).detach()
+        return {_SHARD: local, "shape": list(item.shape), "placements": _describe_placements(item)}
+
+    # Mapping drops the modules' versions from a state dict, so an unsharded one is left alone.
+    torch.save(tree_map_only(is_dtensor, encode, state) if tree_any(is_dtensor, state) else state, path)
+
+
+def read_state(path: Path, mmap: bool = False) -> dict[str, Any]:
+    """Return a saved state on the CPU, with a :class:`SavedShard` for each DTensor."""
+
+    def is_shard(item: Any) -> bool:
+        return isinstance(item, dict) and _SHARD in item
+
+    def decode(item: Any) -> SavedShard:
+        shard = Tensor._make_wrapper_subclass(SavedShard, item["shape"], dtype=item[_SHARD].dtype)
+        shard.local, shard.placements = item[_SHARD], item["placements"]
+        return shard
+
+    allowed = serialization.get_safe_globals()
+    try:
+        _set_safe_globals([x for x in allowed if not str(getattr(x, "__module__", "")).startswith(_PACKAGE)])
+        names = [n for n in serialization.get_unsafe_globals_in_checkpoint(path) if n.startswith(_PACKAGE)]
+        serialization.add_safe_globals(
+            [(SavedShard if n.endswith(".DTensor") else _StandIn, n) for n in names]
+        )
+        state: dict[str, Any] = load(path, map_location="cpu", mmap=mmap)
+    finally:
+        _set_safe_globals(allowed)
+    return tree_map_only(is_shard, decode, state, is_shard) if tree_any(is_shard, state, is_shard) else state
+
+
+def _set_safe_globals(allowed: list[Any]) -> None:
+    serialization.clear_safe_globals()
+    serialization.add_safe_globals(allowed)
+
+
+def place_shards(models: Sequence[nn.Module], *states: Any) -> Any:
+    """Return a loaded state with DTensors on the mesh of ``models``, or full tensors if they have none.
+
+    Args:
+        states: this process's own state, or those of all processes of a replica, which are sharded again.
+    """
+    if not tree_any(lambda item: isinstance(item, SavedShard), states[0]):
+        return states[0]
+    from torch.distributed.tensor import DTensor, distribute_tensor, placement_types  # takes most of a second
+
+    weights = (item for model in models for item in model.state_dict().values())  # FSDP2 reshards for this
+    mesh = next((item.device_mesh for item in weights if is_dtensor(item)), None)
+
+    def build_placement(saved: dict[str, Any]) -> Any:
+        kind = next((kind for name, kind in _PLACEMENTS.items() if name in saved), "Replicate")
+        return getattr(placement_types, kind)(**saved)
+
+    def place(first: Any, *others: Any) -> Any:
+        if not isinstance(first, SavedShard):
+            return first
+        dim = first.placements[-1].get("dim")
+        data = first.local if dim is None else torch.cat([part.local for part in (first, *others)], dim)
+        if mesh is None:
+            return data
+        # The mesh has a first axis across the workers only where FSDP2 itself averages between them.
+        placements = [build_placement(saved) for saved in [{}, *first.placements][-mesh.ndim :]]
+        if others:
+            return distribute_tensor(data, mesh, placements, src_data_rank=None).cpu()
+        return DTensor.from_local(
+            first.local, mesh, placements, shape=first.shape, stride=first.stride()
+        ).cpu()
+
+    return tree_map(place, *states)

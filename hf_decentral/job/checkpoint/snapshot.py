@@ -1,0 +1,245 @@
+"""Collect and restore the training state of one worker, as plain tensors and Python values."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection, Iterable
+from copy import copy, deepcopy
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from accelerate import Accelerator
+from torch import nn
+from torch.optim import Optimizer
+
+from hf_decentral.sync.gossip.registry import STATE_KEY
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.handle import Gossip
+
+State = dict[str, Any]
+
+
+def get_models(accelerator: Accelerator) -> list[nn.Module]:
+    """Return the prepared models, without the wrappers of ``prepare()`` and ``torch.compile``."""
+    return [accelerator.unwrap_model(m, keep_torch_compile=False) for m in accelerator._models]
+
+
+def build_compatibility_fingerprint(accelerator: Accelerator) -> dict[str, str]:
+    """Return the tensor shapes, dtypes and object classes that a checkpoint must match to be loaded.
+
+    The keys are labels for error messages, such as ``"the optimizers"``.
+    """
+    fingerprint = {"the number of models": str(len(accelerator._models))}
+    for k, model in enumerate(get_models(accelerator)):
+        for name, tensor in model.state_dict().items():
+            if isinstance(tensor, torch.Tensor):
+                fingerprint[f"{name} of model {k}"] = f"{list(tensor.shape)} of {tensor.dtype}"
+    for kind, objects in (
+        ("optimizer", [o.optimizer for o in accelerator._optimizers]),
+        ("scheduler", [getattr(s, "scheduler", s) for s in accelerator._schedulers]),
+        ("registered object", accelerator._custom_objects),
+    ):
+        fingerprint[f"the {kind}s"] = ", ".join(type(item).__name__ for item in objects) or "none"
+    fingerprint["the gradient scaler"] = "none" if accelerator.scaler is None else "one"
+    return fingerprint
+
+
+def get_model_and_optimizer_states(accelerator: Accelerator) -> State:
+    """Return the state dicts of models and optimizers, which differ between workers only under gossip."""
+    return {
+        "models": [m.state_dict() for m in get_models(accelerator)],
+        "optimizers": [o.state_dict() for o in accelerator._optimizers],
+    }
+
+
+def list_frozen_parameter_keys(model: nn.Module, local_tensors: Iterable[torch.Tensor] = ()) -> set[str]:
+    """Return the ``state_dict()`` keys of frozen parameters, including their quantization state.
+
+    Only those that are equal on all workers are listed. That excludes parameters marked as worker-local, and
+    the tensors passed in ``local_tensors``.
+    """
+    own = {id(tensor) for tensor in local_tensors}
+    parameters = model.named_parameters(remove_duplicate=False)
+    names = [n for n, p in parameters if not (p.requires_grad or id(p) in own or is_worker_local(p))]
+    exact, within = set(names), tuple(f"{name}." for name in names)
+    return {name for name in model.state_dict() if name in exact or name.startswith(within)}
+
+
+def get_full_state_dict(model: nn.Module, is_receiver: bool, names: Collection[str] | None = None) -> State:
+    """Return a model's ``state_dict()``, with shards gathered into full tensors on the CPU.
+
+    For a sharded model, all processes that hold its shards must call this, and those that pass
+    ``is_receiver=False`` get an empty dict. ``names`` selects a subset of the keys.
+    """
+    state: State = model.state_dict()
+    if names is not None:
+        state = {name: item for name, item in state.items() if name in names}
+    if not any(map(is_dtensor, state.values())):
+        return state
+    whole: State = {}
+    tied: dict[tuple[int, torch.Size], torch.Tensor] = {}  # keyed by the address of the local shard
+    for name, item in state.items():  # one at a time, since the full model may not fit on a device
+        tensor = item.full_tensor() if is_dtensor(item) else item
+        if is_receiver and isinstance(tensor, torch.Tensor):
+            part = to_local(item)
+            place = part.data_ptr() or id(item), item.shape
+            whole[name] = tied.setdefault(place, tensor.cpu())
+        elif is_receiver:
+            whole[name] = tensor
+    return whole
+
+
+def clone_state_dict(state: State) -> State:
+    """Return a deep copy of a model's ``state_dict()``, in which tied tensors stay tied."""
+    return deepcopy(state)
+
+
+def get_training_loop_state(accelerator: Accelerator) -> State:
+    """Return the state of schedulers, gradient scaler, loaders, accumulation and random number generators."""
+    scaler = accelerator.scaler
+    return {
+        "schedulers": [s.state_dict() for s in accelerator._schedulers],
+        "scaler": None if scaler is None else scaler.state_dict(),
+        "loaders": [_get_loader_state(loader) for loader in accelerator._dataloaders],
+        # The position in the accumulation window, whose length a resumed run may change.
+        "step": accelerator.step % accelerator.gradient_accumulation_steps,
+        "random": _get_random_state(accelerator),
+    }
+
+
+def load_model_and_optimizer_states(
+    accelerator: Accelerator, gossip_handles: list[Gossip], state: State
+) -> None:
+    """Load the saved weights and optimizer states; weights that ``state`` lacks stay unchanged."""
+    from hf_decentral.job.checkpoint.shards import place_shards
+
+    load_model_states(accelerator, gossip_handles, state)
+    for optimizer, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
+        optimizer.load_state_dict(place_shards(get_models(accelerator), values))
+
+
+def load_model_states(accelerator: Accelerator, gossip_handles: list[Gossip], state: State) -> None:
+    """Load only the weights of a worker's saved state."""
+    from hf_decentral.job.checkpoint.shards import place_shards
+
+    for handle in gossip_handles:
+        handle.discard_exchange()
+    models = get_models(accelerator)
+    for model, values in zip(models, state["models"], strict=True):
+        load_weights_non_strict(model, place_shards(models, values))
+
+
+def load_training_loop_state(accelerator: Accelerator, state: State) -> None:
+    """Restore the schedulers, gradient scaler, accumulation step, loaders and random number generators.
+
+    The generators come last, since loading the rest may draw from them.
+    """
+    load_scheduler_and_scaler_state(accelerator, state)
+    for loader, values in zip(accelerator._dataloaders, state["loaders"], strict=False):
+        _load_loader_state(loader, values)
+    _load_random_state(accelerator, state["random"])
+
+
+def load_scheduler_and_scaler_state(accelerator: Accelerator, state: State) -> None:
+    """Restore the schedulers, gradient scaler and accumulation step; this works with any worker count."""
+    for scheduler, values in zip(accelerator._schedulers, state["schedulers"], strict=True):
+        scheduler.load_state_dict(values)
+    if accelerator.scaler is not None and state["scaler"]:
+        accelerator.scaler.load_state_dict(state["scaler"])
+    accelerator.step = state["step"]
+
+
+def load_shared_weights_and_optimizers(
+    accelerator: Accelerator, gossip_handles: list[Gossip], weights: list[State], state: State
+) -> None:
+    """Load ``weights`` and optimizer states that all workers share, and reset the averaging's state."""
+    for handle in gossip_handles:
+        handle.discard_exchange()
+    for model, values in zip(get_models(accelerator), weights, strict=True):
+        load_weights_strict(model, values)
+    for prepared, values in zip(accelerator._optimizers, state["optimizers"], strict=True):
+        optimizer: Optimizer = prepared.optimizer
+        fresh = {"state": values["state"], "param_groups": values["param_groups"]}
+        rounds = values.get(STATE_KEY)
+        if rounds is not None:
+            fresh[STATE_KEY] = {**rounds, "states": [{} for _ in rounds["states"] or ()], "combined": False}
+        optimizer.load_state_dict(fresh)
+
+
+def load_weights_strict(model: nn.Module, state_dict: State) -> None:
+    """Load unsharded weights into a model; raise KeyError if one is missing.
+
+    Of tied weights, only one needs to be present.
+    """
+    missing, own_values = load_weights_non_strict(model, state_dict), model.state_dict()
+    loaded = {to_local(own_values[name]).data_ptr() for name in state_dict if name in own_values}
+    if absent := [n for n in missing if to_local(own_values[n]).data_ptr() not in loaded]:
+        raise KeyError(f"missing weights {absent}")
+
+
+def load_weights_non_strict(model: nn.Module, state_dict: State) -> list[str]:
+    """Load weights into a model that may be sharded, and return the keys that ``state_dict`` lacks."""
+    own, values = model.state_dict(), copy(state_dict)  # a copy keeps the modules' versions
+    values.update({name: shard_like_dtensor(own.get(name), value) for name, value in values.items()})
+    missing, unread = model.load_state_dict(values, strict=False)
+    # A 4-bit layer saves its scales but cannot load them, so it must have them already.
+    if unexpected := [n for n in unread if n not in own or not own[n].cpu().equal(values[n].cpu())]:
+        raise KeyError(f"unexpected weights {unexpected}")
+    return list(missing)
+
+
+def shard_like_dtensor(reference: Any, value: torch.Tensor) -> torch.Tensor:
+    """Return the tensor ``value``, sharded as the DTensor ``reference`` is; unchanged for a plain tensor."""
+    if not is_dtensor(reference) or is_dtensor(value):
+        return value
+    from torch.distributed.tensor import distribute_tensor  # takes most of a second
+
+    value = value.to(to_local(reference).device)
+    return distribute_tensor(value, reference.device_mesh, reference.placements, src_data_rank=None)
+
+
+def _get_loader_state(loader: Any) -> State:
+    """Return a loader's epoch, its shuffling generator's state, and its own state if it is stateful."""
+    generator = getattr(loader, "synchronized_generator", None)
+    return {
+        "iteration": getattr(loader, "iteration", None),
+        "generator": None if generator is None else generator.get_state(),
+        "stateful": loader.state_dict() if getattr(loader, "use_stateful_dataloader", False) else None,
+    }
+
+
+def _load_loader_state(loader: Any, state: State) -> None:
+    if state["iteration"] is not None and hasattr(loader, "iteration"):
+        loader.iteration = state["iteration"]
+    generator = getattr(loader, "synchronized_generator", None)
+    if generator is not None and state["generator"] is not None:
+        generator.set_state(state["generator"])
+    if state["stateful"] is not None and getattr(loader, "use_stateful_dataloader", False):
+        loader.load_state_dict(state["stateful"])
+
+
+def _get_random_state(accelerator: Accelerator) -> State:
+    kind, keys, *rest = np.random.get_state()
+    device = accelerator.device
+    return {
+        "python": random.getstate(),
+        "numpy": [kind, torch.from_numpy(np.asarray(keys, dtype=np.uint32).astype(np.int64)), *rest],
+        "torch": torch.get_rng_state(),
+        "device": None
+        if device.type in ("cpu", "mps")
+        else torch.get_device_module(device).get_rng_state(device),
+    }
+
+
+def _load_random_state(accelerator: Accelerator, state: State) -> None:
+    kind, keys, *rest = state["numpy"]
+    random.setstate(state["python"])
+    np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
+    torch.set_rng_state(state["torch"])
+    device = accelerator.device
+    if state["device"] is not None and device.type not in ("cpu", "mps"):
+        torch.get_device_module(device).set_rng_state(state["device"], device)

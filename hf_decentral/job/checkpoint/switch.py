@@ -1,0 +1,204 @@
+"""Load a checkpoint into a run with another method or number of workers: convert its state, and say so."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from accelerate.optimizer import AcceleratedOptimizer
+from torch.optim import Adam, AdamW, Optimizer
+
+from hf_decentral.job.checkpoint.edits import FSDP_OPTIMIZER
+from hf_decentral.job.checkpoint.folder import read_manifest
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.checkpoint.workers import CheckpointablePlugin
+from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
+from hf_decentral.optimizers import DECOUPLED, STEP_SCALE, conversion, describe_window
+from hf_decentral.optimizers.accum_adam import AccumAdam
+from hf_decentral.sync.gossip.averaging import is_stream
+from hf_decentral.sync.gossip.registry import STATE_KEY, find_gossip_handle
+from hf_decentral.sync.replicas.parameters import get_params, is_dtensor
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patching import temporarily_set_attributes
+
+_OPTIONAL_KEYS = (DECOUPLED, STEP_SCALE)  # of AccumAdam's param groups
+_INDEXED_GROUP_KEY = re.compile(rb"param_groups\.\d+\.(\w+)")
+
+
+class Method(NamedTuple):
+    """How a run synchronizes its workers. The default is plain DDP on an unknown number of them."""
+
+    topology: str = ALLREDUCE
+    workers: int = 0
+
+    @classmethod
+    def read(cls, folder: Path) -> Method:
+        """Return the method of the run that saved a checkpoint."""
+        manifest = read_manifest(folder)
+        was_alone = (folder / "rng_state.pth").is_file()  # several workers number these files
+        return cls(manifest.get("topology", ALLREDUCE), manifest.get("workers", int(was_alone)))
+
+    @property
+    def gossips(self) -> bool:
+        """Whether the workers' weights and moments differ, at least in the first steps."""
+        return self.topology != ALLREDUCE and self.workers > 1
+
+    def count_batch_parts(self, step: int) -> int:
+        """Return into how many parts the global batch is split, of which an optimizer sees only one."""
+        switch_step = SyncStrategy.parse(self.topology, "").switch_step
+        return self.workers if self.gossips and (switch_step is None or step < switch_step) else 1
+
+
+class Switch(NamedTuple):
+    """A change from the run that saved a checkpoint to the one that loads it, at the same global batch.
+
+    Attributes:
+        headroom: the clipping threshold over the saved run's gradient norm; below 1 if it clipped.
+    """
+
+    saved: Method
+    current: Method
+    headroom: float = math.inf
+
+    @classmethod
+    def read(cls, folder: Path, plugin: CheckpointablePlugin, headroom: float) -> Switch:
+        """Return the change from a checkpoint to this run."""
+        saved, current = Method.read(folder), Method(plugin.topology, plugin.handler.config.workers)
+        if plugin.handler.state.has_other_launches:  # this host does not know how many workers they have
+            saved = saved._replace(workers=current.workers)
+        return cls(saved, current, headroom)
+
+    def compute_noise(self, step: int) -> float:
+        """Return the variance of one step's gradient, as a multiple of that in the saved run."""
+        growth = self.current.count_batch_parts(step) / self.saved.count_batch_parts(step)
+        # Clipping caps the variance, in either run.
+        return min(growth, self.headroom**2) / min(1, self.headroom**2)
+
+    def convert(self, optimizer: Optimizer, state: State) -> State:
+        """Return a saved state as ``optimizer`` needs it, and log any change. It is a pre-hook of loading."""
+        if STATE_KEY in state and self.saved == Method() != self.current:
+            # Gossip wrote it, though no manifest says so, as after a script has renamed the folder.
+            return self._replace(saved=self.current).convert(optimizer, state)
+        converted = self._convert_moments(optimizer, state)
+        notes = []
+        if converted is not state:
+            notes.append(self._describe_conversion(state, converted))
+        handle, rounds = find_gossip_handle(optimizer), state.get(STATE_KEY, {})
+        if handle is not None and not rounds:
+            converted = converted | {STATE_KEY: {}}
+        elif handle is not None and _changes_streaming(rounds, handle.plan.averaging):
+            converted = converted | {STATE_KEY: {name: rounds.get(name, 0) for name in ("step", "skipped")}}
+            notes.append(f"Averaging {rounds['averaging']} continues as {handle.plan.averaging}.")
+        if notes or self.saved.gossips != self.current.gossips:
+            before, after = _describe(self.saved, state), _describe(self.current, converted)
+            warn_once(" ".join([f"The checkpoint of {before} continues as {after}.", *notes]))
+        return converted
+
+    def _convert_moments(self, optimizer: Optimizer, state: State) -> State:
+        groups = optimizer.param_groups
+        # torch reports another number of groups.
+        if not isinstance(optimizer, Adam | AccumAdam) or len(groups) != len(state["param_groups"]):
+            return state
+        noise = self.compute_noise(state.get(STATE_KEY, {}).get("step", 0))
+        has_new_noise = noise != 1 and state["state"] and conversion.is_convertible(state)
+        if conversion.changes_kind(state, groups) or has_new_noise:
+            return conversion.convert_state(state, groups, noise)
+        return state
+
+    def _describe_conversion(self, state: State, converted: State) -> str:
+        if not state["state"]:
+            return "It has no moments to convert."
+        before, after = (conversion.get_window(item["param_groups"][0]) for item in (state, converted))
+        factor = self.compute_noise(state.get(STATE_KEY, {}).get("step", 0)) * before / after
+        scaled = f", and the noise in the second moment is scaled by {factor:.3g}" * (factor != 1)
+        return f"The moments are kept{scaled}."
+
+
+def _changes_streaming(rounds: State, averaging: str) -> bool:
+    """Return whether only one of the saved gossip state and this run's averaging is streamed."""
+    return is_stream(rounds.get("averaging", averaging)) != is_stream(averaging)
+
+
+def _describe(method: Method, state: State) -> str:
+    """Return a phrase such as "gossip on 4 workers with AccumAdam (accum=4, horizon=steps)"."""
+    text, group = f"gossip on {method.workers} workers", state["param_groups"][0]
+    if not method.gossips:
+        text = "All-Reduce" if method.topology == ALLREDUCE else f"topology {method.topology}"
+    if "accum" in group:
+        return f"{text} with AccumAdam ({describe_window(group)}, horizon={group['horizon']})"
+    return f"{text} with Adam" if "amsgrad" in group else text
+
+
+@contextmanager
+def convert_loaded_states(optimizers: Sequence[Any], switch: Switch) -> Iterator[None]:
+    """Return a context in which prepared optimizers convert the state that they load."""
+    with ExitStack() as stack:
+        for prepared in optimizers:
+            optimizer = prepared.optimizer if isinstance(prepared, AcceleratedOptimizer) else prepared
+            if hasattr(optimizer, "_optimizer_load_state_dict_pre_hooks"):  # some wrappers have no hooks
+                stack.enter_context(optimizer.register_load_state_dict_pre_hook(switch.convert, prepend=True))
+        yield
+
+
+@contextmanager
+def load_sharded_adam_states(optimizers: Sequence[Any], folder: Path) -> Iterator[None]:
+    """Return a context in which each AccumAdam has the form of the FSDP files that it is to load.
+
+    FSDP reads only the entries that the optimizer already has, and demands each of them.
+    """
+    with ExitStack() as stack:
+        for index, prepared in enumerate(optimizers):
+            optimizer = getattr(prepared, "optimizer", None)
+            if not isinstance(optimizer, AccumAdam):
+                continue
+            is_fsdp2 = any(map(is_dtensor, get_params(optimizer)))
+            saved = _read_group_keys(folder, index, is_fsdp2)
+            if "accum" in saved:
+                stack.enter_context(_hide_unsaved_keys(optimizer, saved))
+            elif "amsgrad" in saved and is_fsdp2:
+                stack.enter_context(temporarily_set_attributes(prepared, optimizer=_make_stand_in(optimizer)))
+        yield
+
+
+@contextmanager
+def _hide_unsaved_keys(optimizer: AccumAdam, saved: set[str]) -> Iterator[None]:
+    """Return a context without the optional group keys that the files lack, so that the saved run decides."""
+    unsaved = [key for key in _OPTIONAL_KEYS if key not in saved]
+    hidden = [
+        (group, key, group.pop(key)) for group in optimizer.param_groups for key in unsaved if key in group
+    ]
+    try:
+        yield
+    finally:
+        for group, key, value in hidden:  # still in use only if no state was loaded
+            group[key] = value
+
+
+def _make_stand_in(optimizer: AccumAdam) -> AdamW:
+    """Return an AdamW for the same parameters, which passes on the state that it loads."""
+    groups = [
+        {name: value for name, value in group.items() if name not in ("accum", "horizon", STEP_SCALE)}
+        for group in optimizer.param_groups
+    ]
+    stand_in = AdamW(groups)
+    for param in get_params(optimizer):
+        if param.requires_grad:  # without a state, FSDP would take a step to create one
+            moments = {name: torch.zeros_like(param) for name in ("exp_avg", "exp_avg_sq")}
+            stand_in.state[param] = {"step": torch.tensor(0.0), **moments}
+    stand_in.register_load_state_dict_post_hook(lambda loaded: optimizer.load_state_dict(loaded.state_dict()))
+    return stand_in
+
+
+def _read_group_keys(folder: Path, index: int, is_fsdp2: bool) -> set[str]:
+    """Return the keys of the param groups in an optimizer's FSDP files; none if it loads a whole state."""
+    if (path := folder / f"optimizer_{index}" / ".metadata").is_file():
+        return {key.decode() for key in _INDEXED_GROUP_KEY.findall(path.read_bytes())}  # without unpickling
+    path = folder / (f"optimizer_{index}.bin" if index else FSDP_OPTIMIZER)
+    if not is_fsdp2 or not path.is_file():
+        return set()
+    return set().union(*torch.load(path, "cpu", weights_only=True, mmap=True)["param_groups"])

@@ -1,0 +1,172 @@
+"""Send a checkpoint's files to another disk: in chunks, into a hidden folder, and verified before use."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hf_decentral.job.checkpoint.folder import (
+    MANIFEST,
+    RECEIVED,
+    install_checkpoint,
+    parse_file_rank,
+    run_on_all_ranks,
+    verify_file_checksums,
+)
+from hf_decentral.job.checkpoint.user_files import note_received_files
+from hf_decentral.job.checkpoint.workers import CUSTOM_OBJECTS
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.replicas.machines import get_machine, name_ranks
+from hf_decentral.sync.replicas.progress import TransferProgress
+from hf_decentral.sync.transport.groups import get_backend_string_with_gloo
+from hf_decentral.sync.transport.layout import destroy_group
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.link.tags import ONLY_TAG
+from hf_decentral.sync.transport.messages import get_group_device
+from hf_decentral.utils.log import format_with_unit, print_status
+
+_CHUNK_BYTES = 1 << 23  # comm_timeout applies to each chunk
+_RunOnRank = Callable[[int, Callable[[], object]], None]
+
+
+class FileSource(NamedTuple):
+    """A rank that has a file, the file's size, and its CRC-32 if the checkpoint records one."""
+
+    rank: int
+    size: int
+    crc32: int | None
+
+
+def is_sendable(name: str) -> bool:
+    """Return whether a file name stays inside its folder, and is not that of an unrestricted pickle.
+
+    The Trainer and this package load the files that pass with ``weights_only``.
+    """
+    if "\\" in name or any(not part or part.startswith(".") for part in name.split("/")):
+        return False
+    if name == CUSTOM_OBJECTS.format(parse_file_rank(name)):
+        return True
+    return name.lower() != MANIFEST and not name.lower().endswith((".pkl", ".pickle", "training_args.bin"))
+
+
+def send_checkpoint_files(
+    handler: SyncHandler,
+    folder: Path,
+    files: Mapping[str, FileSource],
+    receiver: int,
+    manifest: dict[str, Any],
+    is_addition: bool,
+) -> None:
+    """Copy files from their ranks' ``folder`` to that of ``receiver``. Collective.
+
+    Args:
+        manifest: the receiver's, to which the files are added; empty for a stock checkpoint.
+        is_addition: whether the receiver has the rest of this checkpoint.
+
+    Raises:
+        CheckpointError: on every rank, if a file is damaged or cannot be read or written.
+    """
+    machines, me = handler.gather(get_machine()), dist.get_rank()
+    senders = name_ranks(sorted({source.rank for source in files.values()}), machines)
+    route = f"{'a part of ' * is_addition}{folder.name} from {senders} to {name_ranks([receiver], machines)}"
+    staged, total = folder.with_name(f".{folder.name}.receiving"), sum(s.size for s in files.values())
+    error_parts = (
+        f"sending {route} failed",
+        "expected undamaged files, and room for them; nothing was loaded",
+        "make room on that disk, or name another checkpoint",
+    )
+
+    def run_on(rank: int, action: Callable[[], object]) -> None:
+        run_on_all_ranks(handler.gather, action if rank == me else lambda: None, error_parts)
+
+    if me == 0:
+        print_status(f"Sending {route} ({format_with_unit(total, 'B')}).")
+    with handler.translate_errors(), ExitStack() as stack:
+        timeout = timedelta(seconds=handler.config.comm_timeout)
+        group = dist.new_group(backend=get_backend_string_with_gloo(), timeout=timeout)
+        stack.callback(destroy_group, group)
+        carry = partial(_carry, group, Link.open(group), receiver)
+        progress = stack.enter_context(TransferProgress(f"sending {route}", total, shown=me == 0))
+        if me == receiver:
+            shutil.rmtree(staged, ignore_errors=True)
+            stack.callback(shutil.rmtree, staged, ignore_errors=True)
+        for name, source in files.items():
+            path = (staged if me == receiver else folder) / name
+            for start in range(0, source.size or 1, _CHUNK_BYTES):
+                size = min(_CHUNK_BYTES, source.size - start)
+                _copy_chunk(path, start, size, source.rank, receiver, carry, run_on)
+                progress.advance(size)
+        run_on(receiver, lambda: _verify_and_install(staged, folder, files, manifest, is_addition))
+
+
+def _copy_chunk(
+    path: Path,
+    start: int,
+    size: int,
+    sender: int,
+    receiver: int,
+    carry: Callable[[Tensor, int], None],
+    run_on: _RunOnRank,
+) -> None:
+    """Append ``size`` bytes of the sender's file to the receiver's. Collective."""
+    chunk = torch.empty(size, dtype=torch.uint8, device="cpu")
+
+    def read() -> None:
+        with path.open("rb") as file:
+            file.seek(start)
+            if file.readinto(chunk.numpy().data) != size:
+                raise OSError(f"{path} has become shorter")
+
+    def write() -> None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with path.open("ab") as file:
+            file.write(chunk.numpy().data)
+
+    run_on(sender, read)
+    if size and dist.get_rank() in (sender, receiver):
+        carry(chunk, sender)
+    run_on(receiver, write)
+
+
+def _carry(group: Any, link: Link | None, receiver: int, chunk: Tensor, sender: int) -> None:
+    """Send a chunk on one rank, and receive it on the other."""
+    sends = dist.get_rank() == sender
+    if link is not None:
+        (link.send(chunk, receiver, ONLY_TAG) if sends else link.receive(chunk, sender, ONLY_TAG)).wait()
+    elif sends:  # over NCCL, since gloo cannot connect
+        dist.send(chunk.to(get_group_device(group)), receiver, group)
+    else:
+        dist.recv(received := chunk.to(get_group_device(group)), sender, group)
+        chunk.copy_(received)
+
+
+def _verify_and_install(
+    staged: Path, folder: Path, files: Mapping[str, FileSource], manifest: dict[str, Any], is_addition: bool
+) -> None:
+    if manifest:
+        sums = {name: source.crc32 for name, source in files.items() if source.crc32 is not None}
+        sizes = {name: source.size for name, source in files.items()}
+        content = manifest | {
+            "files": manifest.get("files", {}) | sizes,
+            "crc32": manifest.get("crc32", {}) | sums,
+            RECEIVED: sorted({*manifest.get(RECEIVED, ()), *files}),
+        }
+        (staged / MANIFEST).write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+        if is_addition:  # it is verified with the rest, when it is loaded
+            shutil.copystat(folder / MANIFEST, staged / MANIFEST)  # files that are newer may be edited
+        else:
+            unsent = content["files"].keys() - files.keys()  # loading decides whether they are needed
+            verify_file_checksums(staged, files, True, unsent)
+    install_checkpoint(staged, folder, is_addition)
+    if not manifest:
+        note_received_files(folder, files)

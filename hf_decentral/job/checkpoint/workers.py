@@ -1,0 +1,358 @@
+"""The workers' files and the manifest of a checkpoint, for Accelerate loops and the Trainer alike."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any, Protocol
+
+from accelerate import Accelerator
+
+from hf_decentral.errors import CheckpointError
+from hf_decentral.job.checkpoint import edits, snapshot
+from hf_decentral.job.checkpoint.disks import Gather
+from hf_decentral.job.checkpoint.folder import (
+    REPLICAS,
+    WORKER,
+    describe_unreadable_checkpoint,
+    get_saved_world_size,
+    read_manifest,
+    run_on_all_ranks,
+    verify_file_checksums,
+)
+from hf_decentral.job.checkpoint.progress import CompletedStepCounter
+from hf_decentral.job.checkpoint.snapshot import State
+from hf_decentral.job.config.strategy import ALLREDUCE, SyncStrategy
+from hf_decentral.sync.codecs.gradients.formats import (
+    ADAPTER_CHOICES,
+    AUTO_FORMAT,
+    DENSE,
+    has_adapter_format,
+    is_quantized,
+    list_choices,
+    parse_format,
+)
+from hf_decentral.sync.handlers.base import SyncHandler, describe_workers
+from hf_decentral.sync.replicas.parameters import all_finite, to_local
+from hf_decentral.utils.log import warn_once
+
+CUSTOM_OBJECTS = "decentral_custom_{}.pkl"
+RESIDUALS = "decentral_owed_{}.pt"  # the Trainer's, in place of a worker's file where replicas are equal
+_ADAPTER_FORMAT = "has_adapter_format"  # a manifest without this key is older than that format
+CHOSEN_FORMAT = "decentral_format.txt"  # only read: the fifth format's elastic hosts had no manifest
+logger = logging.getLogger(__name__)
+_partial_saves: set[str | None] = set()  # tokens of the saves that have lost a worker's file with its machine
+
+
+class CheckpointablePlugin(Protocol):
+    """The attributes and methods of ``DecentralizedPlugin`` that saving and loading checkpoints need."""
+
+    progress: CompletedStepCounter
+
+    @property
+    def accelerator(self) -> Accelerator:
+        """The Accelerator whose prepared objects are saved."""
+
+    @property
+    def handler(self) -> SyncHandler:
+        """The handler that synchronizes the workers."""
+
+    @property
+    def topology(self) -> str:
+        """The name of the communication topology, such as ``"ring"`` or ``"allreduce"``."""
+
+    @property
+    def averaging(self) -> str:
+        """The name of the averaging method."""
+
+    def accepts_topology(self, topology: str) -> bool:
+        """Return whether this run can resume from a checkpoint that was saved with ``topology``."""
+
+    def restore_auto_topology(self, optimizers: Sequence[State], exact: bool) -> None:
+        """Restore the topology and averaging that ``"auto"`` chose, from the saved optimizer states."""
+
+
+# ---- shared with the Trainer ----
+
+
+def write_worker_file(plugin: CheckpointablePlugin, folder: Path, state: State) -> None:
+    """Save ``state`` and the quantization residuals to this worker's file in the checkpoint ``folder``."""
+    from hf_decentral.job.checkpoint.shards import write_state
+
+    residuals = plugin.handler.state_dict()
+    everything = state | {"owed": residuals} if residuals else state  # the key is part of the format
+    write_state(everything, folder / WORKER.format(plugin.accelerator.process_index))
+
+
+def read_worker_file(plugin: CheckpointablePlugin, folder: Path) -> State:
+    """Return the saved state that this worker resumes from, on the CPU."""
+    from hf_decentral.job.checkpoint.shards import read_state
+
+    return read_state(folder / WORKER.format(choose_rank_to_load_from(plugin, folder)))
+
+
+def choose_rank_to_load_from(plugin: CheckpointablePlugin, folder: Path) -> int:
+    """Return the saved rank whose checkpoint files this process should read.
+
+    That is its own rank or, if the world size changed, the lowest one with a file on this disk.
+    """
+    manifest = read_manifest(folder)
+    if has_same_world_size(plugin, manifest):
+        return int(plugin.accelerator.process_index)
+    return min(list_saved_ranks(folder), default=0)
+
+
+def record_lost_worker_files(manifest: dict[str, Any], are_lost: bool) -> None:
+    """Record whether a checkpoint lacks a worker's file on all disks, as after a machine was replaced."""
+    (_partial_saves.add if are_lost else _partial_saves.discard)(manifest.get("token"))
+
+
+def has_same_world_size(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+    """Return whether a checkpoint was saved with this run's numbers of workers and processes.
+
+    One that has lost a worker's file counts as saved with other numbers.
+    """
+    return manifest.get("token") not in _partial_saves and get_saved_world_size(manifest) == (
+        plugin.handler.config.workers,
+        plugin.accelerator.num_processes,
+    )
+
+
+def can_resume_exactly(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+    """Return whether each worker can resume its own saved state from the checkpoint with this manifest."""
+    return has_same_world_size(plugin, manifest) and (
+        not has_differing_replicas(manifest) or plugin.handler.replicas_differ
+    )
+
+
+def has_differing_replicas(manifest: dict[str, Any]) -> bool:
+    """Return whether several gossiping workers saved the checkpoint with this manifest."""
+    gossiped = manifest.get("topology", ALLREDUCE) != ALLREDUCE and manifest.get("workers", 1) > 1
+    return gossiped or REPLICAS in manifest
+
+
+def can_resume_from_any_rank_file(plugin: CheckpointablePlugin, manifest: dict[str, Any]) -> bool:
+    """Return whether any worker can resume from any other's file, as after unsharded All-Reduce."""
+    workers, processes = get_saved_world_size(manifest)
+    is_sharded = workers != processes or plugin.handler.config.mesh is not None
+    return manifest.get("topology") == ALLREDUCE and not is_sharded
+
+
+def has_identical_replicas(handler: SyncHandler) -> bool:
+    """Return whether all processes hold the same, unsharded model and optimizer state."""
+    return not handler.replicas_differ and handler.config.mesh is None
+
+
+def list_saved_ranks(folder: Path) -> list[int]:
+    """Return the ranks that have a state file in this checkpoint; none if it has only averaged weights."""
+    manifest = read_manifest(folder)
+    return [
+        k for k in range(get_saved_world_size(manifest)[1]) if WORKER.format(k) in manifest.get("files", {})
+    ]
+
+
+def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
+    """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
+    worker = choose_rank_to_load_from(plugin, folder)
+    own = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
+    edited, deleted = sorted(edits.find_edited_files(folder)), edits.list_deleted_files(folder)
+    verify_file_checksums(folder, own, plugin.accelerator.is_local_main_process, [*edited, *deleted])
+    if edited:
+        warn_once(f"{folder} was edited after its save, and is loaded as it is now: {', '.join(edited)}.")
+    if deleted:
+        warn_once(f"{folder} has lost files since its save, and is loaded without {', '.join(deleted)}.")
+
+
+def warn_if_replicas_differ(plugin: CheckpointablePlugin, message_prefix: str) -> None:
+    """Warn on rank 0 if replicas that should be equal differ; ``message_prefix`` opens the message.
+    Collective.
+    """
+    if (drifted := plugin.handler.find_drifted_processes()) and plugin.accelerator.is_main_process:
+        logger.warning(
+            "%s: replicas should be equal under All-Reduce, but processes %s differ from the first worker. "
+            "Look for what only some workers do: skip a step, change weights, use another learning rate or "
+            "loss scale", message_prefix, drifted,
+        )  # fmt: skip
+
+
+def build_manifest(plugin: CheckpointablePlugin, folder: Path, gather: Gather) -> dict[str, Any]:
+    """Return a checkpoint's run metadata; warn of non-finite or unexpectedly unequal weights. Collective."""
+    broken = [worker for worker, finite in enumerate(gather(has_finite_weights(plugin))) if not finite]
+    if broken and plugin.accelerator.is_main_process:
+        logger.warning(
+            "%s holds weights that are not finite, of workers %s; the last finite checkpoint is kept "
+            "regardless of the limit", folder, broken,
+        )  # fmt: skip
+    warn_if_replicas_differ(plugin, str(folder))
+    return describe_run(plugin) | {"finite": not broken}
+
+
+def has_finite_weights(plugin: CheckpointablePlugin) -> bool:
+    """Return whether this process's trained weights are all finite."""
+    models = snapshot.get_models(plugin.accelerator)
+    # Each process checks its own shards; a DTensor would take a collective for every parameter.
+    return all_finite([to_local(p) for model in models for p in model.parameters() if p.requires_grad])
+
+
+def describe_run(plugin: CheckpointablePlugin) -> dict[str, Any]:
+    """Return the entries of a manifest that describe the run."""
+    chosen = plugin.handler.state.chosen_formats
+    return {
+        "version": 1,
+        "workers": plugin.handler.config.workers,
+        "processes": plugin.accelerator.num_processes,
+        "topology": plugin.topology,
+        "averaging": plugin.averaging,
+        _ADAPTER_FORMAT: True,
+        **({"chosen_formats": chosen} if any(chosen) else {}),
+    }
+
+
+def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[str]:
+    """Return each model's gradient format in a checkpoint, if this run could have chosen it. Collective.
+
+    The manifest has them, since the workers' files are not read on another number of hosts or after a rescue.
+    """
+    if not (choices := list_choices(plugin.averaging)) and not has_adapter_format(plugin.averaging):
+        return []
+    manifest = read_manifest(folder)
+    saved = manifest.get("chosen_formats")
+    if not manifest and (folder / CHOSEN_FORMAT).is_file():
+        saved = (folder / CHOSEN_FORMAT).read_text(encoding="utf-8", errors="replace").split()
+    if not isinstance(saved, list):
+        fixed = SyncStrategy.parse(str(manifest.get("topology")), str(manifest.get("averaging")))
+        saved = [fixed.gradient_format] * len(plugin.handler.models)
+    saved, is_older, given = plugin.handler.gather(
+        (saved, _ADAPTER_FORMAT not in manifest, manifest.get("averaging"))
+    )[0]
+    if given == plugin.averaging == AUTO_FORMAT:
+        choices += ADAPTER_CHOICES
+    elif has_adapter_format(plugin.averaging):
+        own = plugin.averaging, *choices
+        choices += tuple(name + DENSE for name in own)
+        if is_older and _trains_an_adapter(plugin):
+            saved = [name + DENSE if name in own else name for name in saved]
+    for name in saved:
+        if (
+            list_choices(plugin.averaging)
+            and name not in (*choices, plugin.averaging)
+            and is_quantized(str(name))
+        ):
+            warn_once(
+                f"{folder} was trained in {name}, but {plugin.averaging} will choose another format. "
+                f"To keep it, pass --averaging '{name}'."
+            )
+    return [name if name in choices else "" for name in saved]
+
+
+def _trains_an_adapter(plugin: CheckpointablePlugin) -> bool:
+    from hf_decentral.sync.allreduce.buckets import get_trainable_shapes  # only quantized runs load them
+    from hf_decentral.sync.codecs.gradients.adapters import find_adapter_matrices
+
+    return any(find_adapter_matrices(get_trainable_shapes(model)) for model in plugin.handler.models)
+
+
+def load_handler_state(plugin: CheckpointablePlugin, residuals: Sequence[State], formats: list[str]) -> None:
+    """Load each model's residuals, and its format from :func:`agree_on_saved_formats`."""
+    if not any(formats):
+        plugin.handler.load_state_dict(residuals)
+        return
+    from hf_decentral.sync.allreduce import choice, mean  # only quantized runs load them
+
+    choices = (mean.encode_choice(plugin.averaging, name) for name in formats)
+    plugin.handler.load_state_dict(
+        [a | b for a, b in zip_longest(choices, residuals, fillvalue=dict[str, Any]())]
+    )
+    if names := list(filter(None, plugin.handler.state.chosen_formats)):
+        kept, is_dense = ", ".join(names), any(parse_format(name).is_dense for name in names)
+        choice.announce(
+            f"{plugin.averaging} keeps {kept}, as in the checkpoint; --averaging can name another."
+            + " That sends an adapter in up to 6 bits a parameter, as release 0.1 did." * is_dense
+        )
+
+
+def restore_worker_states(
+    plugin: CheckpointablePlugin,
+    folder: Path,
+    read_state: Callable[[], State],
+    apply_state: Callable[[State, bool], None],
+) -> None:
+    """Load every worker's saved state; warn if the run cannot resume exactly. Collective.
+
+    Args:
+        read_state: returns this worker's saved state, after checking that it matches the run.
+        apply_state: loads that state. Its second argument is True if each worker resumes its own replica.
+            Otherwise the state has the mean of the saved workers' moments.
+
+    Raises:
+        CheckpointError: on every worker. If one cannot read its part, nothing is changed.
+    """
+    state = run_on_all_ranks(plugin.handler.gather, read_state, describe_unreadable_checkpoint(folder))
+    manifest = read_manifest(folder)
+    check_ranks_see_same_checkpoint(plugin, folder, manifest.get("token"))
+    exact = can_resume_exactly(plugin, manifest)
+    plugin.restore_auto_topology(state["optimizers"], exact)
+    formats = agree_on_saved_formats(plugin, folder)
+    start = "the saved moments"
+    if not exact and not can_resume_from_any_rank_file(plugin, manifest):
+        start = _average_worker_states(plugin, folder, state)
+
+    def load_on_rank() -> None:
+        apply_state(state, exact)
+        load_handler_state(plugin, state.get("owed", ()) if exact else (), formats)
+
+    run_on_all_ranks(plugin.handler.gather, load_on_rank, describe_partly_loaded_checkpoint(folder))
+    if not exact and plugin.accelerator.is_main_process:
+        reset = "loaders and random numbers" if "loaders" in state else "random numbers"
+        logger.warning(
+            "%s was written by %s%s and is loaded by %s: every worker starts from %s%s",
+            folder,
+            describe_workers(*get_saved_world_size(manifest)),
+            ", not all of whose files are on these machines," * (manifest.get("token") in _partial_saves),
+            describe_workers(plugin.handler.config.workers, plugin.accelerator.num_processes),
+            start,
+            "" if has_same_world_size(plugin, manifest) else f"; {reset} are reset",
+        )
+
+
+def _average_worker_states(plugin: CheckpointablePlugin, folder: Path, state: State) -> str:
+    """Make the optimizers and the loss scale in ``state`` equal on all workers, and say how. Collective."""
+    from hf_decentral.job.checkpoint.mean_state import read_mean_states
+
+    state["optimizers"], count = read_mean_states(
+        folder, state["optimizers"], plugin.handler, plugin.accelerator
+    )
+    state["scaler"] = plugin.handler.gather(state["scaler"])[0]
+    if not count:
+        return "the consensus with new moments, since the saved optimizer states cannot be averaged"
+    is_whole = count == get_saved_world_size(read_manifest(folder))[0]
+    return f"the consensus with the mean moments of {'all' if is_whole else count} of them"
+
+
+def describe_partly_loaded_checkpoint(folder: Path) -> tuple[str, str, str]:
+    """Return the error text for a partly loaded checkpoint: the problem, what was expected, and the fix."""
+    return (
+        f"the checkpoint {folder} was read, but not all of it fits this run",
+        "the same model, optimizers, schedulers and registered objects as in the run that saved it",
+        "end this run, whose state is partly loaded, and restart it with the code that wrote the checkpoint",
+    )
+
+
+def check_ranks_see_same_checkpoint(plugin: CheckpointablePlugin, folder: Path, save_id: str | None) -> None:
+    """Raise unless all workers see the same checkpoint, as told by its random ID ``save_id``. Collective."""
+    workers: dict[tuple[str, str], list[str]] = {}
+    for worker, save in enumerate(plugin.handler.gather((str(folder), save_id or "unnamed"))):
+        workers.setdefault(save, []).append(str(worker))
+    if len({save for _, save in workers}) > 1:
+        saves = "; ".join(
+            f"workers {', '.join(readers)} found {path} of save {save[:8]}"
+            for (path, save), readers in workers.items()
+        )
+        raise CheckpointError(
+            f"the workers found checkpoints of different saves ({saves})",
+            "all workers resume from one save; hosts that share no disk may have stopped at different ones; "
+            "nothing was loaded, on any worker",
+            "name a checkpoint that every host has",
+        )

@@ -1,0 +1,300 @@
+"""Check the flags of ``hf-decentral plan``, and turn them into a description of the cluster."""
+
+# ruff: noqa: RUF009 (`option` returns a dataclass field)
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from hf_decentral.errors import SettingsError, missing_flag_error
+from hf_decentral.job.config.flag_values import (
+    check_averaging_spelling,
+    check_known_name,
+    check_topology_spelling,
+    parse_list,
+    parse_per_worker_values,
+    parse_speeds,
+)
+from hf_decentral.job.config.options import option
+from hf_decentral.job.planner import units
+from hf_decentral.job.planner.units import DTYPES, MODELS
+from hf_decentral.sync.codecs.gradients.formats import is_gradient_only, normalize_format_name
+from hf_decentral.utils import files
+
+if TYPE_CHECKING:
+    from hf_decentral.job.planner.measured import ClusterProfile
+
+_MAX_MEMORY_BANDWIDTH = 8e12  # bytes/s; bounds the step time, as a step reads every parameter
+_MAX_PLANNED_SAMPLES = 16_384
+_cluster_option = partial(option, rich_help_panel="The cluster, if it was not calibrated")
+_run_option = partial(option, rich_help_panel="The run")
+_output_option = partial(option, rich_help_panel="Output")
+
+
+@dataclass(frozen=True)
+class PlanSettings:
+    """The flags of ``hf-decentral plan``."""
+
+    cluster: Path | None = option("File of `hf-decentral calibrate`; other flags override its values.")
+    model: str | None = _cluster_option(f"One of {', '.join(MODELS)}.", metavar="NAME")
+    params: str | None = _cluster_option("Trained parameters: 124M, 1.5B.", metavar="COUNT")
+    dtype: str | None = _cluster_option(
+        f"Type of the parameters: {', '.join(DTYPES)}. Default: as measured, or float32."
+    )
+    hosts: int | None = _cluster_option("Number of hosts.")
+    workers_per_host: int | None = _cluster_option("Workers per host, usually one per GPU.")
+    link: str | None = _cluster_option(
+        "Bandwidth of each machine's link, in each direction: 25gbit.", metavar="RATE"
+    )
+    intra_link: str | None = _cluster_option(
+        "Links inside a machine: nvlink, pcie, or a bandwidth.", metavar="RATE"
+    )
+    latency: float | None = _cluster_option("Seconds of latency between hosts. Default: 3e-5.")
+    step_seconds: float | None = _cluster_option(
+        "Step time of one worker alone: forward, backward, optimizer; 0.245 is usual for GPT-2."
+    )
+    step_cv: float | None = _cluster_option(
+        "Standard deviation of forward and backward, relative to their mean. Default: 0.05."
+    )
+    speeds: str | None = _cluster_option(
+        "Relative speed of each host, or worker: 3,1. The step time is that of the fastest.", metavar="LIST"
+    )
+    slow_worker: str | None = _cluster_option("3=2: worker 3 takes twice as long.", metavar="LIST")
+    global_batch: float | None = _run_option("Samples (or tokens) per step, over all workers.")
+    steps: int | None = _run_option("Steps of the run, for its hours. Gossip catches up in a long run.")
+    price: float | None = _run_option("Price of a worker per hour, for the cost.")
+    prices: Path | None = _run_option(
+        'Steps to the same loss, relative to All-Reduce, in YAML or JSON: {"gossip": 1.1}.', metavar="FILE"
+    )
+    topology: str | None = _run_option("Compare only these: 'aer,every(8, ring)'.", metavar="LIST")
+    averaging: str | None = _run_option("Compare only these: auto,int1,subbit.", metavar="LIST")
+    json: Path | None = _output_option("Write all rows to this JSON file.")
+    png: Path | None = _output_option("Plot step time against the number of workers.")
+    write: Path | None = _output_option("Write a file for `accelerate launch`.")
+    force: bool = _output_option("Let --write replace a file.", False)
+    latency_us: float | None = option("Former --latency, in microseconds.", hidden=True)
+    step_ms: float | None = option("Former --step-seconds, in milliseconds.", hidden=True)
+    round_trip: float | None = _cluster_option("Ping time between hosts in seconds, in place of --latency.")
+    loss: float | None = _cluster_option("Fraction of packets lost between hosts: 0.001 is 0.1 %.")
+    uplink: str | None = _cluster_option(
+        "The slowest machine's upload bandwidth, if it differs from --link: 20mbit.", metavar="RATE"
+    )
+    rank: int | None = _cluster_option("Rank of a LoRA adapter, whose trained parameters --params counts.")
+    accumulation: int | None = _run_option("Micro-batches in --step-seconds. Default: as measured, or 1.")
+    same_batch: bool = _run_option(
+        "The workers share the batch that one computes in --step-seconds, as with `launch --same-batch`.",
+        False,
+    )
+    lengths: str | None = _run_option(
+        "Mean and standard deviation of a sample's tokens, as 150,120. Needs --global-batch in samples.",
+        metavar="MEAN,STD",
+    )
+    step_tokens: float | None = _run_option(
+        "Tokens per step, over all workers. Default: 2,048 for each worker."
+    )
+    fine_tuning: bool = _run_option("The run starts from a pretrained model, where gossip loses less.", False)
+
+    def check(self) -> None:
+        """Reject invalid names and values, and unusable output paths, before anything is computed.
+
+        Raises:
+            SettingsError: a flag is invalid; the message names it.
+        """
+        check_known_name("model", self.model and self.model.strip().lower(), MODELS)
+        check_known_name("dtype", self.dtype, DTYPES)
+        for method in self.parse_list_flag("averaging") or ():
+            if is_gradient_only(method):
+                normalize_format_name(method)
+            else:
+                check_averaging_spelling(method)
+        check_topology_spelling(
+            name for name in self.parse_list_flag("topology") or () if name != "allreduce"
+        )
+        for name, least, most, unit, question in (
+            ("steps", 1, 1e12, "steps", "leave it out"),
+            ("global_batch", 1, 1e12, "samples", "count the samples of all workers in one optimizer step"),
+            ("step_tokens", 1, 1e12, "tokens", "count the tokens of all workers in one optimizer step"),
+            ("rank", 2, 4096, "", "give the r of the LoraConfig"),
+            ("accumulation", 1, 1e6, "micro-batches", "give the script's gradient_accumulation_steps"),
+            ("price", 0, 1e6, "a worker and hour", "give what one worker costs in an hour"),
+            ("step_cv", 0, 2, "", "0.05 is a spread of 5 %; is yours in percent?"),
+            ("latency", 0, 1, "seconds", "30 microseconds are usual, which is 3e-5"),
+            ("round_trip", 0, 2, "seconds", "a ping of 50 ms is 0.05"),
+            ("loss", 0, 0.05, "", "0.001 is 0.1 %; is yours in percent?"),
+            ("latency_us", 0, 1e6, "microseconds", "--latency takes seconds"),
+        ):
+            value = getattr(self, name)
+            if value is not None:
+                units.check_flag_in_range(f"--{name.replace('_', '-')}", value, least, most, unit, question)
+        if self.speeds is not None and self.slow_worker is not None:
+            raise SettingsError(
+                "both --speeds and --slow-worker were given", "expected one of them", "leave one out"
+            )
+        if self.rank is not None and self.model is not None:
+            raise SettingsError(
+                "both --rank and --model were given",
+                "expected the adapter's size, and --model counts all parameters",
+                "give the trained parameters with --params",
+            )
+        if self.write is not None and self.write.is_file() and not self.force:
+            raise SettingsError(
+                f"{str(self.write)!r} already exists",
+                "expected a new file, since this one may have been edited",
+                "name another, or add --force",
+            )
+        self.parse_lengths()
+        for path in filter(None, (self.json, self.png, self.write)):
+            files.check_writable(path)
+
+    def parse_lengths(self) -> tuple[float, float] | None:
+        """Return the mean and the standard deviation of ``--lengths``, if it was given."""
+        if self.lengths is None:
+            return None
+        given = f"--lengths {self.lengths!r} was given"
+        try:
+            mean, deviation = map(float, self.lengths.split(","))
+        except ValueError:
+            expected = "expected the mean and the standard deviation of a sample's tokens"
+            raise SettingsError(given, expected, "write --lengths 150,120") from None
+        units.check_flag_in_range("--lengths", mean, 1, 1e6, "tokens", "give the mean first")
+        units.check_flag_in_range("--lengths", deviation, 0, 10 * mean, "tokens", "give the mean first")
+        if self.global_batch is None:
+            raise SettingsError(given, "expected a step's number of samples with it", "add --global-batch")
+        if self.global_batch > _MAX_PLANNED_SAMPLES:
+            expected = f"expected a --global-batch of at most {_MAX_PLANNED_SAMPLES:,} with it"
+            raise SettingsError(given, expected, "count a step's samples, not its tokens")
+        if set(self.parse_list_flag("topology") or ()) - {"allreduce"}:
+            raise SettingsError(given, "only All-Reduce shares steps by tokens", "leave out --topology")
+        return mean, deviation
+
+    def load_cluster_profile(self) -> tuple[ClusterProfile, list[str]]:
+        """Return the cluster from ``--cluster`` and the other flags, with notes on what was assumed.
+
+        Raises:
+            SettingsError: the cluster file or a value is invalid, or a required flag is missing.
+        """
+        from hf_decentral.job.planner.assumed import (
+            NominalClusterSpec,
+            apply_packet_loss,
+            build_nominal_cluster_profile,
+            override_measurements,
+        )
+        from hf_decentral.job.planner.balancing import replace_worker_speeds
+        from hf_decentral.job.planner.candidates import get_parameter_dtype
+        from hf_decentral.job.planner.measured import read_cluster_file
+
+        known = None if self.cluster is None else read_cluster_file(self.cluster)
+        size = self._count_parameter_bytes(
+            "float32" if known is None else str(get_parameter_dtype(known)).removeprefix("torch.")
+        )
+        figures = NominalClusterSpec(
+            parameter_bytes=size,
+            hosts=self.hosts,
+            workers_per_host=self.workers_per_host,
+            link=self._resolve_link(),
+            intra_link=None
+            if self.intra_link is None
+            else units.normalize_bit_rate_flag("--intra-link", self.intra_link),
+            latency=self._resolve_latency(),
+            step_seconds=self._resolve_step_seconds(
+                size or (0.0 if known is None else known.work.parameter_bytes)
+            ),
+            step_cv=self.step_cv,
+            slow=parse_per_worker_values("--slow-worker", self.slow_worker, "3=2,5=1.5") or None,
+            dtype=self.dtype,
+        )
+        if known is not None:
+            profile, notes = override_measurements(known, figures, "--model" if self.model else "--params")
+        else:
+            profile = build_nominal_cluster_profile(figures, self.model or f"{self.params} parameters")
+            notes = ["nothing was measured; `hf-decentral calibrate` narrows the uncertainty"]
+        profile = self._apply_job_flags(profile, known)
+        if self.speeds is not None:
+            profile = replace_worker_speeds(profile, parse_speeds("--speeds", self.speeds))
+        if self.same_batch:
+            notes.append("all rows assume --same-batch, so give it to the launcher too")
+        if self.loss:
+            profile, note = apply_packet_loss(profile, self.loss)
+            notes.append(note)
+        return profile, notes
+
+    def _apply_job_flags(self, profile: ClusterProfile, measured: ClusterProfile | None) -> ClusterProfile:
+        """Return the cluster with the adapter, the micro-batches and the batch that the flags describe."""
+        from hf_decentral.job.planner.adapters import declare_adapter, find_rank
+        from hf_decentral.job.planner.assumed import apply_accumulation, share_one_batch
+        from hf_decentral.job.planner.candidates import get_parameter_dtype
+
+        # --params changes only the size of a measured adapter.
+        measured_rank = find_rank(measured) if measured and not self.model else 0
+        if rank := self.rank or measured_rank:
+            if self.params and rank != measured_rank:  # another model than the measured one
+                profile = replace(profile, work=replace(profile.work, shapes=(), gradient_codings={}))
+            parameters = profile.work.parameter_bytes / get_parameter_dtype(profile).itemsize
+            profile = declare_adapter(profile, rank, parameters)
+        if self.accumulation is not None:
+            profile = apply_accumulation(profile, self.accumulation)
+        return share_one_batch(profile) if self.same_batch else profile
+
+    def _resolve_link(self) -> str | None:
+        """Return the lower of the given bandwidths, since every host sends as much as it receives."""
+        flags = {"--link": self.link, "--uplink": self.uplink}
+        rates = [
+            units.normalize_bit_rate_flag(flag, text) for flag, text in flags.items() if text is not None
+        ]
+        return min(rates, key=lambda rate: units.parse_bit_rate(rate) or math.inf, default=None)
+
+    def _resolve_latency(self) -> float | None:
+        """Return the given seconds from one host to another."""
+        latency = self.latency if self.latency_us is None else self.latency_us / 1e6
+        if self.round_trip is not None and latency is not None:
+            raise SettingsError(
+                "both --round-trip and --latency were given", "expected one of them", "leave one out"
+            )
+        if self.loss and not (self.round_trip or latency or self.cluster):
+            raise missing_flag_error("--round-trip", "to find what TCP carries at this --loss")
+        return latency if self.round_trip is None else self.round_trip / 2
+
+    def _resolve_step_seconds(self, parameter_bytes: float) -> float | None:
+        """Return the given step time in seconds; reject one that is implausible for the model's size."""
+        seconds = self.step_seconds if self.step_ms is None else self.step_ms / 1e3
+        if seconds is None:
+            return None
+        least, most = max(1e-3, parameter_bytes / _MAX_MEMORY_BANDWIDTH), 3600.0
+        question = "give the time of a forward, a backward and an optimizer's step of one worker"
+        if 0 < seconds < least <= 1e3 * seconds:
+            question = f"did you mean --step-seconds {1e3 * seconds:g}?"
+        elif seconds > most:
+            question = f"are these milliseconds? Did you mean --step-seconds {seconds / 1e3:g}?"
+        read = f", with {parameter_bytes / 1e6:,.4g} MB of parameters to be read" if least > 1e-3 else ""
+        return units.check_flag_in_range("--step-seconds", seconds, least, most, f"seconds{read}", question)
+
+    def _count_parameter_bytes(self, dtype: str) -> float | None:
+        """Return the size of the parameters in ``--dtype``, or in ``dtype`` if that flag was not given."""
+        if self.model is not None and self.params is not None:
+            raise SettingsError(
+                "both --model and --params were given", "expected one of them", "leave one out"
+            )
+        if self.model is None and self.params is None:
+            if self.dtype is not None:
+                raise missing_flag_error("--model or --params", "to compute the parameters' size in --dtype")
+            return None
+        from hf_decentral.job.planner.assumed import get_parameter_count
+
+        count = (
+            float(get_parameter_count(self.model))
+            if self.model
+            else units.parse_parameter_count("--params", self.params or "")
+        )
+        return count * DTYPES[self.dtype or dtype]
+
+    def parse_list_flag(self, name: str) -> list[str] | None:
+        """Return the names listed in ``--topology`` or ``--averaging``; None selects the defaults."""
+        text: str | None = getattr(self, name)
+        if text is None:
+            return None
+        advice = "leave it out to compare the default candidates"
+        return parse_list(f"--{name}", text, str, "comma-separated names", advice)

@@ -1,0 +1,131 @@
+"""Choose between plain and streamed gossip from a link and a step time, and fit the stream to them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import ceil, log2, sqrt
+
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, split_into_fragments
+
+TOPOLOGY = "complete"
+"""The topology of streamed gossip."""
+
+# The rest of a step leaves room for jitter, and lets the link drain before the step's log line.
+_LINK_SHARE = 0.8
+_QUANTIZING_SHARE = 0.04  # of a step
+_MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
+_MIN_TURNS = 2  # of a matrix in a period; with fewer, signs keep more of it than factors
+
+# What the stream costs beyond the time of its steps. Every estimate of that derives from these.
+FURTHER_STEPS = 0.2  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
+FURTHER_PERIODS = 0.7  # the least that any run needs, so a run of few periods has a higher ratio
+_MACHINES_EXPONENT = 1.5  # the further steps grow with log2(machines) to this power
+_OTHER_OPTIMIZER_FACTOR = 1.25  # on the further steps, as measured with AdamW
+_CATCH_UP_ROUNDS = 1.0  # that a typical run ends with
+
+
+@dataclass(frozen=True)
+class StreamConditions:
+    """What decides how machines can gossip. All sizes are those of one machine.
+
+    Attributes:
+        model_bytes: the trained parameters.
+        payload_bytes: all of them in the stream's format.
+        bandwidth: the bits per second that a machine can send, and receive at the same time.
+        step_seconds: a step's time without communication.
+        quantizing_seconds: the time to encode all parameters once, and to apply every machine's result.
+        factorizing_seconds: the same for one turn of all matrices as low-rank factors.
+        is_relayed: whether the first machine passes on all traffic between the others, as through ssh.
+    """
+
+    machines: int
+    model_bytes: float
+    payload_bytes: float
+    bandwidth: float
+    round_trip: float
+    step_seconds: float
+    quantizing_seconds: float = 0.0
+    factorizing_seconds: float = 0.0
+    is_relayed: bool = False
+
+    @property
+    def hides_plain_gossip(self) -> bool:
+        """Whether the uncompressed model reaches another machine within a step."""
+        return 8 * self.model_bytes / self.bandwidth + self.round_trip / 2 <= self.step_seconds
+
+    @property
+    def period_transfer_seconds(self) -> float:
+        """The time that the busiest link needs for the messages of one period."""
+        receivers = self.machines - 1
+        messages = receivers**2 if self.is_relayed else receivers
+        return 8 * messages * self.payload_bytes / self.bandwidth
+
+
+def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
+    """Return the size of parameters with these shapes in the stream's format."""
+    (everything,) = split_into_fragments(shapes, 1)
+    return count_message_bytes(everything)
+
+
+def fit_stream(conditions: StreamConditions) -> StreamSchedule:
+    """Return the shortest period, delay and interval at which streamed gossip overlaps with compute."""
+    step, transfer = conditions.step_seconds, conditions.period_transfer_seconds
+    period = max(
+        _MIN_DELAY,
+        ceil(transfer / (_LINK_SHARE * step)),
+        ceil(conditions.quantizing_seconds / (_QUANTIZING_SHARE * step)),
+    )
+    delay = 1 + ceil((transfer / period + conditions.round_trip) / step)
+    return add_interval(
+        max(period, delay), delay, conditions.factorizing_seconds / (_QUANTIZING_SHARE * step)
+    )
+
+
+def add_interval(period: int, delay: int, shortest: float = 0.0) -> StreamSchedule:
+    """Return the schedule with several turns of a matrix in a period, if there is room for them."""
+    # Still more turns gained nothing in our runs, since their ranks are then very low.
+    interval = ceil(max(2 * sqrt(period), delay, shortest))
+    return StreamSchedule(period, delay, interval if _MIN_TURNS * interval <= period else 0)
+
+
+def lengthen_stream(schedule: StreamSchedule, step_seconds: float, waited_seconds: float) -> StreamSchedule:
+    """Return a schedule that fits a link on which steps of ``schedule`` have waited so long.
+
+    A link for which all machines wait is busy throughout the step, which tells its present bandwidth.
+    """
+    busy = max(step_seconds - waited_seconds, step_seconds / 100)
+    period = ceil(schedule.period * step_seconds / (_LINK_SHARE * busy))
+    # Steps have had the time to encode this often.
+    return add_interval(period, schedule.delay + 1, schedule.interval or schedule.period)
+
+
+def format_stream(schedule: StreamSchedule) -> str:
+    """Return the value of ``averaging`` for a schedule."""
+    interval = f", {schedule.interval}" if schedule.interval else ""
+    return f"stream({schedule.period}, {schedule.delay}{interval})"
+
+
+def estimate_step_ratio(machines: int, period: int = 1, steps: int = 0, with_accumadam: bool = True) -> float:
+    """Return the steps that streamed gossip needs for All-Reduce's loss, relative to it.
+
+    Args:
+        steps: the run's length; 0 if it is unknown, which counts as long.
+    """
+    further = FURTHER_STEPS * (1.0 if with_accumadam else _OTHER_OPTIMIZER_FACTOR)
+    if steps:
+        further = max(further, FURTHER_PERIODS * period / steps)
+    growth: float = log2(machines) ** _MACHINES_EXPONENT
+    # At worst, a machine learns nothing from the others.
+    return round(min(float(machines), 1.0 + further * growth), 2)
+
+
+def count_steps_of_long_run(period: int) -> int:
+    """Return the length from which a run has the step ratio of a long one."""
+    return round(period * FURTHER_PERIODS / FURTHER_STEPS)
+
+
+def estimate_catch_up_seconds(conditions: StreamConditions, steps: int) -> float:
+    """Return each step's share of the wait at the end of a run; 0 if its length is unknown."""
+    return _CATCH_UP_ROUNDS * conditions.period_transfer_seconds / steps if steps else 0.0

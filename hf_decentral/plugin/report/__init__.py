@@ -1,0 +1,414 @@
+"""Print the start line of a run, its early comparison with one machine or DDP, and the report at its end.
+
+It only reads the ``RunState``, and no call is collective. At the end each process leaves its totals in the
+launcher's store, and the first one waits a few seconds for them. So a report survives workers that have gone.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import logging
+import os
+import sys
+import time
+import weakref
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict, replace
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.plugin.global_batch import describe_loop_batch, explain_unused_balance
+from hf_decentral.plugin.report.fastest import compute_pass_share
+from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
+from hf_decentral.sync.codecs.gradients.formats import PLAIN, is_quantized
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.sync.handlers.tally import TrainingTotals
+from hf_decentral.sync.replicas.progress import transfer_totals
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.utils.launched import is_under_our_launcher
+from hf_decentral.utils.log import PREFIX, print_status
+
+if TYPE_CHECKING:
+    from hf_decentral.job.planner.stream import StreamConditions
+    from hf_decentral.plugin.report.figures import RunSummary
+    from hf_decentral.plugin.report.format_bits import FormatBits
+    from hf_decentral.plugin.report.gossip_advice import StreamOffer
+    from hf_decentral.plugin.report.stream_gain import StreamCosts
+    from hf_decentral.sync.handlers.job_clock import JobTimes
+
+logger = logging.getLogger(__name__)
+Figures = dict[str, float]
+_PATIENCE_SECONDS = 5.0
+_EARLY_STEP, _EARLY_SAMPLES = 15, 6  # by that step the format is chosen, and the shares have settled
+_unfinished: dict[RunReport, None] = {}
+
+
+class RunReport:
+    """Prints how the workers synchronize when a run starts, and the bytes and time spent when it ends.
+
+    If :meth:`finish` is never called, the report is printed when the process exits. This object holds no
+    reference that keeps a model alive.
+
+    Args:
+        trackers: an Accelerator's list of experiment trackers, which receive the final metrics on rank 0.
+
+    Attributes:
+        remark: an extra line of text to print after the run's start message.
+        optimizer: the name of this package's optimizer, if the run uses one.
+        can_gossip: whether the script could run with gossip, so that the report may suggest it.
+        on_end: called before a process leaves its final totals, and on the first one once it has read them.
+    """
+
+    remark = optimizer = _batch = ""
+    can_gossip = True
+
+    def __init__(self, handler: SyncHandler, settings: Settings, trackers: Iterable[Any] = ()) -> None:
+        self._handler, self._tally = weakref.ref(handler), handler.tally
+        self._state = handler.state
+        self.on_end: Callable[[], None] = lambda: None
+        self._settings, self._trackers, self._is_ddp = settings, trackers, handler.uses_stock_all_reduce
+        self._replicas_differ = handler.replicas_differ
+        self._pid, self._round = os.getpid(), 0
+        self._units: list[int] = []  # of each process: its host, or its worker if there is one host
+        self._unit = "machine"
+        self._names: dict[int, str] = {}
+        self._store: Any = None
+        self._result: tuple[Figures, str] | None = None
+        self._steps, self._format, self._has_compared = 0, "", False
+        self._waited = 0.0
+        self._pass_shares: deque[float] = deque(maxlen=_EARLY_SAMPLES)
+        self._offer: StreamOffer | None = None
+        self._conditions: StreamConditions | None = None
+        self._stream: StreamCosts | None = None
+        self._has_warned = False
+        self._bits: FormatBits | None = None
+
+    @property
+    def _is_reporter(self) -> bool:
+        return self._state.machines.is_reporter
+
+    def announce(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
+        """Print the start line once the machines are known, and decide whose traffic counts.
+
+        Args:
+            sharding: the name of the library, such as FSDP, that shards one model over all processes.
+                Its traffic cannot be counted, so such a run gets no final report.
+        """
+        machines = self._state.machines
+        workers, hosts = len(machines.hosts), machines.num_hosts
+        if self._is_reporter:
+            line = self._describe_run(workers, len(machines.places), hosts, sharding)
+            line += f" Optimizer: {self.optimizer}." * bool(self.optimizer)
+            with _suppress_errors():
+                line += "" if sharding else self._describe_bits(model, workers, hosts, device)
+            print_status(f"{line} {self._batch}".rstrip())
+            if self.remark:
+                print_status(self.remark)
+        self._start_traffic_accounting(device, count_traffic=workers > 1 and not sharding)
+
+    def start(self, began: float, device: torch.device) -> None:
+        """Start counting the steps of a run that began at this ``time.perf_counter()``."""
+        if self._tally.remote is not None:
+            atexit.unregister(_finish_reports_at_exit)
+            atexit.register(_finish_reports_at_exit)
+            if self not in _unfinished and self._state.spans_machines:
+                self._start_comparison(began, device)
+            _unfinished[self] = None
+        if self._tally.clock is not None and not self._steps:
+            self._tally.clock.end_lap("start")
+
+    def state_batch(self, sentence: str) -> None:
+        """Add a sentence on the global batch to the start line, or print it if that line had another."""
+        if self._units and self._is_reporter and sentence != self._batch:
+            print_status(f"{PREFIX} {sentence}")
+        self._batch = sentence
+
+    def state_loop_batch(self, accelerator: Accelerator, prepared: Iterable[object]) -> None:
+        """State a loop's global batch, once the script prepares its first loader."""
+        if not self._state.has_trainer and not self._batch:
+            self.state_batch(describe_loop_batch(accelerator, self._settings, prepared))
+
+    def state_loop_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Name a loop's optimizer once it gossips. The start line may be out before the script has one."""
+        if not self._state.has_trainer and self._state.machines.places and self._is_reporter:
+            print_status(f"{PREFIX} Optimizer: {describe_loop_optimizer(optimizer)}.")
+
+    def _start_comparison(self, began: float, device: torch.device) -> None:
+        from hf_decentral.sync.handlers.job_clock import JobClock
+
+        self._steps, self._has_compared, self._tally.on_step = 0, False, self._end_step
+        if self._is_reporter and device.type in ("cpu", "cuda"):
+            self._tally.clock = JobClock(began, device, self._read_waits)
+
+    def _read_waits(self) -> tuple[float, float]:
+        if (handler := self._handler()) is not None:
+            self._waited = handler.read_traffic_counters().waited_seconds or self._waited
+        return self._waited, script_collectives.seconds
+
+    @contextmanager
+    def time_part(self, part: str) -> Iterator[None]:
+        """Count a block or a function as "evaluation", "checkpoints" or "logging", and not as passes."""
+        with self._tally.time_part(part):
+            yield
+
+    def record_evaluation(self, alone_seconds: float) -> None:
+        """Note how long this machine alone would take for the evaluation that has just ended."""
+        if self._tally.clock is not None:
+            self._tally.clock.end_evaluation_lap(alone_seconds)
+
+    def _count_workers(self, handler: SyncHandler) -> tuple[float, int]:
+        """Return how many processes as fast as this one its machine is worth, and the run's processes."""
+        own = [rank for rank, unit in enumerate(self._units) if unit == self._units[0]]
+        seconds = self._state.shares.equal_share_seconds
+        return sum(seconds[0] / seconds[rank] for rank in own) if seconds else len(own), len(self._units)
+
+    def _end_step(self) -> None:
+        """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
+        tally, handler = self._tally, self._handler()
+        self._steps += 1
+        if not self._is_reporter and self._steps == _EARLY_STEP - 3:
+            with _suppress_errors():
+                self._publish_totals("early")
+        if (clock := tally.clock) is None or handler is None:
+            return
+        own, workers = self._count_workers(handler)
+        sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
+        before, self._format = self._format, "".join(self._state.chosen_formats)
+        has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
+        scale = (1 / sum(sizes) if any(sizes) else workers) / own
+        clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
+        if clock.recent and scale > 1:
+            self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
+        self._follow_stream(handler, has_chosen)
+        if not (self._has_warned or self._has_compared):
+            with _suppress_errors():
+                self._warn_of_slow_link(clock.latest, scale)
+        if not self._has_compared and self._steps >= _EARLY_STEP and len(clock.recent) >= _EARLY_SAMPLES:
+            self._has_compared = True
+            with _suppress_errors():
+                from hf_decentral.plugin.report.figures import format_early_line
+
+                if (run := self._summarize("early")).times is not None:
+                    print_status(format_early_line(run, clock.recent))
+
+    def _follow_stream(self, handler: SyncHandler, has_chosen: bool) -> None:
+        """Keep what the report needs of streamed gossip, since the optimizers may be gone by then."""
+        if not (has_chosen or self._stream):
+            return
+        with _suppress_errors():
+            from hf_decentral.plugin.report.gossip_advice import find_stream_offer
+            from hf_decentral.plugin.report.stream_gain import read_conditions, read_stream_costs
+
+            if has_chosen:
+                self._offer = find_stream_offer(handler, self._settings) if self.can_gossip else None
+                self._conditions = read_conditions(handler)
+            self._stream = read_stream_costs(handler, self._conditions)
+
+    def _warn_of_slow_link(self, step: JobTimes, scale: float) -> None:
+        """Say at once if the bytes alone make the run slower than one machine: a step may take minutes."""
+        totals, averaging = self._tally.get_totals(), self._get_format()
+        if self._offer is None or totals.waited_seconds is None:
+            return
+        if self._bits is not None and not self._settings.strategy.uses_gossip and is_quantized(averaging):
+            sent = self._bits.count_least_bytes(averaging)
+        else:  # the totals begin with the second step
+            sent = (totals.sent_bytes - totals.averaged_bytes) / max(1, totals.steps - 1)
+        busy = step.spent["computing"]
+        if warning := self._offer.warn_of_slow_link(sent, busy, scale * busy):
+            self._has_warned = True
+            print_status(warning)
+
+    def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
+        """Return the start line's words on a quantized format's bits, and keep the shapes for the report."""
+        strategy = self._settings.strategy
+        if hosts == 1 or not strategy.quantizes_gradients:
+            return ""
+        from hf_decentral.plugin.report.format_bits import FormatBits
+        from hf_decentral.sync.allreduce.buckets import get_trainable_shapes
+
+        shapes = dict(reversed(list(get_trainable_shapes(model).items())))  # as backward produces them
+        self._bits = FormatBits(shapes, workers, hosts, device.type == "cpu") if shapes else None
+        return f" {self._bits.describe(self._get_format())}" if self._bits else ""
+
+    def _get_format(self) -> str:
+        return (
+            next(filter(None, self._state.chosen_formats), self._settings.strategy.gradient_format) or PLAIN
+        )
+
+    def _describe_run(self, workers: int, processes: int, hosts: int, sharding: str) -> str:
+        return describe_run(self._settings, workers, processes, hosts, sharding)
+
+    def _start_traffic_accounting(self, device: torch.device, count_traffic: bool) -> None:
+        machines = self._state.machines
+        places, hosts = machines.places, machines.hosts
+        workers, devices = len(hosts), len(places) // len(hosts)
+        self._unit, units = ("machine", hosts) if len(set(hosts)) > 1 else ("worker", list(range(workers)))
+        self._units = [unit for unit in units for _ in range(devices)]
+        if not count_traffic:
+            return
+        names = {unit: name for unit, (name, _) in zip(self._units, places, strict=True)}
+        are_distinct = len(set(names.values())) == len(names)
+        for unit, name in names.items():
+            host = name if are_distinct else f"machine {unit} ({name})"
+            self._names[unit] = host if self._unit == "machine" else f"worker {unit}"
+        self._store = machines.open_store()
+        local = self._units[machines.rank]
+        self._tally.remote = frozenset(k for k, unit in enumerate(units) if unit != local)
+        self._tally.ring_leaves = (machines.rank // devices + 1) % workers in self._tally.remote
+        if (handler := self._handler()) is not None:
+            handler.stopwatch.on_gpu = device.type == "cuda"
+
+    def _add_batch_shares_to_summary(self, run: RunSummary) -> RunSummary:
+        """Add each host's share of the rows to a summary, or the reason why the shares are equal."""
+        shares = self._state.shares
+        equal_reason = shares.equal_reason or explain_unused_balance(self._settings, self._state)
+        if equal_reason or not self._tally.rows:
+            return replace(run, equal_reason=equal_reason)
+        from hf_decentral.plugin.report.figures import add_measured_speeds, add_row_shares
+
+        run = replace(run, shares_tokens=shares.by_tokens)
+        units = shares.worker_hosts if run.unit == "machine" else self._units
+        return add_measured_speeds(add_row_shares(run, self._tally.rows, units), shares, units)
+
+    def discard_statistics(self) -> None:
+        """Drop the steps counted so far without reporting them, as after an error."""
+        if self._tally.get_totals().steps:  # else they belong to the steps to come
+            transfer_totals.nbytes, transfer_totals.seconds = 0, 0.0
+        self._tally.reset()
+        self._result, self._tally.clock, self._tally.on_step = None, None, lambda: None
+        _unfinished.pop(self, None)
+        if not _unfinished:
+            atexit.unregister(_finish_reports_at_exit)
+
+    def compute_metrics(self) -> Figures:
+        """Return the run's time and traffic metrics on rank 0, cached for :meth:`finish` to report."""
+        if self not in _unfinished or os.getpid() != self._pid:
+            return {}
+        if self._result is None:
+            self._result = {}, ""
+            with _suppress_errors():
+                from hf_decentral.plugin.report.figures import compute_run_metrics, format_report
+
+                if not self._tally.get_totals().steps:
+                    return {}
+                self._round += 1
+                if not self._is_reporter:
+                    self.on_end()
+                    self._publish_totals("end")
+                else:
+                    figures = compute_run_metrics(run := self._summarize("end"))
+                    self._result = figures, format_report(run, figures)
+        return self._result[0]
+
+    def finish(self, log: bool = True) -> Figures:
+        """On rank 0, print and return the time and traffic metrics of the steps since the last report.
+
+        All processes should call it, but it is not collective, and it never raises.
+        """
+        figures = self.compute_metrics()
+        with _suppress_errors():
+            if self._result is not None and self._result[1]:
+                print_status(self._result[1])
+            for tracker in self._trackers if figures and log else ():
+                tracker.log(figures, step=None)
+        self.discard_statistics()
+        return figures
+
+    def _publish_totals(self, stage: str) -> None:
+        key = f"report/{self._round}/{stage}/{self._state.machines.rank}"
+        self._store.set(key, json.dumps(asdict(self._tally.get_totals())))
+
+    def _summarize(self, stage: str) -> RunSummary:
+        """Return what rank 0 knows of the run at the stage "early" or "end"."""
+        tally = self._tally
+        state = self._state
+        is_timed = tally.get_totals().waited_seconds is not None
+        times = tally.clock.read_job_times() if tally.clock and is_timed else None
+        run = replace(self._collect_summary(stage), times=times, job_steps=self._steps, offer=self._offer)
+        strategy = self._settings.strategy
+        is_automatic = strategy.has_auto_topology and not self._settings.is_explicitly_set("averaging")
+        run = replace(run, gossips=strategy.uses_gossip, has_auto_topology=is_automatic)
+        run = replace(run, can_halve=tally.faults is not None and strategy.gossip_averaging == PLAIN)
+        run = replace(run, pass_share=median(self._pass_shares or [1.0]), tokens=tally.tokens)
+        run = replace(run, is_trainer=state.has_trainer, differences=state.differences)
+        run = replace(run, chosen_format=", ".join(filter(None, state.chosen_formats)))
+        # Whoever launches each node has a DDP job, unless same_batch says that it was made for one GPU.
+        run = replace(run, compares_with_ddp=not (is_under_our_launcher() or self._settings.same_batch))
+        if (bits := self._bits) is not None:
+            run = replace(run, has_smaller_format=bits.has_smaller_format(self._get_format()))
+            if state.get_run_conditions().has_known_optimizer:
+                run = replace(run, step_ratio=bits.get_step_ratio(self._get_format(), state.planned_steps))
+        if (stream := self._stream) is not None:
+            if stage == "end" and not stream.planned_steps:
+                stream = replace(stream, planned_steps=self._steps)
+            run = replace(run, stream=stream, step_ratio=stream.step_ratio)
+        return self._add_batch_shares_to_summary(run)
+
+    def _collect_summary(self, stage: str) -> RunSummary:
+        from hf_decentral.plugin.report.figures import RunSummary, get_one_connection_bandwidth
+
+        own = self._tally.get_totals()
+        everybody = {0: own} | self._read_totals_of_other_ranks(stage)
+        if stage == "end":
+            self.on_end()
+            self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})
+        missing = sorted({unit for rank, unit in enumerate(self._units) if rank not in everybody})
+        by_unit: dict[int, list[TrainingTotals]] = {}
+        for rank, totals in everybody.items():
+            by_unit.setdefault(self._units[rank], []).append(totals)
+        seconds = {unit: max(t.compute_seconds for t in totals) for unit, totals in by_unit.items()}
+        link = self._state.link
+        if link and self._settings.strategy.uses_one_connection:
+            link = get_one_connection_bandwidth(link)
+        run = RunSummary(self._unit, list(by_unit.values()), seconds, self._names, link, is_ddp=self._is_ddp)
+        run = replace(run, own=self._units[0], processes=Counter(self._units))
+        if not missing:
+            return run
+        note = f"; no figures came from {', '.join(self._names[unit] for unit in missing)}"
+        return replace(run, note=note, is_complete=False)
+
+    def _warn_of_skipped_steps(self, steps: dict[int, int]) -> None:
+        """Warn if All-Reduce processes took different numbers of optimizer steps, so their weights differ."""
+        others = {rank: count for rank, count in steps.items() if count != steps[0]}
+        if others and not self._replicas_differ:
+            logger.warning(
+                "Process 0 took %d optimizer steps, but %s. Outside join_uneven_inputs, their weights then "
+                "differ. Let all workers skip a step together.",
+                *(steps[0], ", ".join(f"process {rank} took {count}" for rank, count in others.items())),
+            )
+
+    def _read_totals_of_other_ranks(self, stage: str) -> dict[int, TrainingTotals]:
+        keys = {rank: f"report/{self._round}/{stage}/{rank}" for rank in range(1, len(self._units))}
+        deadline = time.monotonic() + (_PATIENCE_SECONDS if stage == "end" else 0.0)
+        while not self._store.check(list(keys.values())) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        there = {rank: key for rank, key in keys.items() if self._store.check([key])}
+        return {rank: TrainingTotals(**json.loads(self._store.get(key))) for rank, key in there.items()}
+
+
+@contextmanager
+def _suppress_errors() -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # a report must not cost a finished training
+        logger.warning("The report of this run is incomplete (%s: %s).", type(error).__name__, error)
+
+
+def finish_reports() -> None:
+    """Print the end-of-run report of every run in this process that has not printed it yet."""
+    for report in list(_unfinished):
+        report.finish()
+
+
+def _finish_reports_at_exit() -> None:
+    """Print the pending end-of-run reports when the process exits, unless an error ended it."""
+    if not hasattr(sys, "last_value"):
+        finish_reports()

@@ -1,0 +1,63 @@
+"""Count the bits that the gradient formats take for a model, for the start line and the report."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
+from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+
+_FIRST, _SMALLEST = formats.AUTO_CHOICES[-1], formats.AUTO_SUGGESTIONS[-1]
+
+
+@dataclass(frozen=True)
+class FormatBits:
+    """The bits that the quantized formats take for a model's gradients. It keeps no model alive."""
+
+    shapes: Shapes
+    workers: int
+    hosts: int = 2
+    on_cpu: bool = False
+
+    def count_bits(self, averaging: str) -> float:
+        """Return the bits a parameter in a quantized format, including scales, factors and vectors."""
+        fmt = formats.build_format(averaging)
+        messages = formats.count_messages(averaging) if find_adapter_rank(self.shapes) else 1
+        return messages * compute_bits_per_element(self.shapes, self.workers, fmt, self.on_cpu)
+
+    def count_least_bytes(self, averaging: str) -> float:
+        """Return a machine's bytes in a step of a quantized format; 0 if a smaller one may yet be chosen."""
+        starts_smallest = averaging == formats.AUTO_FORMAT and not find_adapter_rank(self.shapes)
+        if formats.list_choices(averaging) and not starts_smallest:
+            return 0.0
+        numel = sum(map(math.prod, self.shapes.values()))
+        return numel * self.count_bits(averaging) / 8 * compute_ring_traffic_factor(self.hosts)
+
+    def has_smaller_format(self, averaging: str) -> bool:
+        """Return whether any format sends noticeably fewer bytes than this one."""
+        if not formats.is_quantized(averaging):
+            return True
+        return self.count_bits(_SMALLEST) < formats.SAME_BYTES * self.count_bits(averaging)
+
+    def get_step_ratio(self, averaging: str, steps: int = 0) -> float:
+        """Return the steps that an adapter needs in this format, over All-Reduce's, in a run of ``steps``.
+        For other models and unmeasured kinds it is 1, of which the report says nothing.
+        """
+        rank = find_adapter_rank(self.shapes)
+        is_measured = formats.uses_adapter_format(averaging, rank) and is_measured_adapter(self.shapes)
+        return formats.get_step_ratio(averaging, rank, self.hosts, steps).steps if is_measured else 1.0
+
+    def describe(self, averaging: str) -> str:
+        """Return the start line's sentence on a quantized format."""
+        bits = f"{self.count_bits(averaging):.2f} bits a parameter"
+        if averaging != formats.AUTO_FORMAT:
+            is_open = formats.list_choices(averaging) and not find_adapter_rank(self.shapes)
+            return f"In {averaging} this model takes {bits}{' until it has chosen' * bool(is_open)}."
+        if find_adapter_rank(self.shapes):
+            return (
+                f"This adapter takes {bits} in {_FIRST}, and {self.count_bits(_SMALLEST):.2f} in {_SMALLEST}."
+            )
+        return f"Unless it resumes, the run starts in {_FIRST}, which takes {bits}."

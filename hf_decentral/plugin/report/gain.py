@@ -1,0 +1,133 @@
+"""Say how many times as fast as one machine or as DDP a run is, and what to change if it gains little."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from hf_decentral.plugin.report.fastest import WORTHWHILE, Baselines
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.sync.handlers.token_totals import TokenTotals
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import format_seconds
+
+_STEPS_TO_LEARN_COSTS = 8
+_ACCUMULATE = "try more gradient accumulation"
+# Each part's name in the report, and what to do if it costs the most.
+_PARTS = {
+    "computing": ("computing", ""),
+    "waiting": ("waiting", f"steps are short against the round trips, so log less often or {_ACCUMULATE}"),
+    "exchange": ("encoding and sending", _ACCUMULATE),
+    "collectives": ("the script's collectives", "gather metrics once a log line, and log less often"),
+    "evaluation": ("evaluation", "evaluate less often"),
+    "checkpoints": ("checkpoints", "save less often"),
+    "start": ("the start", "a longer job gains more"),
+    "last_wait": (
+        "the end",
+        "the machines wait for each other's weights only once, so a longer job gains more",
+    ),
+}
+
+
+def describe_gain(
+    times: JobTimes, baselines: Baselines, steps: int = 1, step_ratio: float = 1.0, end_seconds: float = 0.0
+) -> str:
+    """Return the seconds for one of ``steps``, and the gains over the reporting and the fastest machine.
+
+    Args:
+        step_ratio: how many times as many steps the run's method needs for the same loss.
+        end_seconds: each step's share of a wait that is still to come at the end of the run.
+    """
+    gains = [(baselines.own_name, times.speedup)]
+    if baselines.faster_name:
+        gains.append((baselines.faster_name, baselines.compute_gain_over_fastest(times)))
+    compared = " and ".join(f"{gain:.2f} times as fast as {name} alone" for name, gain in gains)
+    seconds = sum(times.spent.values()) / steps
+    text = f"{format_seconds(seconds)}, about {compared}"
+    if step_ratio == 1:
+        return text
+    adjusted = " and ".join(f"{gain / step_ratio / (1 + end_seconds / seconds):.2f}" for _, gain in gains)
+    text += f", or {adjusted} to the same loss with {step_ratio:g} times the steps"
+    return text + " and the wait at the end" * bool(end_seconds)
+
+
+def describe_gain_over_ddp(metrics: Mapping[str, float], step_ratio: float = 1.0) -> str:
+    """Return a step's seconds, and the range of its gain over DDP's if the metrics have that estimate."""
+    step = metrics["step_seconds"]
+    if "ddp_step_seconds_min" not in metrics:
+        return format_seconds(step)
+    bounds = metrics["ddp_step_seconds_min"], metrics["ddp_step_seconds_max"]
+    gain = format_range(*(f"{seconds / step:.2f}" for seconds in bounds))
+    ddp = format_range(*map(format_seconds, bounds))
+    text = f"{format_seconds(step)}, an estimated {gain} times as fast as DDP's {ddp}"
+    if step_ratio == 1:
+        return text
+    adjusted = format_range(*(f"{seconds / step / step_ratio:.2f}" for seconds in bounds))
+    return f"{text}, or {adjusted} to the same loss with {step_ratio:g} times the steps"
+
+
+def format_range(low: str, high: str) -> str:
+    """Return "LOW to HIGH", or one of them if they read the same."""
+    return low if low == high else f"{low} to {high}"
+
+
+def describe_padding(times: JobTimes | None, baselines: Baselines, tokens: TokenTotals) -> str:
+    """Return what regrouping has saved, and the gain's two factors; nothing if it has saved no padding."""
+    if tokens.saved_share < 0.005:
+        return ""
+    text = f"regrouping by length saved {tokens.saved_share:.0%} of the padded tokens"
+    if times is None:
+        return text
+    padding = baselines.compute_padding_gain(times)
+    return (
+        f"{text}; the gain is {padding:.2f} from that, times {times.speedup / padding:.2f} from more machines"
+    )
+
+
+def describe_doubt(has_timed_waits: bool, tokens: TokenTotals) -> str:
+    """Return why the gain of several machines is not known, or is only rough."""
+    if not has_timed_waits:
+        return "unknown, because this run's waits cannot be timed; time the script alone to compare"
+    if 0 < tokens.steps < _STEPS_TO_LEARN_COSTS:
+        return "rough, because these steps are too few to learn what samples of each length cost"
+    return ""
+
+
+def describe_parts(times: JobTimes) -> str:
+    """List the parts that took a noticeable share of the time."""
+    shares = {name: times.spent[part] / sum(times.spent.values()) for part, (name, _) in _PARTS.items()}
+    return ", ".join(f"{name} {share:.0%}" for name, share in shares.items() if share > 0.005)
+
+
+def explain_small_gain(times: JobTimes, waits: list[tuple[float, str]]) -> str:
+    """Return the largest cause of a small gain, and what to change; nothing if the gain is worthwhile.
+
+    Args:
+        waits: the known causes of waiting, each as the seconds that it explains and the advice. The
+            first is the slowest host, for which the script's collectives wait too.
+    """
+    if round(times.speedup, 2) >= WORTHWHILE:
+        return ""
+    shortfall = {part: WORTHWHILE * times.spent[part] - times.alone[part] for part in _PARTS}
+    part = max(shortfall, key=shortfall.__getitem__)
+    if part == "computing":
+        return f"the other machines take over little of a step's work; {_ACCUMULATE}, or a faster machine"
+    name, advice = _PARTS[part]
+    causes = {"waiting": waits, "collectives": waits[:1]}.get(part)
+    if causes and max(causes)[0] > times.spent[part] / 2:
+        advice = max(causes)[1]
+    return f"{name} took {times.spent[part] / sum(times.spent.values()):.0%} of the time; {advice}"
+
+
+def advise_on_late_stream(is_automatic: bool) -> str:
+    """Return the advice for a streamed run whose steps wait for fragments."""
+    cure = _ACCUMULATE if is_automatic else "let --topology auto choose the stream, without --averaging"
+    return f"the link delivers the stream late, so {cure}"
+
+
+def advise_on_full_link(keeps_topology: bool, has_smaller_format: bool = True) -> str:
+    """Return the advice for a run that waits for its own bytes."""
+    smaller = "a smaller --averaging" if keeps_topology else "--topology allreduce --averaging int4"
+    cure = f"{_ACCUMULATE} or {smaller if has_smaller_format else 'fewer trained parameters'}"
+    if loss := read_launch_info().loss:
+        return f"packet loss of {100 * loss:.2g}% slows the link, so find another route, or {cure}"
+    return f"this run's bytes fill the link, so {cure}"

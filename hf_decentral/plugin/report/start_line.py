@@ -1,0 +1,88 @@
+"""Write the sentence with which a run says how its workers synchronize."""
+
+from __future__ import annotations
+
+from torch.optim import Optimizer
+
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import ALLREDUCE, AUTO, SyncStrategy
+from hf_decentral.optimizers import describe_window
+from hf_decentral.sync.codecs.gradients.formats import AUTO_FORMAT, PLAIN
+from hf_decentral.sync.handlers.base import describe_workers
+from hf_decentral.utils.log import PREFIX
+
+_IN_THE_SENTENCE = ("topology", "averaging", "lighthouse", "slot", "slots")
+
+
+def describe_run(settings: Settings, workers: int, processes: int, hosts: int, sharding: str = "") -> str:
+    """Return the line printed at the start of a run: its workers and hosts, and how they synchronize.
+
+    Args:
+        sharding: the name of the library, such as ``FSDP``, that shards one model over all processes.
+    """
+    who = describe_workers(workers, processes)
+    if workers == 1:
+        return format_start_line(f"{who} trains alone", settings)
+    how = describe_strategy(settings.strategy, hosts > 1)
+    if sharding:
+        how = f"are synchronized by {sharding} alone, with no quantization or gossip"
+    return format_start_line(
+        f"{who} on {hosts} machine{'s' * (hosts != 1)} {how}", settings, hosts > 1 and not sharding
+    )
+
+
+def format_start_line(sentence: str, settings: Settings, could_compress: bool = False) -> str:
+    """Return ``sentence`` as a run's first log line, with the package name and non-default settings added."""
+    changed = ", ".join(_list_non_default_settings(settings))
+    is_named = settings.topology == ALLREDUCE and settings.is_explicitly_set("topology")
+    is_plain_by_default = settings.averaging == PLAIN and not settings.is_explicitly_set("averaging")
+    if could_compress and is_named and is_plain_by_default:
+        sentence += ". --topology allreduce alone turns compression off; add --averaging auto to compress"
+    return f"{PREFIX} {sentence}." + (f" Settings: {changed}." if changed else "")
+
+
+def describe_loop_optimizer(optimizer: Optimizer) -> str:
+    """Return an optimizer's name, with the window and the horizon of each kind of group that has them."""
+    groups = (group for group in optimizer.param_groups if "accum" in group and "horizon" in group)
+    windows = dict.fromkeys(f"{describe_window(group)} and horizon={group['horizon']}" for group in groups)
+    name = type(optimizer).__name__
+    return f"{name} with {', or '.join(windows)}" if windows else name
+
+
+def describe_strategy(strategy: SyncStrategy, several_hosts: bool) -> str:
+    """Return a phrase for how the workers synchronize, such as ``"gossip on ring"``."""
+    if not strategy.uses_gossip:
+        return _describe_all_reduce(strategy, several_hosts)
+    gossip = f"gossip on {strategy.gossip_topology}"
+    if strategy.gossip_topology == AUTO:
+        gossip = "choose how to gossip from their link and step time"
+    elif strategy.has_auto_topology:
+        gossip += f" (the run chooses a topology for {AUTO})"
+    gossip += "" if strategy.gossip_averaging == PLAIN else f" with {strategy.gossip_averaging} averaging"
+    if strategy.switch_step is None:
+        return gossip
+    return f"{gossip} for {strategy.switch_step} steps, then {_describe_all_reduce(strategy, several_hosts)}"
+
+
+def _describe_all_reduce(strategy: SyncStrategy, several_hosts: bool) -> str:
+    plain, name = "average gradients by plain All-Reduce", strategy.gradient_format
+    if name == AUTO_FORMAT:
+        chosen = f"average gradients by All-Reduce, in the format that {name} chooses"
+        return chosen if several_hosts else plain
+    if strategy.quantizes_gradients and several_hosts:
+        return f"average gradients by All-Reduce, in {name} between machines"
+    if strategy.quantizes_gradients:
+        return f"{plain}; nothing is quantized, since {name} applies between machines"
+    return plain if name == PLAIN else f"average gradients by All-Reduce in {name}"
+
+
+def _list_non_default_settings(settings: Settings) -> list[str]:
+    """Return ``name=value`` for each non-default setting that the run's first log line would not show."""
+    changes = []
+    for name, source in settings.sources:
+        value = getattr(settings, name)
+        given = source != "default" and not source.startswith("algorithm ")
+        if given and name not in _IN_THE_SENTENCE and value != getattr(Settings, name):
+            text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
+            changes.append(f"{name}={text.removesuffix('.0') if isinstance(value, float) else text}")
+    return changes

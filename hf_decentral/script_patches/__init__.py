@@ -1,0 +1,279 @@
+"""Run an unmodified Trainer script, Accelerate loop or DDP script with decentralized training.
+
+torchrun --nproc-per-node 4 -m hf_decentral.run train.py --optim accumadam --topology ring
+
+A worker of torchrun or accelerate launch gets here by itself if its launch file or a DECENTRAL_* variable
+names a topology, averaging or algorithm. If nothing names a topology, a stock optimizer keeps All-Reduce.
+
+--optim and the settings (--topology, --averaging, --hosts, ...) may also come before SCRIPT. Put them there
+if the script has flags of the same names, or rejects them.
+
+Settings follow os.execv and forks such as notebook_launcher's, and Python subprocesses until the worker has
+a process group. They do not reach `python -c`, or workers that multiprocessing spawns. gloo and NCCL use the
+interface that reaches the other hosts, unless GLOO_SOCKET_IFNAME or NCCL_SOCKET_IFNAME names one.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import runpy
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from importlib import import_module
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from threading import Event
+from types import ModuleType
+from typing import TYPE_CHECKING, Any
+
+from hf_decentral.errors import exit_without_traceback
+from hf_decentral.script_patches.deferred import FirstLibraryImport, call_after_import
+from hf_decentral.script_patches.failure import record_failure
+from hf_decentral.script_patches.lookup import check_script_exists, find_runnable_module_spec
+from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.outputs import declare_saved_paths
+from hf_decentral.script_patches.process_groups import patch_process_groups
+from hf_decentral.startup import WorkerMarker, mark_as_training_process, mark_worker
+
+if TYPE_CHECKING:
+    from hf_decentral.script_patches.patches import ScriptPatches
+    from hf_decentral.script_patches.single_gpu.script import SingleGpuPatches
+
+# The modules of transformers from which scripts import these names.
+_REPLACED_CLASSES = {
+    "trainer": ("Trainer", "TrainingArguments"),
+    "trainer_seq2seq": ("Seq2SeqTrainer", "Trainer"),
+    "training_args": ("TrainingArguments",),
+    "training_args_seq2seq": ("Seq2SeqTrainingArguments", "TrainingArguments"),
+}
+
+
+def log_to_stderr() -> None:
+    """Send hf_decentral's INFO log messages to standard error, unless the script configures logging
+    itself.
+    """
+    ours, handler = logging.getLogger("hf_decentral"), logging.StreamHandler()
+    handler.addFilter(lambda record: not logging.getLogger().handlers)
+    ours.addHandler(handler)
+    ours.setLevel(logging.INFO)
+
+
+def patch_trainer_classes() -> None:
+    """Replace transformers' Trainer and TrainingArguments classes with the decentralized ones, in this
+    process.
+    """
+    ours = import_module("hf_decentral.trainer")
+    for home, names in _REPLACED_CLASSES.items():
+        module = import_module(f"transformers.{home}")
+        for name in names:
+            setattr(module, name, getattr(ours, f"Decentralized{name}"))
+    # Last, because importing a Trainer can replace sys.modules["transformers"]. A later replacement finds
+    # the names in the modules above.
+    package = sys.modules["transformers"]
+    for name in {name for names in _REPLACED_CLASSES.values() for name in names}:
+        setattr(package, name, getattr(ours, f"Decentralized{name}"))
+
+
+def _parse_args_allowing_decentral_flags(
+    original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any
+) -> Any:
+    """Parse a script's arguments like ``parse_args``, but accept unknown flags if all are hf_decentral's."""
+    parsed, unknown = parser.parse_known_args(*args, **kwargs)
+    if unknown:
+        from hf_decentral.script_patches.flags import are_decentral_flags, check_flag_values
+
+        if not are_decentral_flags(unknown):
+            return original(parser, *args, **kwargs)  # reports them
+        check_flag_values(unknown)
+    return parsed
+
+
+def _patch_argparse() -> list[argparse.ArgumentParser]:
+    """Let parsers accept our flags, and return a list that gets each parser that the script uses."""
+    parsers: list[argparse.ArgumentParser] = []
+
+    def record(original: Method, parser: argparse.ArgumentParser, *args: Any, **kwargs: Any) -> Any:
+        parsers.append(parser)
+        return original(parser, *args, **kwargs)
+
+    wrap_method(argparse.ArgumentParser, "parse_known_args", record)
+    wrap_method(argparse.ArgumentParser, "parse_args", _parse_args_allowing_decentral_flags)
+    return parsers
+
+
+def _patch_torch(has_had_group: Event) -> None:
+    """Patch the process groups, and let this process hold its rank while it has a default group."""
+
+    def update(original: Method, group: object) -> None:
+        original(group)
+        mark_as_training_process(group is not None)
+        has_had_group.set()
+        if group is None:
+            from hf_decentral.sync.replicas.presence import forget_attendance
+
+            forget_attendance()
+
+    patch_process_groups()
+    if (dist := sys.modules["torch.distributed"]).is_available():
+        wrap_method(dist.distributed_c10d, "_update_default_pg", update)
+
+
+def _must_use_settings(marker: WorkerMarker) -> bool:
+    """Return whether to warn of unused settings: not in a subprocess, nor if one did the training."""
+    return not marker.is_subprocess and not os.path.exists(marker.receipt)
+
+
+@contextmanager
+def _adapt_to_same_batch(options: Mapping[str, str]) -> Iterator[SingleGpuPatches | None]:
+    """Yield the patches for a script that was written for one GPU; None without ``same_batch``."""
+    from hf_decentral.script_patches.single_gpu.seeds import find_script_seed
+
+    if (seed := find_script_seed(options)) is None:
+        yield None
+        return
+    from hf_decentral.script_patches.single_gpu.script import SingleGpuPatches
+    from hf_decentral.script_patches.single_gpu.services import explain_missing_token
+
+    patches = SingleGpuPatches(seed, options)
+    try:
+        yield patches
+    except Exception as error:
+        if not patches.role.excuse(error):
+            explain_missing_token(error)
+            raise
+
+
+@contextmanager
+def _patch_libraries_for_script(
+    options: Mapping[str, str], script_args: Sequence[str], script_dir: Path
+) -> Iterator[None]:
+    """Patch torch, Accelerate and transformers for the script that runs inside this context.
+
+    Patching waits for the first import of a library. If the script succeeds, warn of unused settings.
+    """
+    parsers = _patch_argparse()
+
+    @cache
+    def patch() -> ScriptPatches:
+        first_import.cancel()
+        from hf_decentral.script_patches.flags import DecentralFlagExtractor
+        from hf_decentral.script_patches.patches import ScriptPatches
+
+        patch_trainer_classes()
+        if single_gpu:
+            single_gpu.patch_libraries()
+        with exit_without_traceback():  # as SystemExit, which a script's `try: import ...` does not catch
+            return ScriptPatches(DecentralFlagExtractor(options, script_args, parsers))
+
+    def finish() -> None:
+        if (must_use := _must_use_settings(marker)) or not first_import.is_pending:
+            patch().finish_run(must_use)
+        if must_use and not has_had_group.is_set():
+            with exit_without_traceback():
+                patch().fail_if_workers_trained_apart()
+
+    marker = mark_worker(options)
+    declare_saved_paths()
+    has_had_group = Event()
+    call_after_import("torch", partial(_patch_torch, has_had_group))
+    try:
+        with _adapt_to_same_batch(options) as single_gpu:
+            first_import = FirstLibraryImport(str(script_dir), patch)
+            yield
+    except SystemExit as end:
+        if not end.code and not {"-h", "--help"} & {*script_args}:
+            finish()
+        raise
+    except KeyboardInterrupt:  # a Trainer that has saved raises SystemExit
+        if os.environ.get("LOCAL_RANK", "0") == "0":
+            sys.stderr.write("The script did not handle Ctrl-C: expect no new checkpoint.\n")
+        raise
+    else:
+        finish()
+    finally:
+        if not marker.is_subprocess:
+            with suppress(OSError):
+                os.remove(marker.receipt)
+
+
+def run_script(path: Path, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:
+    """Run a script with these arguments in this process, as ``python PATH ARGS`` would.
+
+    Raises:
+        LaunchError: there is no such file.
+    """
+    check_script_exists(str(path))
+    with _patch_libraries_for_script(options or {}, script_args, path.resolve().parent):
+        _execute_as_main(path, script_args)
+
+
+def _execute_as_main(path: Path, script_args: Sequence[str]) -> None:
+    sys.argv = [str(path), *script_args]
+    if not getattr(sys.flags, "safe_path", False):
+        sys.path[0] = str(path.resolve().parent)
+    # Python makes __file__ absolute and leaves sys.argv[0] as typed; runpy.run_path cannot do both.
+    absolute = str(path.absolute())
+    loader = SourceFileLoader("__main__", absolute)
+    script = ModuleType("__main__")
+    script.__file__, script.__loader__ = absolute, loader
+    sys.modules["__main__"] = script
+    exec(loader.source_to_code(loader.get_data(absolute), absolute), vars(script))
+
+
+def run_module(name: str, script_args: Sequence[str], options: Mapping[str, str] | None = None) -> None:
+    """Run a module with these arguments in this process, as ``python -m NAME ARGS`` would.
+
+    Raises:
+        LaunchError: there is no such module.
+    """
+    find_runnable_module_spec(name)
+    with _patch_libraries_for_script(options or {}, script_args, Path.cwd()):
+        sys.argv = [name, *script_args]
+        runpy.run_module(name, run_name="__main__", alter_sys=True)
+
+
+def main(words: Sequence[str] | None = None) -> None:
+    """Run the script or module named on the command line with decentralized training.
+
+    hf_decentral's own errors are shown without a traceback.
+    """
+    from hf_decentral.script_patches.single_gpu.seeds import find_script_seed, restart_with_hash_seed
+
+    is_command_line = words is None
+    words = list(sys.argv[1:] if words is None else words)
+    parser = argparse.ArgumentParser(
+        prog="python -m hf_decentral.run",
+        usage="%(prog)s [-h] [--SETTING VALUE ...] [-m] SCRIPT [ARGS ...]",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("-m", action="store_true", help="SCRIPT is the name of a module")
+    parser.add_argument("SCRIPT", help="the training script, followed by its own arguments")
+    options = {}
+    while words and words[0].startswith("--") and words[0] != "--help":
+        flag, equals, value = words.pop(0).partition("=")
+        if not equals and (not words or words[0].startswith("--")):
+            parser.error(f"{flag} needs a value")
+        options[flag[2:].replace("-", "_")] = value if equals else words.pop(0)
+    own = 1 + (words[:1] == ["-m"])  # the script may have flags that are also written here
+    chosen = parser.parse_args(words[:own])
+    log_to_stderr()
+    try:
+        with exit_without_traceback():
+            if is_command_line and (seed := find_script_seed(options)) is not None:
+                restart_with_hash_seed(seed, sys.argv[1:])
+            if chosen.m:
+                run_module(chosen.SCRIPT, words[own:], options)
+            else:
+                run_script(Path(chosen.SCRIPT), words[own:], options)
+    except BaseException as error:
+        record_failure(error)
+        raise
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""Apply flags such as ``--optim`` and ``--topology`` to a script that does not parse them itself."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+from collections.abc import Mapping, Sequence
+
+from hf_decentral.errors import DecentralizedError, unknown_name_error
+from hf_decentral.job.config import settings
+from hf_decentral.job.config.sources import check_setting_values, read_raw_settings_with_sources
+from hf_decentral.job.config.variables import get_setting_variable
+from hf_decentral.utils.log import warn_for_all_machines
+
+NAMES = ("optim", *settings.NAMES)
+GOSSIP_OPTIMIZERS = {"accumadam", "accumadamw", "dadam", "dadamw", "dsgd", "dmuon"}
+
+
+class DecentralFlagExtractor:
+    """Finds hf_decentral's flags, such as ``--topology``, on a script's command line and exports them as
+    environment variables.
+
+    Args:
+        options: the flags before the script's name, which always apply.
+        script_args: the script's arguments. Flags of ours among them apply unless the script declares them.
+        parsers: the argparse parsers that the script has used so far; the caller appends new ones.
+    """
+
+    def __init__(
+        self,
+        options: Mapping[str, str],
+        script_args: Sequence[str],
+        parsers: Sequence[argparse.ArgumentParser] = (),
+    ) -> None:
+        self._parsers = parsers
+        for name in options:
+            if name not in NAMES:
+                raise unknown_name_error("option", f"--{name}", [f"--{known}" for known in NAMES])
+        self.applied = dict(options)
+        self._unclaimed = _find_flags(script_args)
+        self._export_to_environment()
+
+    def ignore_flags_declared_by(self, parser: argparse.ArgumentParser) -> None:
+        """Stop treating as hf_decentral's any flag that the script's ``parser`` declares or accepts as an
+        abbreviation.
+        """
+        declared = [_to_setting_name(flag) for flag in parser._option_string_actions]
+        for name in list(self._unclaimed):
+            if name in declared or (parser.allow_abbrev and any(d.startswith(name) for d in declared)):
+                del self._unclaimed[name]
+
+    def _ignore_script_declared_flags(self) -> None:
+        for parser in self._parsers:
+            self.ignore_flags_declared_by(parser)
+
+    def export_flags(self) -> dict[str, str]:
+        """Export hf_decentral's command-line flags as environment variables, and return those in effect.
+
+        A flag that the script's own parser declares is left to the script. So is one whose value our
+        setting does not take, since the script may read it by fire, click or ``sys.argv``.
+        """
+        self._ignore_script_declared_flags()
+        flags = {name: value for name, value in self._unclaimed.items() if _is_valid(name, value)}
+        if _has_unambiguous_decentral_flag(flags):
+            warn_for_all_machines(
+                f"The script does not declare {_format_flags(flags)}; hf_decentral takes it."
+            )
+            self.applied = flags | self.applied
+            self._unclaimed = {name: value for name, value in self._unclaimed.items() if name not in flags}
+            self._export_to_environment()
+        self.warn_of_unused_flags()
+        return self.applied
+
+    def warn_of_unused_flags(self) -> None:
+        """Warn about command-line flags that neither the script's parsers nor hf_decentral have taken."""
+        self._ignore_script_declared_flags()
+        if invalid := {name: value for name, value in self._unclaimed.items() if not _is_valid(name, value)}:
+            warn_for_all_machines(
+                f"{_format_flags(invalid)} is left to the script: hf_decentral has no such value."
+            )
+        if unused := {name: value for name, value in self._unclaimed.items() if name not in invalid}:
+            warn_for_all_machines(
+                f"{_format_flags(unused)} has no effect unless the script reads it. To pass it to "
+                "hf_decentral, put `-m hf_decentral.run` and the flag before the script's name."
+            )
+
+    def _export_to_environment(self) -> None:
+        for name in self.applied.keys() & settings.NAMES:
+            os.environ[get_setting_variable(name)] = self.applied[name]
+
+
+def read_launch_settings(options: Mapping[str, str]) -> dict[str, object]:
+    """Return the unchecked settings that are known before a script starts, given the flags before it."""
+    return {name: value for name, (value, _) in read_raw_settings_with_sources().items()} | dict(options)
+
+
+def _find_flags(argv: Sequence[str]) -> dict[str, str]:
+    """Return the value of each flag that has the name of one of ours."""
+    found = {}
+    for word, following in zip(argv, [*argv[1:], ""], strict=False):
+        flag, equals, value = word.partition("=")
+        if flag.startswith("--") and _to_setting_name(flag) in NAMES:
+            found[_to_setting_name(flag)] = value if equals else following
+    return found
+
+
+def check_flag_values(argv: Sequence[str]) -> None:
+    """Raise a SettingsError if these command-line arguments give a setting an invalid value."""
+    check_setting_values({name: value for name, value in _find_flags(argv).items() if name != "optim"})
+
+
+def _is_valid(name: str, value: str) -> bool:
+    try:
+        check_flag_values([f"--{name}={value}"])
+    except DecentralizedError:
+        return False
+    return True
+
+
+def are_decentral_flags(argv: Sequence[str]) -> bool:
+    """Return whether these command-line arguments consist only of hf_decentral's flags and their values."""
+    parts = [part for word in argv for part in (word.split("=", 1) if word.startswith("--") else [word])]
+    flags = dict(zip(parts[::2], parts[1::2], strict=False))
+    known = len(parts) % 2 == 0 and all(
+        flag.startswith("--") and _to_setting_name(flag) in NAMES for flag in flags
+    )
+    return known and _has_unambiguous_decentral_flag(
+        {_to_setting_name(flag): value for flag, value in flags.items()}
+    )
+
+
+def _has_unambiguous_decentral_flag(flags: Mapping[str, str]) -> bool:
+    """Return whether any flag is unmistakably hf_decentral's, such as ``--topology``.
+
+    A generic name such as ``--order`` does not count, because the script might read it from ``sys.argv``.
+    """
+    ours = {"topology", "averaging", "lighthouse", "same_batch"} & flags.keys()
+    ours |= {"slot"} & flags.keys() if "lighthouse" in read_raw_settings_with_sources() else set()
+    ours |= {"balance"} if re.fullmatch(r"speed|equal|[\d.]+(,[\d.]+)+", flags.get("balance", "")) else set()
+    return bool(ours) or flags.get("optim", "").lower() in GOSSIP_OPTIMIZERS
+
+
+def _format_flags(flags: Mapping[str, str]) -> str:
+    return " ".join(f"--{name} {value}" for name, value in flags.items())
+
+
+def _to_setting_name(flag: str) -> str:
+    return flag.lstrip("-").replace("-", "_")

@@ -1,0 +1,303 @@
+"""The plugin that ``hf_decentral.run`` attaches to an Accelerate loop written for DDP.
+
+Such a loop assumes equal replicas: it never calls ``plugin.averaged``, and may save from one process only.
+So the replicas are averaged where loops evaluate and save, and a warning reports what this misses. No hooks
+are put on the model, which the script may copy, pickle or compile.
+
+A worker that evaluates or saves waits for the others to do so from the same lines: until they are past that
+call, or once for 30 s (at most a quarter of ``comm_timeout``).
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch import nn
+
+from hf_decentral.job.checkpoint.folder import MANIFEST
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.script_patches.followers import WeightCopyTracker
+from hf_decentral.script_patches.passes import LoaderIteration
+from hf_decentral.script_patches.rendezvous import AllRanksCallDetector
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import (
+    AcceleratorLayer,
+    Method,
+    call_class_method,
+    install_wrappers,
+    wraps_method,
+)
+from hf_decentral.utils.patching import temporarily_set_attributes
+
+GRACE_SECONDS = 30.0
+_ADVICE = "Call accelerator.wait_for_everyone() on all workers first: it averages the replicas."
+_Ref = weakref.ref["UnmodifiedScriptPlugin"]
+
+
+class UnmodifiedScriptPlugin(DecentralizedPlugin):
+    """Averages the replicas at the points where a script written for DDP expects them to be equal."""
+
+    _attached = 0
+    _rendezvous: AllRanksCallDetector | None = None
+    _quiet_reads = False
+    # Optimizer steps at which the replicas were last equal, last saved as their mean, and put in eval mode.
+    _equal_at: int | None = 0
+    _saved_at: int | None = None
+    _eval_at: int | None = None
+    _superseded_at: int | None = None
+
+    def attach(self, accelerator: Accelerator) -> DecentralizedPlugin:
+        """Attach to an Accelerator, and wrap its saving methods so that they also work when only some
+        processes call them.
+        """
+        super().attach(accelerator)
+        self._passes: list[LoaderIteration] = []
+        self._weight_copies = WeightCopyTracker()
+        install_wrappers(accelerator, self._load_state, self._free_memory)
+        if self.workers == 1:
+            return self
+        if self.axis is None:  # with FSDP these calls are collective in stock Accelerate too
+            UnmodifiedScriptPlugin._attached += 1
+            grace = min(GRACE_SECONDS, self.settings.comm_timeout / 4)
+            self._rendezvous = AllRanksCallDetector(f"loop {self._attached}", grace)
+            self._rendezvous.track_collectives(accelerator, self.handler)
+            # save_model() calls get_state_dict().
+            install_wrappers(accelerator, self._save_state, self._get_state_dict)
+        install_wrappers(accelerator, self._read_weights_quietly)
+        if self.handler.replicas_differ:
+            self.report.remark = (
+                "Besides gossip, all replicas are averaged after each epoch, before "
+                "evaluation on a prepared DataLoader, and in accelerator.wait_for_everyone()."
+            )
+        return self
+
+    @property
+    def _total_optimizer_steps(self) -> int:
+        return sum(handle.step for handle in self.handles)
+
+    @property
+    def _needs_averaging(self) -> bool:
+        return (
+            bool(self.handles)
+            and self.handles[0].workers > 1
+            and self._total_optimizer_steps != self._equal_at
+        )
+
+    def _is_called_on_all_ranks(self, call_name: str) -> bool:
+        if self._rendezvous is None:
+            return True
+        return dist.is_initialized() and self._rendezvous.do_all_ranks_reach_call(
+            call_name, self._total_optimizer_steps
+        )
+
+    def average_parameters(self) -> None:
+        """Average the replicas, and record that they are equal. Collective."""
+        self._warn_if_evaluated_unaveraged()
+        if self._rendezvous is not None:
+            self._rendezvous.record_collective()
+        super().average_parameters()
+        self._average_weight_copies()
+        self._equal_at, self._eval_at = self._total_optimizer_steps, None
+
+    def _list_gossiping_models(self) -> list[nn.Module]:
+        whole = self.workers > 1 and self.axis is None
+        return list(filter(self.exchanges_parameters, self.accelerator._models)) if whole else []
+
+    def search_for_weight_copies(self) -> None:
+        """Search for copies of the weights, such as an EMA, after a model's first optimizer step, before the
+        script updates them.
+        """
+        for model in self.handler.models if self.handler.replicas_differ else ():
+            if (
+                not self._weight_copies.has_searched_for_copies(model)
+                and self._total_optimizer_steps
+                and model in self._list_gossiping_models()
+            ):
+                with self._suppress_state_dict_warning():
+                    self._weight_copies.find_and_record_copies(model, self.accelerator._models)
+
+    def _average_weight_copies(self) -> None:
+        for model in self._list_gossiping_models():
+            with self._suppress_state_dict_warning():
+                averaged = self._weight_copies.average_copies(
+                    model, self.accelerator._models, self.handles[0].transport
+                )
+            if not averaged:
+                warn_once(
+                    "The script's copy of the weights, such as an EMA, follows one worker's replica, not the "
+                    "mean of all workers. Keep one such copy and update it on every worker, or pass the "
+                    "copies as models to accelerator.prepare()."
+                )
+
+    def mark_accelerator_superseded(self) -> None:
+        """Record that the script has created another Accelerator; it may still train with this one."""
+        self._superseded_at = self._total_optimizer_steps
+
+    def iterate_loader_with_averaging(
+        self, batches: Iterator[Any], other_plugins: Iterable[_Ref] = ()
+    ) -> Iterator[Any]:
+        """Yield a prepared loader's batches, and average the replicas before an evaluation loop and after a
+        training epoch.
+
+        Args:
+            other_plugins: the plugins of the script's other Accelerators, whose models may train on these
+                batches.
+        """
+        own = LoaderIteration.from_calling_generator()
+        refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive
+        begun = list(self._begin_loader_iteration(own, refs))
+        try:
+            yield from batches
+            # All workers step together, so all get here.
+            for ref, first_step in begun:
+                if (plugin := ref()) is not None:
+                    plugin._average_if_epoch_ended(own, first_step)
+        finally:
+            for plugin in filter(None, (ref() for ref, _ in begun)):
+                plugin._passes.remove(own)
+
+    def _begin_loader_iteration(
+        self, iteration: LoaderIteration, plugin_refs: Iterable[_Ref]
+    ) -> Iterator[tuple[_Ref, int]]:
+        """Tell each plugin that the script starts to iterate over a DataLoader.
+
+        If a plugin's model is about to be evaluated, its replicas are averaged first. Yields each plugin's
+        weak reference and current optimizer step.
+        """
+        for ref in plugin_refs:
+            if (plugin := ref()) is None:
+                continue
+            # Some workers may have collected a plugin that is no longer in use, and others not.
+            in_use = plugin is self or plugin._total_optimizer_steps != plugin._superseded_at
+            if in_use and plugin._needs_averaging and plugin._is_evaluating():
+                if plugin._is_called_on_all_ranks("evaluation"):
+                    plugin.average_parameters()
+                else:
+                    plugin._warn_of_unaveraged_weights("An evaluation that not all workers joined used")
+            plugin._passes.append(iteration)
+            yield ref, plugin._total_optimizer_steps
+
+    def _average_if_epoch_ended(self, iteration: LoaderIteration, first_step: int) -> None:
+        if (
+            self._total_optimizer_steps != first_step
+            and self._needs_averaging
+            and iteration.ends_epoch(self._passes)
+        ):
+            self.average_parameters()
+
+    def _is_evaluating(self) -> bool:
+        trained = filter(self.exchanges_parameters, self.accelerator._models)
+        return not torch.is_grad_enabled() or any(not model.training for model in trained)
+
+    def record_eval_call(self, model: nn.Module) -> None:
+        """Record a call of ``model.eval()``, to warn later if the script evaluated without averaging the
+        replicas.
+        """
+        if any(model is prepared for prepared in self.accelerator._models) and self.exchanges_parameters(
+            model
+        ):
+            self._warn_if_evaluated_unaveraged()
+            self._eval_at = self._total_optimizer_steps if self._needs_averaging else None
+
+    def warn_if_state_dict_unaveraged(self, module: nn.Module) -> None:
+        """Warn if the script calls ``state_dict()`` on a trained module while the workers' weights differ."""
+        if (
+            self._quiet_reads
+            or not self._needs_averaging
+            or all(map(self.handler.keeps_replicas_equal, self.handler.optimizers))
+        ):
+            return
+        if self.exchanges_parameters(module):
+            self._quiet_reads = True  # once is enough
+            self._warn_of_unaveraged_weights(
+                "A state_dict(), save_pretrained(), torch.save() or copy of the model took"
+            )
+
+    @contextmanager
+    def _suppress_state_dict_warning(self) -> Iterator[None]:
+        """Disable, inside a ``with`` block, the warning that ``state_dict()`` returns one worker's unaveraged
+        weights.
+
+        The Accelerator's own methods average or warn by themselves.
+        """
+        before, self._quiet_reads = self._quiet_reads, True
+        try:
+            yield
+        finally:
+            self._quiet_reads = before
+
+    @wraps_method(AcceleratorLayer.QUIET_READS, "save_state", "load_state", "get_state_dict", "prepare")
+    def _read_weights_quietly(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        with self._suppress_state_dict_warning():
+            return original(*args, **kwargs)
+
+    def _warn_if_evaluated_unaveraged(self) -> None:
+        if self._eval_at not in (None, self._total_optimizer_steps):
+            self._warn_of_unaveraged_weights("An evaluation without a prepared DataLoader used")
+
+    def warn_if_never_averaged(self) -> None:
+        """Warn at the script's end if its final weights were never averaged over the workers."""
+        self._warn_if_evaluated_unaveraged()
+        if self._needs_averaging and (
+            self._saved_at != self._total_optimizer_steps or self._eval_at == self._total_optimizer_steps
+        ):
+            self._warn_of_unaveraged_weights(
+                "What the script evaluated or saved by itself after the last step was"
+            )
+
+    def _warn_of_unaveraged_weights(self, message_start: str) -> None:
+        warn_once(f"{message_start} one worker's replica, not the mean of all workers. {_ADVICE}")
+
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "free_memory")
+    def _free_memory(self, original: Method, *objects: Any) -> Any:
+        released = original(*objects)
+        self._equal_at, self._saved_at = 0, None  # the next optimizer counts its steps from zero
+        return released
+
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "get_state_dict")
+    def _get_state_dict(self, original: Method, model: nn.Module, unwrap: bool = True) -> Any:
+        if self._needs_averaging and self.exchanges_parameters(model):
+            if self._is_called_on_all_ranks("weights"):
+                self._saved_at = self._total_optimizer_steps
+                return original(model, unwrap, average=True)
+            self._warn_of_unaveraged_weights(
+                "A save_model() or get_state_dict() that not all workers joined took"
+            )
+        return original(model, unwrap, average=False)
+
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "save_state")
+    def _save_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        if self._is_called_on_all_ranks("state"):
+            self._saved_at = self._total_optimizer_steps
+            self._average_weight_copies()
+            return original(*args, **kwargs)
+        if not all(map(self.handler.keeps_replicas_equal, self.handler.optimizers)):
+            warn_once(
+                "Not all workers joined save_state(), so the checkpoint holds one worker's weights and "
+                "optimizer state, on that worker's disk only. Call it on all workers to resume exactly."
+            )
+        return self._save_state_without_collectives(*args, **kwargs)
+
+    def _save_state_without_collectives(self, *args: Any, **kwargs: Any) -> Any:
+        accelerator = self.accelerator
+        names = ("get_state_dict", "wait_for_everyone")  # ours are collective
+        unwrapped = {name: partial(call_class_method, accelerator, name) for name in names}
+        with temporarily_set_attributes(accelerator, **unwrapped):
+            folder = Accelerator.save_state(accelerator, *args, **kwargs)
+        # An older checkpoint's manifest would describe files that were just replaced.
+        (Path(folder) / MANIFEST).unlink(missing_ok=True)
+        return folder
+
+    @wraps_method(AcceleratorLayer.UNMODIFIED_SCRIPT, "load_state")
+    def _load_state(self, original: Method, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        original(input_dir, *args, **kwargs)
+        self._weight_copies.clear()
+        self._equal_at, self._saved_at, self._eval_at = None, self._total_optimizer_steps, None

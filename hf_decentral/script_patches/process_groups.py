@@ -1,0 +1,110 @@
+"""Adapt the process groups of torch.distributed to the launch, whoever creates them.
+
+The patches are applied as soon as torch is imported, when modules of this package may be half imported. So
+they import what they need at their first call.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.utils.launched import GPU_VARIABLE, read_launch_info
+
+
+def patch_process_groups() -> None:
+    """Announce each worker, run barriers on its GPU, and connect a tunnelled run's groups through ssh."""
+    import torch.distributed as dist
+
+    if not dist.is_available():
+        return
+    wrap_method(dist.ProcessGroup, "barrier", _run_barrier_on_own_gpu)
+    wrap_method(dist.distributed_c10d, "rendezvous", _announce_in_rendezvous)
+    if read_launch_info().tunnel_port:
+        wrap_method(dist.ProcessGroupGloo, "__init__", _init_gloo_on_forwarded_device)
+        wrap_method(dist.distributed_c10d, "_new_process_group_helper", _create_group)
+
+
+def _announce_in_rendezvous(original: Method, *args: Any, **kwargs: Any) -> object:
+    from hf_decentral.sync.replicas.presence import announce_in_rendezvous
+
+    return announce_in_rendezvous(original, *args, **kwargs)
+
+
+def _run_barrier_on_own_gpu(original: Method, *args: Any, **kwargs: Any) -> object:
+    """Name the GPU of a barrier where NCCL's guess, the global rank modulo the GPUs, is another worker's.
+
+    A wrong guess gives only some ranks a second communicator, and they hang.
+    """
+    import torch
+
+    options = kwargs.get("opts")
+    if options is not None and options.device == torch.device("cuda") and not options.device_ids:
+        gpus, rank = torch.cuda.device_count(), torch.distributed.get_rank()
+        if gpus > 1 and os.environ.get(GPU_VARIABLE):  # under same_batch, beside spare GPUs
+            options.device = torch.device("cuda", 0)
+            options.device_ids = [0]
+        elif gpus and (local := int(os.environ.get("LOCAL_RANK", rank)) % gpus) != rank % gpus:
+            used = [gpu for gpu in range(gpus) if torch.cuda.memory_reserved(gpu)]
+            # GPU 0 is also the current one in a script that has selected none.
+            own = torch.cuda.current_device() or (used[0] if len(used) == 1 else local)
+            options.device, options.device_ids = torch.device("cuda", own), [own]
+    return original(*args, **kwargs)
+
+
+def _list_machines(ranks: Sequence[int], size: int) -> list[int]:
+    """Return the machine of each member of a new group; the default group names no ranks."""
+    return read_launch_info().list_machines(ranks or range(size)) or [0] * size
+
+
+def _create_group(original: Method, *args: Any, **kwargs: Any) -> tuple[object, object]:
+    """Create a process group as torch does, but a staged one where NCCL would span machines."""
+    from torch.distributed import distributed_c10d as c10d
+
+    from hf_decentral.sync.transport.layout import STAGED_BACKEND
+
+    given = inspect.signature(original).bind(*args, **kwargs).arguments
+    asked, machines = given["backend"], _list_machines(given["global_ranks_in_group"], given["group_size"])
+    if len(set(machines)) > 1 and "nccl" in str(c10d.BackendConfig(asked)):
+        if STAGED_BACKEND not in c10d.Backend.backend_list:
+            c10d.Backend.register_backend(STAGED_BACKEND, _create_staged_group, True, ["cpu", "cuda"])
+        # With a device_id, torch would make later groups by splitting this one's NCCL communicator.
+        given |= {"backend": STAGED_BACKEND, "device_id": None}
+    group, store = original(**given)
+    if given["backend"] != asked and group in c10d._world.pg_map:
+        c10d._world.pg_map[group] = asked, store  # which later groups inherit, and get_backend() returns
+    return group, store
+
+
+def _create_staged_group(group: Any, nccl_options: object) -> object:
+    from hf_decentral.sync.transport.staged import StagedGroup
+
+    machines = _list_machines(group.global_ranks_in_group, group.group_size)
+    return StagedGroup(group.store, group.group_rank, machines, group.timeout)
+
+
+def _init_gloo_on_forwarded_device(
+    original: Method,
+    backend: Any,
+    store: object,
+    rank: int,
+    size: int,
+    timeout: object = timedelta(minutes=30),
+    **kwargs: Any,
+) -> None:
+    from hf_decentral.sync.transport.tunnel import get_gloo_device
+
+    options = kwargs.get("options", timeout)  # the other overload, whose caller has chosen the devices
+    if isinstance(options, timedelta):
+        options = type(backend)._Options()
+        options._devices, options._timeout = [get_gloo_device()], timeout
+        # Now, so that they are ready before the model is. With --elastic, only some workers need them.
+        if read_launch_info().connections > 1 and size > int(os.environ.get("LOCAL_WORLD_SIZE", size)):
+            from hf_decentral.sync.transport.link.stripes import start_forwarding_devices
+
+            start_forwarding_devices()
+    original(backend, store, rank, size, options)

@@ -1,0 +1,154 @@
+"""Find out whether all processes make a call, or only some (``if accelerator.is_main_process:``)."""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+import traceback
+import weakref
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import torch.distributed as dist
+from accelerate import Accelerator
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from hf_decentral.sync.handlers.all_reduce import AllReduceHandler
+from hf_decentral.sync.handlers.base import SyncHandler
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.method_wrappers import AcceleratorLayer, Method, install_wrappers, wraps_method
+
+
+class AllRanksCallDetector:
+    """Detects whether all processes make a call, such as ``save_state()``, or only some, without a deadlock.
+
+    A caller waits until all processes have arrived, the last rank has skipped the call, or a timeout passes.
+    The first process to decide writes the answer to the process group's store, so that late ones act the same
+    way.
+    """
+
+    def __init__(self, name: str, seconds: float) -> None:
+        self._store = dist.distributed_c10d._get_default_store()
+        self._name = f"hf_decentral/{name}"
+        self._seconds = seconds
+        self._calls: Counter[str] = Counter()
+        self._previous: dict[str, str] = {}
+        self._processes, self._is_last = dist.get_world_size(), dist.get_rank() == dist.get_world_size() - 1
+        # The collectives so far; then twice the steps since the last, plus one if a training pass has begun.
+        self._position = [0, 0]
+        self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+
+    def track_collectives(self, accelerator: Accelerator, handler: SyncHandler) -> None:
+        """Wrap the Accelerator's collectives and backward to track how far this process has got in the
+        script.
+
+        A process that waits at a save can then tell that another has skipped it.
+        """
+        install_wrappers(accelerator, self._record_and_run_collective, self._wrap_join_uneven_inputs)
+        install_wrappers(accelerator, partial(self._record_and_run_backward, accelerator))
+        if isinstance(handler, AllReduceHandler):
+            handler.on_forward = self._record_forward_or_backward
+
+    @wraps_method(AcceleratorLayer.CALL_TRACKING, "gather", "reduce", "wait_for_everyone", "end_training")
+    def _record_and_run_collective(self, method: Method, *args: Any, **kwargs: Any) -> Any:
+        self.record_collective()
+        return method(*args, **kwargs)
+
+    @wraps_method(AcceleratorLayer.CALL_TRACKING, "join_uneven_inputs")
+    @contextmanager
+    def _wrap_join_uneven_inputs(self, join: Method, *args: Any, **kwargs: Any) -> Iterator[None]:
+        with join(*args, **kwargs):
+            yield
+        self.record_collective()  # the workers took different numbers of steps
+
+    @wraps_method(AcceleratorLayer.CALL_TRACKING, "backward")
+    @_disable_dynamo
+    def _record_and_run_backward(
+        self, accelerator: Accelerator, method: Method, *args: Any, **kwargs: Any
+    ) -> Any:
+        for prepared in accelerator._optimizers:
+            if prepared.optimizer not in self._optimizers:
+                self._optimizers.add(prepared.optimizer)
+                prepared.optimizer.register_step_post_hook(self._record_optimizer_step)
+        self._record_forward_or_backward()
+        return method(*args, **kwargs)
+
+    @_disable_dynamo
+    def record_collective(self) -> None:
+        """Record that this process has reached another collective call, which advances its position in the
+        script.
+        """
+        self._publish_script_progress([self._position[0] + 1, 0])
+
+    @_disable_dynamo
+    def _record_optimizer_step(self, *_: Any) -> None:
+        self._publish_script_progress([self._position[0], (self._position[1] | 1) + 1])
+
+    def _record_forward_or_backward(self) -> None:
+        # Workers may differ in their passes.
+        self._publish_script_progress([self._position[0], self._position[1] | 1])
+
+    def _publish_script_progress(self, position: list[int]) -> None:
+        # One process that went past a call settles it, so only one writes; the store sends no reply.
+        if self._is_last and position != self._position:
+            with suppress(RuntimeError):  # training does not need the store
+                self._store.set(f"{self._name}/position", json.dumps(position))
+        self._position = position
+
+    def do_all_ranks_reach_call(self, call_name: str, step: int) -> bool:
+        """Return whether every process reaches this call site at this step within the grace period.
+
+        Only line numbers tell one process's own save from a save of all that follows it. They differ if the
+        hosts' code does, so the callers are also counted without them.
+        """
+        anywhere = f"{self._name}/{call_name}/anywhere/{step}/{self._position}"
+        self._calls[anywhere] += 1
+        anywhere += f"/{self._calls[anywhere]}"
+        self._store.add(anywhere, 1)
+        site = _get_call_site_id()
+        together = self._wait_at_call_site(f"{call_name}/{site}", step)
+        if not together and self._have_all_processes_arrived(anywhere):
+            warn_once(
+                "All workers save, load or evaluate, but not from the same lines of code or not in time, so "
+                f"each does it alone (here from the lines {site}). Make the call in one place, and use the "
+                "same script and library versions on all hosts."
+            )
+        return together
+
+    def _wait_at_call_site(self, call_site_id: str, step: int) -> bool:
+        call = f"{self._name}/{call_site_id}/{step}"
+        self._calls[call] += 1
+        key, previous = f"{call}/{self._calls[call]}", self._previous.get(call_site_id)
+        self._previous[call_site_id] = key
+        # Wait only once at a site that some processes never reach.
+        deadline = time.monotonic() + (
+            self._seconds if previous is None or self._have_all_processes_arrived(previous) else 0
+        )
+        self._store.add(key, 1)
+        while (
+            not self._have_all_processes_arrived(key)
+            and not self._has_last_rank_skipped_call()
+            and time.monotonic() < deadline
+        ):
+            time.sleep(0.01)
+        return (
+            self._store.compare_set(f"{key}/verdict", "", str(self._have_all_processes_arrived(key)))
+            == b"True"
+        )
+
+    def _have_all_processes_arrived(self, key: str) -> bool:
+        return self._store.add(key, 0) == self._processes
+
+    def _has_last_rank_skipped_call(self) -> bool:
+        key = f"{self._name}/position"
+        return self._store.check([key]) and json.loads(self._store.get(key)) > self._position
+
+
+def _get_call_site_id() -> str:
+    """Identify the current call by the line numbers on the stack; file paths may differ between hosts."""
+    return ".".join(str(line) for _, line in traceback.walk_stack(sys._getframe()))

@@ -1,0 +1,43 @@
+"""Apply the parts of this package to one run of a script."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+
+from hf_decentral.job.config.settings import parse_setting
+from hf_decentral.script_patches.flags import read_launch_settings
+from hf_decentral.script_patches.single_gpu.files import FilePatches
+from hf_decentral.script_patches.single_gpu.gpus import choose_gpu
+from hf_decentral.script_patches.single_gpu.journal import find_shared_folder
+from hf_decentral.script_patches.single_gpu.resuming import ResumedDraws
+from hf_decentral.script_patches.single_gpu.role import WorkerRole
+from hf_decentral.script_patches.single_gpu.seeds import seed_generators
+from hf_decentral.script_patches.single_gpu.services import HubPatches, disable_wandb
+from hf_decentral.utils.launched import RANDOM_SEED_VARIABLE
+from hf_decentral.utils.log import PREFIX, print_status
+
+
+class SingleGpuPatches:
+    """The patches under ``same_batch``. Create it before the script's first line; it imports no library."""
+
+    def __init__(self, seed: int, options: Mapping[str, str]) -> None:
+        self.role = WorkerRole(parse_setting("slot", read_launch_settings(options).get("slot")) or 0)
+        seed_generators(seed)
+        self._draws = ResumedDraws()
+        if self.role.is_first:
+            other = ", except that `random` has this run's seed" * bool(os.environ.get(RANDOM_SEED_VARIABLE))
+            print_status(f"{PREFIX} What the script does not seed is drawn from script_seed={seed}{other}.")
+        else:
+            disable_wandb()
+        folder = find_shared_folder()
+        self._files = FilePatches(self.role, folder) if folder else None
+        choose_gpu(self.role)
+
+    def patch_libraries(self) -> None:
+        """Import and patch transformers and the Hub's client."""
+        self.role.watch_trainers()
+        self._draws.watch_resumes()
+        if self._files:
+            self._files.watch_collectives()
+        HubPatches(self.role)

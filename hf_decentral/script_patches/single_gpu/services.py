@@ -1,0 +1,103 @@
+"""Leave the Hub and wandb to the first worker. The others would repeat its work, and often have no token."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Iterator
+from concurrent.futures import Future
+from importlib import import_module
+from typing import Any
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.script_patches.deferred import call_after_import
+from hf_decentral.script_patches.methods import Method, wrap_method
+from hf_decentral.script_patches.single_gpu.role import WorkerRole
+from hf_decentral.utils.log import PREFIX, print_status
+
+_HUB_WRITES = ("create_repo", "create_branch", "create_tag", "create_commit", "upload_file", "upload_folder")
+_DATASETS = ("Dataset", "DatasetDict", "IterableDataset", "IterableDatasetDict")
+
+
+def explain_missing_token(error: BaseException) -> None:
+    """Raise an error that says how a worker gets a token, if the Hub's client has found none."""
+    errors = sys.modules.get("huggingface_hub.errors")
+    cause: BaseException | None = error
+    while errors and cause:
+        if isinstance(cause, errors.LocalTokenNotFoundError):
+            raise LaunchError(
+                "the script needs a token for the Hub, as whoami() does, and this worker's machine has none",
+                "only uploads are left to the first worker; all other calls run on every worker",
+                "export HF_TOKEN and give the launcher --secret HF_TOKEN, or run `hf auth login` there",
+            ) from error
+        cause = cause.__cause__
+
+
+def disable_wandb() -> None:
+    """Make ``wandb.init`` return a run that records nothing, unless the user has chosen a mode."""
+    os.environ.setdefault("WANDB_MODE", "disabled")
+
+
+class HubPatches:
+    """Skips uploads, and a login without a token, while this worker is not the first."""
+
+    def __init__(self, role: WorkerRole) -> None:
+        self._role = role
+        self._skipped: set[str] = set()
+        hub, hf_api = import_module("huggingface_hub"), import_module("huggingface_hub.hf_api")
+        for name in _HUB_WRITES:
+            wrap_method(hub.HfApi, name, self._upload)
+            for module in (hub, hf_api):  # their functions are methods that were bound at the import
+                setattr(module, name, getattr(hf_api.api, name))
+        for name in ("login", "notebook_login", "interpreter_login"):
+            wrap_method(hub, name, self._log_in)
+        # These also read the repository, which may be private or not exist yet.
+        for kind in set(_list_subclasses(import_module("transformers.utils").PushToHubMixin)):
+            if "push_to_hub" in vars(kind):  # several have a copy of the method
+                wrap_method(kind, "push_to_hub", self._upload)
+        call_after_import("datasets", self._patch_datasets)
+
+    def _patch_datasets(self) -> None:
+        for name in _DATASETS:
+            kind: Any = getattr(sys.modules["datasets"], name, None)  # a script may have its own datasets.py
+            if hasattr(kind, "push_to_hub"):
+                wrap_method(kind, "push_to_hub", self._upload)
+
+    def _upload(self, original: Method, owner: Any, *args: Any, **kwargs: Any) -> Any:
+        is_collective = getattr(getattr(owner, "config", None), "distributed_config", None) is not None
+        if self._role.is_first or is_collective:
+            return original(owner, *args, **kwargs)
+        self._announce(original.__name__)
+        if original.__name__ == "create_repo":  # callers read its repo_id
+            given = inspect.signature(original).bind_partial(owner, *args).arguments | kwargs
+            return _make_repo_url(owner.endpoint, given["repo_id"])
+        if kwargs.get("run_as_future"):
+            done: Future[None] = Future()
+            done.set_result(None)
+            return done
+        return None
+
+    def _log_in(self, original: Method, *args: Any, **kwargs: Any) -> None:
+        if self._role.is_first or any(args[:1]) or kwargs.get("token"):
+            original(*args, **kwargs)
+        else:  # it would wait for an answer that nobody can type
+            self._announce(original.__name__)
+
+    def _announce(self, name: str) -> None:
+        if name not in self._skipped:
+            self._skipped.add(name)
+            print_status(f"{PREFIX} {name}() is left to the first worker.")
+
+
+def _make_repo_url(endpoint: str, repo_id: str) -> Any:
+    """Return a repository's address without asking the Hub, which alone knows the token's account."""
+    from huggingface_hub import RepoUrl
+
+    return RepoUrl(f"{endpoint}/{repo_id if '/' in repo_id else f'unknown/{repo_id}'}", endpoint=endpoint)
+
+
+def _list_subclasses(kind: type[object]) -> Iterator[type]:
+    yield kind
+    for subclass in kind.__subclasses__():
+        yield from _list_subclasses(subclass)

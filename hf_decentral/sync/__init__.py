@@ -1,0 +1,1 @@
+"""How workers stay together: gossip, All-Reduce, and what both need."""

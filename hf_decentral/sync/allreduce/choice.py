@@ -1,0 +1,280 @@
+"""Choose a gradient format once, from the link and the first steps, for ``auto`` and ``subbit``.
+
+Those steps are sent in a small candidate. Each worker then predicts its step in every candidate, and all
+decide by the slowest worker's times. To try them instead could take minutes a step on a slow link, and steps
+with rows of other lengths differ by more than the formats do.
+
+For an adapter, ``auto`` also has the formats below 4 bits, and counts the further steps that they need.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.allreduce import step_model
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.allreduce.residuals import fits_host_memory
+from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.codecs.gradients.tiles import Shapes, compute_bits_per_element
+from hf_decentral.sync.transport.collectives import CollectiveKind, Steps, UncountedRequest, WorkerPosition
+from hf_decentral.sync.transport.layout import get_staged_backend
+from hf_decentral.sync.transport.link_test import measure_link_bandwidth
+from hf_decentral.sync.transport.processes import compute_ring_traffic_factor
+from hf_decentral.utils.launched import read_launch_info
+from hf_decentral.utils.log import PREFIX, format_seconds, format_with_unit, print_status
+
+TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or save
+_WORTH_SUGGESTING = 0.1  # of a step
+_SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
+_ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
+_COMPILED_WORK = 0.6  # of the eager quantizer's time, by scripts/maintenance/quantizer_cost.py
+_SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
+
+
+class RunConditions(NamedTuple):
+    """What a run knows beyond its gradients.
+
+    Attributes:
+        link_rate: the bits per second between hosts; 0 to have them measured.
+        is_balanced: whether rows move from slower to faster workers.
+        has_known_optimizer: whether the step ratios of adapters were measured with the run's optimizer.
+        can_use_idle_link: whether the start of each step is reported to ``HostMean.send_residuals``.
+        step_costs: this worker's recent steps as multiples of an average one, by their tokens; latest first.
+        planned_steps: the run's length, or 0 if it is unknown.
+    """
+
+    link_rate: float = 0.0
+    is_balanced: bool = False
+    has_known_optimizer: bool = False
+    can_use_idle_link: bool = False
+    step_costs: tuple[float, ...] = ()
+    planned_steps: int = 0
+
+
+@dataclass
+class FormatChooser:
+    """Makes the choice, between two steps.
+
+    Attributes:
+        timer: has timed the steps so far.
+        reducers: hold this process's gradients, in the format of those steps.
+        run: runs generators of collectives to their end.
+        gather_shards: joins a tensor of all processes that share this worker's model.
+        conditions: those of the run.
+        compiles: whether a chosen quantizer will be compiled.
+        rank: that of the adapter, if nothing else is trained; otherwise 0.
+        is_measured: whether the step ratios were measured for that kind of adapter.
+    """
+
+    timer: step_model.StepTimer
+    reducers: Sequence[QuantizedReducer]
+    position: WorkerPosition
+    run: Callable[[Iterable[Steps]], None]
+    gather_shards: Callable[[Tensor], Tensor]
+    conditions: RunConditions
+    compiles: bool
+    rank: int = 0
+    is_measured: bool = True
+
+    def __post_init__(self) -> None:
+        self._like = self.reducers[0].checksum
+        self._shards = len(self.gather_shards(self._like))
+
+    def choose(self, averaging: str, timed: str) -> str:
+        """Return the same format on all workers after steps in ``timed``, and say why. Collective."""
+        rate, is_unknown, steps = self._find_largest(
+            [
+                self.conditions.link_rate,
+                not self.conditions.has_known_optimizer,
+                self.conditions.planned_steps,
+            ]
+        )
+        rate, names = rate or self._measure_link_rate(), formats.list_choices(averaging)
+        may_go_lower = self.rank and not is_unknown
+        seconds = self._predict(timed, (*names, *formats.ADAPTER_CHOICES) if may_go_lower else names, rate)
+        chosen = usual = formats.choose_most_exact(averaging, seconds)
+        if may_go_lower:
+            chosen = formats.choose_for_adapter(
+                seconds, usual, self.rank, self.position.hosts, int(steps), self.is_measured
+            )
+        if chosen != usual:
+            announce(self._describe_adapter_choice(chosen, usual, seconds, rate, int(steps)))
+            return chosen
+        suggests = chosen == formats.AUTO_CHOICES[-1] and not may_go_lower
+        smaller = self._predict(timed, self._list_smaller(chosen), rate) if suggests else {}
+        savings = _describe_savings(seconds[chosen], smaller)
+        announce(_describe_choice(averaging, chosen, seconds, rate) + savings)
+        return chosen
+
+    def _describe_adapter_choice(
+        self, chosen: str, usual: str, seconds: Mapping[str, float], rate: float, steps: int
+    ) -> str:
+        evidence = _describe_times((usual, *formats.ADAPTER_CHOICES), seconds, rate)
+        numel = sum(sum(own.sizes.values()) for own in self.reducers)
+        bits = (
+            8 * formats.count_messages(chosen) * step_model.count_message_bytes(self.reducers, chosen) / numel
+        )
+        ratio = formats.get_step_ratio(chosen, self.rank, self.position.hosts, steps, self.is_measured).steps
+        claim = (
+            "The same loss takes about" if self.is_measured else "Its kind has no known cost, so this assumes"
+        )
+        return (
+            f"{formats.AUTO_FORMAT} chose {chosen} for this adapter, {bits:.2f} bits a parameter: {evidence} "
+            f"{claim} {ratio:g} times the steps; --averaging {usual} forbids that."
+        )
+
+    def _list_smaller(self, chosen: str) -> list[str]:
+        """Return the suggestions that send fewer bytes than ``chosen``, and than each other."""
+        names = chosen, *formats.AUTO_SUGGESTIONS
+        sizes = self._find_largest([step_model.count_message_bytes(self.reducers, name) for name in names])
+        return [name for k, name in enumerate(names) if k and sizes[k] < formats.SAME_BYTES * min(sizes[:k])]
+
+    def _predict(self, timed: str, names: Sequence[str], rate: float) -> dict[str, float]:
+        """Return the slowest worker's step time in each format that all workers can use."""
+        if not names:
+            return {}
+        step = self.timer.estimate_average_step(self.conditions.step_costs)
+        # The shares may not have settled yet. Once they have, a slow worker hides less of the transfer.
+        balanced = 1 / float(self._gather([step.seconds]).reciprocal().mean())
+        scale = balanced / step.seconds if self.conditions.is_balanced else 1.0
+        step = step.scaled(scale)
+        per_byte = 8 * self._shards * compute_ring_traffic_factor(self.position.hosts) / rate
+        timed_work = scale * self._estimate_work(timed)
+        # FSDP2 waits for each module's mean. Only under NCCL does backward go on meanwhile.
+        overlaps = len(self.reducers) == 1 or (self._like.is_cuda and not get_staged_backend())
+
+        def predict(name: str) -> float:
+            work, early = self._estimate_work(name), formats.count_messages(name) - 1
+            transfer = per_byte * step_model.count_message_bytes(self.reducers, name)
+            if overlaps:
+                chunks = step_model.plan_chunks(self.reducers, name)
+                own = step_model.predict_step_seconds(
+                    step, chunks, timed_work, work, transfer, early * transfer
+                )
+                return own + early * work
+            return step.seconds + work + transfer
+
+        own = [predict(name) if self._can_use(name, timed) else math.inf for name in names]
+        return {name: x for name, x in zip(names, self._find_largest(own), strict=True) if x < math.inf}
+
+    def _estimate_work(self, name: str) -> float:
+        seconds = step_model.measure_work_seconds(self.reducers, name, self.position, bool(self.rank))
+        if self.compiles and formats.is_quantized(name) and name in formats.AUTO_CHOICES:
+            seconds *= _COMPILED_WORK
+        if self._like.is_cpu:
+            copies = compute_ring_traffic_factor(self.position.hosts) / self.position.workers_per_host
+            seconds += _SOCKET_SECONDS_PER_BYTE * copies * step_model.count_message_bytes(self.reducers, name)
+        return seconds
+
+    def _can_use(self, name: str, current: str) -> bool:
+        fmt, device = step_model.build_wire_format(name)[0], self._like.device
+        if name == formats.PLAIN and self.timer.dtypes == {torch.bfloat16}:
+            return False  # bf16 is as exact as DDP for them, in half the bytes
+        if formats.count_messages(name) > 1 and not self.conditions.can_use_idle_link:
+            return False
+        if fmt and not fmt.runs_on(device):
+            return False
+        return not fmt or formats.is_quantized(current) or self._has_memory_for_residuals()
+
+    def _has_memory_for_residuals(self) -> bool:
+        numel, device = sum(sum(own.sizes.values()) for own in self.reducers), self._like.device
+        if device.type != "cuda" or self.reducers[0].offloads:
+            return fits_host_memory(numel, self.position.workers_per_host)
+        within_reach = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
+        copies = 1 + 1 / self.position.workers_per_host  # one is for a checkpoint
+        return copies * numel * self._like.itemsize <= within_reach - torch.cuda.max_memory_allocated(device)
+
+    def _measure_link_rate(self) -> float:
+        def average_(values: Tensor) -> None:
+            part = values[: math.ceil(len(values) / self._shards)]  # a model's shards share the link
+            reducer = QuantizedReducer({"": part.shape}, None, self.position, part.device)
+            self.run(reducer.iter_all_reduce_collectives(chunk, {"": part}) for chunk in reducer.chunks)
+            values[:1] = self.gather_shards(values[:1]).mean()
+
+        (size,) = self._find_largest([step_model.count_message_bytes(self.reducers, formats.PLAIN)])
+        link = measure_link_bandwidth(average_, self.position.hosts, int(size), self._like.device)
+        return link.bits_per_second
+
+    def _find_largest(self, numbers: Sequence[float]) -> list[float]:
+        """Return the maximum of each number over all processes."""
+        return self._gather(numbers).amax(0).tolist()
+
+    def _gather(self, numbers: Sequence[float]) -> Tensor:
+        return self.gather_shards(gather_rows(self._like.new_tensor([numbers]), self.position, self.run))
+
+
+def choose_first_format(
+    shapes: Shapes,
+    conditions: RunConditions,
+    position: WorkerPosition,
+    run: Callable[[Iterable[Steps]], None],
+    like: Tensor,
+) -> str:
+    """Return the format of an adapter's timed steps under ``auto``, and say why if it is below 4 bits.
+    Collective.
+    """
+    usual, smallest = formats.AUTO_CHOICES[-1], formats.ADAPTER_CHOICES[-1]
+    is_allowed = conditions.has_known_optimizer and formats.build_format(smallest).runs_on(like.device)
+    own = like.new_tensor([[conditions.link_rate, is_allowed]], dtype=torch.float32)
+    rates, allowed = gather_rows(own, position, run).T.tolist()
+    if not max(rates) or not all(allowed):
+        return formats.AUTO_FORMAT
+    workers, numel = position.hosts * position.workers_per_host, sum(map(math.prod, shapes.values()))
+    bits = numel * compute_bits_per_element(shapes, workers, formats.build_format(usual))
+    if (seconds := bits * compute_ring_traffic_factor(position.hosts) / max(rates)) < _SLOW_TRANSFER:
+        return formats.AUTO_FORMAT
+    announce(
+        f"{formats.AUTO_FORMAT} sends this adapter in {smallest} until it has chosen, since {usual} would "
+        f"fill the link for {format_seconds(seconds)} a step."
+    )
+    return smallest
+
+
+def are_known_optimizers(kinds: Sequence[type]) -> bool:
+    """Return whether the step ratios of adapters hold for these classes. A subclass may take another step."""
+    adams = torch.optim.Adam, torch.optim.AdamW
+    return bool(kinds) and all(kind in adams or kind.__module__ in _ADAM_OF_BITSANDBYTES for kind in kinds)
+
+
+def gather_rows(row: Tensor, position: WorkerPosition, run: Callable[[Iterable[Steps]], None]) -> Tensor:
+    """Return every worker's ``row``, a tensor ``[1, columns]``. Collective."""
+    rows = row.new_empty(position.hosts * position.workers_per_host, row.shape[1])
+
+    def exchange() -> Steps:
+        received = yield UncountedRequest(CollectiveKind.GATHER, row)
+        if position.workers_per_host > 1:
+            received = yield UncountedRequest(CollectiveKind.GATHER_INSIDE, received)
+        rows.copy_(received)
+
+    run([exchange()])
+    return rows
+
+
+def _describe_choice(averaging: str, chosen: str, seconds: Mapping[str, float], rate: float) -> str:
+    slack = formats.get_slack(averaging)
+    evidence = _describe_times(formats.list_choices(averaging), seconds, rate)
+    return f"{averaging} chose {chosen}, the most exact format within {slack:.0%} of the fastest: {evidence}"
+
+
+def _describe_times(names: Iterable[str], seconds: Mapping[str, float], rate: float) -> str:
+    times = ", ".join(f"{format_seconds(seconds[name])} in {name}" for name in names if name in seconds)
+    return f"at {format_with_unit(rate, 'bit/s')} a step would take about {times}."
+
+
+def _describe_savings(seconds: float, smaller: Mapping[str, float]) -> str:
+    savings = {name: 1 - own / seconds for name, own in smaller.items()}
+    worth = [f"{x:.0%} with --averaging {name}" for name, x in savings.items() if x >= _WORTH_SUGGESTING]
+    return f" You could save {' or '.join(worth)}, but compare the loss." if worth else ""
+
+
+def announce(line: str) -> None:
+    """Print a line once in each terminal of the run."""
+    if os.environ.get("LOCAL_RANK", "0") == "0" and not read_launch_info().attached:
+        print_status(f"{PREFIX} {line}")

@@ -1,0 +1,47 @@
+"""Split the last chunks of a small model, so that little is left to send when the backward pass ends."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from hf_decentral.sync.codecs.gradients.quantizer import IntegerFormat
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk
+
+
+def split_last_chunks(chunks: list[GradientChunk], workers: int, is_quantized: bool) -> list[GradientChunk]:
+    """Return the chunks with the last two split. The first stays whole: gloo sizes its buffer by it."""
+    # Among more workers, a tile's place in its chunk decides who quantizes it and keeps its residual.
+    if is_quantized and workers > 2:
+        return chunks
+    # Beside quantized chunks, the unquantized one with the vectors may be anywhere in the list.
+    last = [chunk for chunk in chunks if chunk.format or not is_quantized][1:][-2:]
+    split = _cut_off_last_quarter if is_quantized else _split_into_quarters
+    return [piece for chunk in chunks for piece in (split(chunk, workers) if chunk in last else [chunk])]
+
+
+def _split_into_quarters(chunk: GradientChunk, workers: int) -> list[GradientChunk]:
+    pieces = []
+    step = math.ceil(len(chunk.parts) / 4)
+    for first in range(0, len(chunk.parts), step):
+        parts = chunk.parts[first : first + step]
+        numel = sum(part.height * part.width for part in parts)
+        pieces.append(GradientChunk(parts, (numel + -numel % workers, 1, 1), None))
+    return pieces
+
+
+def _cut_off_last_quarter(chunk: GradientChunk, workers: int) -> list[GradientChunk]:
+    """Cut a chunk between two matrices, where that adds no padding. It then sends the same bytes.
+
+    There is only one cut, since quantizing has a cost per chunk.
+    """
+    if not isinstance(chunk.format, IntegerFormat):  # other formats save state by a tile's place in its chunk
+        return [chunk]
+    tiles, height, width = chunk.shape
+    for index, (_, span) in enumerate(chunk.iter_row_ranges_with_tiles()):
+        if span.start >= tiles * 3 / 4 and span.start % workers == 0:
+            return [
+                replace(chunk, parts=chunk.parts[:index], shape=(span.start, height, width)),
+                replace(chunk, parts=chunk.parts[index:], shape=(tiles - span.start, height, width)),
+            ]
+    return [chunk]

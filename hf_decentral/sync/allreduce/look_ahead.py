@@ -1,0 +1,409 @@
+"""Keep the weights a part of a step ahead of the optimizer, which offsets the lag of one-bit gradients.
+
+Error feedback delivers a part of each gradient about a step late. So with ``x`` the optimizer's own iterate,
+the model holds ``x + share * (x - x_before)``, and the next gradient is taken there. That point is also the
+one that is evaluated and saved; the weights equal ``x`` only inside ``optimizer.step()``.
+
+The offset from ``x`` is kept in ``optimizer.state``, so that checkpoints and joining hosts get it with the
+moments. This module is loaded with a run's first optimizer.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from types import FrameType
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.nn.parameter import is_lazy
+from torch.optim import LBFGS, Adam, AdamW, Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.errors import out_of_range_error
+from hf_decentral.sync.allreduce.offsets import extrapolate, subtract_offsets
+from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.replicas.parameters import find_trained_models, get_params, is_dtensor, to_local
+from hf_decentral.sync.replicas.steps import (
+    can_load_state_entry,
+    find_optimizer_step_frame,
+    is_called_from,
+    is_dummy_step,
+)
+from hf_decentral.utils.combinations import GOSSIP, make_refusal
+from hf_decentral.utils.log import print_status, warn_once
+
+OFFSET = "look_ahead_offset"
+"""The key in ``optimizer.state[p]`` of the weights minus the optimizer's iterate."""
+
+_ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAhead
+_Call = tuple[tuple[Any, ...], dict[str, Any]]
+# The optimizers of these packages call a closure once, before they change a weight, and constrain none.
+_KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.")
+# These gain in every seed of scripts/maintenance/look_ahead_gain.py. A subclass may take another step.
+_AHEAD_BY_DEFAULT = (Adam, AdamW)
+_stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
+
+
+class LookAhead:
+    """Step hooks that move an optimizer's parameters back to its iterate before a step, and ahead after it.
+
+    Parameters without a gradient, and all parameters in a step that GradScaler skips, stay as they are.
+    An optimizer has one look-ahead, so a new one replaces the old.
+
+    Args:
+        share: how far to look ahead, as a share of the last step.
+        is_active: tells before each step whether to look ahead in it.
+
+    Raises:
+        SettingsError: ``share`` is not between 0 and 1.
+    """
+
+    def __init__(
+        self, optimizer: Optimizer, share: float, is_active: Callable[[Optimizer], bool] = lambda _: True
+    ) -> None:
+        if not 0 <= share <= 1:
+            raise out_of_range_error("share", share, "a number from 0 to 1", "start with 0.5")
+        optimizer = _unwrap_optimizer(optimizer)
+        if earlier := vars(optimizer).get(_ATTACHED):
+            earlier.remove()
+        self._share, self._is_active = share, is_active
+        self._optimizer, self._cleaner = weakref.ref(optimizer), _OffsetCleaner()
+        self._frame: FrameType | None = None
+        self._buffers: dict[Tensor, Tensor] = {}  # during a step, each parameter's value before it
+        self._taken: Tensor | None = None
+        self._resets, self._is_dummy_step = _MomentumResets(), False
+        before = optimizer.register_step_pre_hook(self._undo_look_ahead_before_step)
+        after = optimizer.register_step_post_hook(self._apply_look_ahead_after_step)
+        # Innermost, so that the user's hooks read and write the weights that the model keeps.
+        vars(optimizer)["register_step_pre_hook"] = partial(_register_hook_before, before.id, self._optimizer)
+        optimizer._optimizer_step_post_hooks.move_to_end(after.id, last=False)  # type: ignore[attr-defined]
+        self._handles = [
+            before,
+            after,
+            optimizer.register_state_dict_pre_hook(self._resets.apply_to_offsets),
+            optimizer.register_load_state_dict_post_hook(self._finish_loading),
+        ]
+        vars(optimizer)[_ATTACHED] = self
+
+    def remove(self) -> None:
+        """Remove the hooks, and leave the weights where they are."""
+        for handle in self._handles:
+            handle.remove()
+        if (optimizer := self._optimizer()) is not None and vars(optimizer).get(_ATTACHED) is self:
+            del vars(optimizer)[_ATTACHED], vars(optimizer)["register_step_pre_hook"]
+
+    @_disable_dynamo
+    def _undo_look_ahead_before_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> _Call | None:
+        frame = find_optimizer_step_frame()
+        if any(outer._is_outer_optimizer_step(frame, optimizer) for outer in _stepping):
+            return None
+        self._frame, self._buffers = None, {}  # left over if the last step raised
+        if not self._is_active(optimizer):
+            self._cleaner.drop_offsets(optimizer)
+            return None
+        self._is_dummy_step = not optimizer.state and is_dummy_step()
+        if self._is_dummy_step and not can_load_state_entry(OFFSET):
+            return None
+        self._cleaner.is_due = True
+        self._frame = frame
+        _stepping.add(self)
+        closure = kwargs.get("closure") or next(filter(callable, args[1:2]), None)
+        if reason := _find_unsupported_reason(optimizer, closure is not None):
+            warn_once(f"look_ahead is not used with {type(optimizer).__name__}: {reason}.")
+            return None
+        if not self._is_dummy_step:
+            _print_look_ahead_notice(self._share)
+            _warn_if_step_unknown(optimizer)
+        call = None if closure is None else _evaluate_closure(closure, args, kwargs)
+        self._resets.apply_to_offsets(optimizer)
+        stepped = dict.fromkeys(get_params(optimizer))  # a tied weight may be listed twice
+        self._buffers = {p: _pop_look_ahead_offset(optimizer, p) for p in stepped if p.grad is not None}
+        self._zero_offsets_at_rate_zero(optimizer)
+        # A fused optimizer learns of an overflow on the device, and the host must not wait for that.
+        found_inf = getattr(optimizer, "found_inf", None)
+        self._taken = to_local(found_inf).reshape(()) == 0 if isinstance(found_inf, Tensor) else None
+        for params, buffers in self._group_by_device_and_dtype():
+            subtract_offsets(params, buffers, self._taken)
+        return call
+
+    @_disable_dynamo
+    def _apply_look_ahead_after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if find_optimizer_step_frame() is not self._frame:
+            return
+        for params, buffers in self._group_by_device_and_dtype():
+            extrapolate(params, buffers, self._taken, self._share)
+        for p, offset in self._buffers.items():
+            optimizer.state[p][OFFSET] = offset
+            if self._is_dummy_step:
+                to_local(offset).fill_(-0.0)  # marks it as not loaded, and does no harm if it stays
+        self._resets.record(optimizer)
+        self._frame, self._buffers = None, {}
+        _stepping.discard(self)
+
+    def _zero_offsets_at_rate_zero(self, optimizer: Optimizer) -> None:
+        """Make the weights the iterate in groups whose learning rate is 0, so that they do not move."""
+        for group in optimizer.param_groups:
+            rate = group.get("lr")
+            on_device = isinstance(rate, Tensor) and not rate.is_cpu  # the host must not wait for it
+            if (on_device or rate == 0) and (stepped := [p for p in group["params"] if p in self._buffers]):
+                offsets = [to_local(self._buffers[p]) for p in stepped]
+                torch._foreach_mul_(offsets, torch.as_tensor(rate != 0).reshape(()).to(offsets[0]))
+
+    def _finish_loading(self, optimizer: Optimizer) -> None:
+        """Drop a dummy step's offsets if the checkpoint had none, since offsets turn the default on."""
+        self._resets.record(optimizer)
+        if self._is_dummy_step:
+            states = _list_states_with_offsets(optimizer)
+            offsets = (to_local(state[OFFSET]).real for state in states)
+            if all(not offset.any() and offset.signbit().all() for offset in offsets):
+                for state in states:
+                    del state[OFFSET]
+
+    def _is_outer_optimizer_step(self, frame: FrameType, optimizer: Optimizer) -> bool:
+        """Return whether a step on the same parameters runs inside this one's, as ``super().step()`` does."""
+        if self._frame is None or not is_called_from(frame, self._frame):
+            return False
+        return not self._buffers or any(p in self._buffers for p in get_params(optimizer))
+
+    def _group_by_device_and_dtype(self) -> list[tuple[list[Tensor], list[Tensor]]]:
+        """Return this process's parameters and buffers by device and dtype, as foreach kernels need them."""
+        groups: dict[object, tuple[list[Tensor], list[Tensor]]] = {}
+        for p, buffer in self._buffers.items():
+            params, buffers = groups.setdefault((p.device, p.dtype), ([], []))
+            params.append(to_local(p.detach()))
+            buffers.append(to_local(buffer))
+        return list(groups.values())
+
+
+class _RunLookAhead(LookAhead):
+    """A look-ahead that comes from a run's settings, and not from the script."""
+
+
+class _MomentumResets:
+    """Zeroes the offsets where a script has zeroed the momentum in place, as ReLoRA and pruning do.
+
+    A write to the weights is no such sign: to drop the offsets after every clamp would lengthen all steps.
+    """
+
+    def __init__(self) -> None:
+        self._seen: list[tuple[Tensor, weakref.ref[Tensor], int]] = []
+
+    def record(self, optimizer: Optimizer) -> None:
+        """Record autograd's count of the writes to each momentum."""
+        self._seen = []
+        for p, state in optimizer.state.items():
+            momentum = state.get("exp_avg", state.get("momentum_buffer")) if isinstance(state, dict) else None
+            is_plain = isinstance(momentum, Tensor) and (type(momentum) is Tensor or is_dtensor(momentum))
+            if momentum is not None and is_plain and not (momentum.is_inference() or momentum.is_sparse):
+                self._seen.append((p, weakref.ref(momentum), momentum._version))
+
+    def apply_to_offsets(self, optimizer: Optimizer) -> None:
+        """Zero the offsets wherever the script has zeroed the momentum since the last step."""
+        for p, held, version in self._seen:
+            if (momentum := held()) is not None and momentum._version != version:
+                offset = optimizer.state.get(p, {}).get(OFFSET)
+                if offset is not None and offset.shape == momentum.shape:
+                    offset.mul_(momentum.ne(0).to(offset.device))
+
+
+class _OffsetCleaner:
+    """Drops the offsets of an optimizer that has stopped looking ahead, or loaded them from a checkpoint.
+
+    They would take memory, and a later run that looks ahead would subtract them from much newer weights.
+    """
+
+    is_due = True
+
+    def drop_offsets(self, optimizer: Optimizer) -> None:
+        """Drop the offsets once, but not in the dummy step that comes before loading a checkpoint."""
+        if self.is_due and not is_dummy_step():
+            self.is_due = False
+            for state in _list_states_with_offsets(optimizer):
+                del state[OFFSET]
+
+    @_disable_dynamo
+    def __call__(self, optimizer: Optimizer, *_: Any) -> None:
+        if _ATTACHED not in vars(inner := _unwrap_optimizer(optimizer)):
+            self.drop_offsets(inner)
+
+
+class _SyncHandlerProtocol(Protocol):
+    """The part of a ``SyncHandler`` that decides in which steps an optimizer looks ahead."""
+
+    config: Any
+    models: list[nn.Module]
+    reduces_gradients: bool
+    state: Any
+
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool: ...
+
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool: ...
+
+
+def configure_look_ahead(
+    optimizer: Optimizer, models: Iterable[nn.Module], handler: _SyncHandlerProtocol
+) -> RemovableHandle:
+    """Replace an earlier run's look-ahead by this run's, unless the script has attached its own.
+
+    Returns:
+        The handle of a step hook that drops offsets which nothing uses.
+    """
+    averaging = handler.config.averaging
+    if averaging == formats.AUTO_FORMAT and handler.reduces_gradients and _trains_adapter(optimizer, models):
+        averaging = formats.ADAPTER_CHOICES[-1]  # the hooks must be there before auto chooses such a format
+    share = formats.resolve_look_ahead_setting(averaging, handler.config.look_ahead)
+    attached = vars(_unwrap_optimizer(optimizer)).get(_ATTACHED)
+    if attached is None or isinstance(attached, _RunLookAhead):
+        if share:
+            attach_look_ahead(optimizer, share, handler)
+        elif attached is not None:
+            attached.remove()
+    elif handler.config.look_ahead and share != attached._share:
+        warn_once(f"look_ahead={share:g} is not used: the script's own LookAhead has {attached._share:g}.")
+    return optimizer.register_step_pre_hook(_OffsetCleaner())
+
+
+def attach_look_ahead(optimizer: Optimizer, step_fraction: float, handler: _SyncHandlerProtocol) -> LookAhead:
+    """Make an optimizer look ahead in the steps in which ``handler`` averages its gradients.
+
+    A format's default applies only where gradients are really quantized, and only to some optimizers.
+
+    Raises:
+        SettingsError: the run never averages gradients.
+    """
+    if not handler.reduces_gradients:
+        raise make_refusal(GOSSIP, "look_ahead", f"look_ahead={step_fraction} was given with gossip")
+    given, active = handler.config.look_ahead is not None, False
+    held = weakref.ref(handler)  # an optimizer may outlive its handler, and then goes on as it did
+
+    def is_active(optimizer: Optimizer) -> bool:
+        nonlocal active
+        if (alive := held()) is not None:
+            active = alive.keeps_replicas_equal(optimizer) and (
+                given
+                or (
+                    alive.quantizes_gradients_of(optimizer)
+                    and _has_format_with_default(optimizer, alive)
+                    and _looks_ahead_by_default(optimizer, alive.models)
+                    and not _is_stepping_in_no_sync(optimizer, alive.models)
+                )
+            )
+        return active
+
+    return _RunLookAhead(optimizer, step_fraction, is_active)
+
+
+def _trains_adapter(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
+    from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank  # only quantized runs load it
+
+    names = {id(p): name for model in models for name, p in model.named_parameters()}
+    trained = (p for p in get_params(optimizer) if p.requires_grad and not is_lazy(p))
+    return find_adapter_rank({names.get(id(p), str(id(p))): p.shape for p in trained}) > 0
+
+
+def _has_format_with_default(optimizer: Optimizer, handler: _SyncHandlerProtocol) -> bool:
+    """Return whether the current format looks ahead by default, or a checkpoint may be about to bring one."""
+    names = handler.config.averaging, *handler.state.chosen_formats
+    has_default = any(formats.resolve_look_ahead_setting(name, None) for name in names)
+    return has_default or (not optimizer.state and is_dummy_step())
+
+
+def _looks_ahead_by_default(optimizer: Optimizer, models: Iterable[nn.Module]) -> bool:
+    """Return whether an optimizer is known to gain, or continues a run that looked ahead."""
+    if type(optimizer) in _AHEAD_BY_DEFAULT or _list_states_with_offsets(optimizer):
+        return True
+    # For all weights, the offsets would take the memory that an 8-bit optimizer is chosen to save.
+    if _is_measured_adam(optimizer) and _trains_adapter(optimizer, models):
+        return True
+    return not optimizer.state and is_dummy_step()
+
+
+def _is_measured_adam(optimizer: Optimizer) -> bool:
+    from hf_decentral.sync.allreduce.choice import are_known_optimizers  # only quantized runs load it
+
+    return are_known_optimizers([type(optimizer)])
+
+
+def _list_states_with_offsets(optimizer: Optimizer) -> list[dict[str, Tensor]]:
+    return [state for state in optimizer.state.values() if isinstance(state, dict) and OFFSET in state]
+
+
+def zero_look_ahead_offsets(optimizers: list[Optimizer], params: list[Tensor]) -> bool:
+    """Zero these parameters' offsets, and return whether they had any.
+
+    Replicas whose weights were made equal would otherwise part again in the next step.
+    """
+    states = (held.state.get(p, {}) for held in map(_unwrap_optimizer, optimizers) for p in params)
+    return bool([to_local(state[OFFSET]).zero_() for state in states if OFFSET in state])
+
+
+def _unwrap_optimizer(optimizer: Any) -> Optimizer:
+    """Return the optimizer inside Accelerate's wrapper or a ZeroRedundancyOptimizer, whose state is saved."""
+    while not hasattr(optimizer, "_optimizer_step_pre_hooks") and hasattr(optimizer, "optimizer"):
+        optimizer = optimizer.optimizer
+    local = getattr(optimizer, "optim", None) if hasattr(optimizer, "consolidate_state_dict") else None
+    return local if isinstance(local, Optimizer) else optimizer
+
+
+def _register_hook_before(last: int, held: weakref.ref[Any], hook: Callable[..., Any]) -> RemovableHandle:
+    """Register a step pre-hook that runs before the one with the id ``last``."""
+    optimizer: Any = held()
+    handle: RemovableHandle = type(optimizer).register_step_pre_hook(optimizer, hook)
+    if last in optimizer._optimizer_step_pre_hooks:
+        optimizer._optimizer_step_pre_hooks.move_to_end(last)
+    return handle
+
+
+def _is_stepping_in_no_sync(optimizer: Optimizer, models: list[nn.Module]) -> bool:
+    """Return whether the optimizer steps inside DDP's ``no_sync()``, as under ``accelerate.LocalSGD``."""
+    unsynced = [model for model in models if not getattr(model, "require_backward_grad_sync", True)]
+    return bool(unsynced and find_trained_models(optimizer, unsynced))
+
+
+@cache
+def _print_look_ahead_notice(step_fraction: float) -> None:
+    if os.environ.get("RANK", "0") == "0":
+        print_status(f"hf-decentral: the weights are kept {step_fraction:g} of a step ahead (look_ahead).")
+
+
+def _warn_if_step_unknown(optimizer: Optimizer) -> None:
+    if not (type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES) or _is_measured_adam(optimizer)):
+        warn_once(
+            f"look_ahead moves the weights after {type(optimizer).__name__}.step(). If that method clamps or "
+            "normalizes them, do so after the step instead, or set look_ahead to 0."
+        )
+
+
+def _find_unsupported_reason(optimizer: Optimizer, has_closure: bool) -> str | None:
+    """Return why an optimizer cannot look ahead, or None if it can."""
+    if isinstance(optimizer, LBFGS):
+        return "it evaluates the model at points of its own"
+    if hasattr(optimizer, "train") and hasattr(optimizer, "eval"):
+        return "a schedule-free optimizer takes its gradients at a point of its own"
+    if has_closure and not type(optimizer).step.__module__.startswith(_KNOWN_PACKAGES):
+        return "it may call the closure of step() at points of its own"
+    return None
+
+
+def _evaluate_closure(closure: Callable[[], Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call:
+    """Call a closure while the weights are ahead; return arguments for ``step()`` that replay its loss."""
+    with torch.enable_grad():
+        loss = closure()
+    if kwargs.get("closure") is closure:
+        return args, kwargs | {"closure": lambda: loss}
+    return (args[0], lambda: loss, *args[2:]), kwargs
+
+
+def _pop_look_ahead_offset(optimizer: Optimizer, p: Tensor) -> Tensor:
+    """Take a parameter's offset out of the state, since optimizers initialize a state only if it is empty."""
+    offset: Tensor | None = optimizer.state.get(p, {}).pop(OFFSET, None)
+    if offset is None or offset.shape != p.shape or is_dtensor(offset) != is_dtensor(p):
+        return torch.zeros_like(p.detach())
+    return offset if (offset.device, offset.dtype) == (p.device, p.dtype) else offset.to(p.device, p.dtype)

@@ -1,0 +1,403 @@
+"""The one object between those who have gradients and the wire.
+
+DDP's hook, FSDP2's hook (hooks.py), a lighthouse's hooks (job/elastic/gradient_mean.py)
+    |   plan once; in each step begin, submit as gradients arrive, wait, finish_step
+HostMean    which chunks are ready; the format; residuals and their checkpoints
+    |   for each chunk a generator of collectives (reduction.py)
+runner      CollectivePipeline, with or without a lighthouse
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.allreduce.choice import (
+    TIMED_STEPS,
+    FormatChooser,
+    RunConditions,
+    announce,
+    choose_first_format,
+    gather_rows,
+)
+from hf_decentral.sync.allreduce.reduction import (
+    OffloadingReducer,
+    QuantizedReducer,
+    get_param_name_from_state_key,
+)
+from hf_decentral.sync.allreduce.residuals import fits_host_memory
+from hf_decentral.sync.allreduce.solver_handles import reserve_solver_handles
+from hf_decentral.sync.allreduce.step_model import StepTimer, build_wire_format
+from hf_decentral.sync.codecs.gradients import formats
+from hf_decentral.sync.codecs.gradients.adapters import find_adapter_rank, is_measured_adapter
+from hf_decentral.sync.codecs.gradients.tiles import GradientChunk, Shapes, TileFormat
+from hf_decentral.sync.transport.collectives import CollectivePipeline, Steps
+from hf_decentral.utils.log import warn_once
+
+MIN_ELEMENTS_TO_COMPILE = 1 << 25  # gradient elements per process; with fewer, compiling does not pay off
+_WITHOUT_RESIDUALS = "bf16"
+_PIECE = 1 << 20  # elements of a kept residual that are brought to the device at a time
+# Checkpoint keys: before the configured format, before a unit's name, and after a parameter's name.
+_FORMAT, _TURN, _CARRIED = ":format after ", ":turn of ", ":0:carried"
+
+
+class HostMean:
+    """Replaces flat gradients by their mean over all workers, in place.
+
+    A *unit* is a set of gradients that are planned together: a whole model, named "", or a module of FSDP2.
+
+    Args:
+        averaging: the gradient format between hosts.
+        runner: runs the collectives.
+        in_order: send the chunks in a fixed order, for hosts whose gradients may arrive in different orders.
+        compiles: compile the quantizers of a large model.
+
+    Attributes:
+        averaging: the current format.
+        chosen: the format that has replaced the configured one, or an empty string.
+        get_conditions: is asked when a format is chosen.
+        reducers: each unit's chunks and residuals.
+    """
+
+    def __init__(
+        self, averaging: str, runner: CollectivePipeline, in_order: bool = False, compiles: bool = True
+    ) -> None:
+        self._runner, self._in_order, self._compiles = runner, in_order, compiles
+        self._configured = self._initial = averaging
+        self._offloads, self._rank, self._is_measured = False, 0, False
+        self._unstarted: Shapes = {}  # an adapter's shapes, until choose_first_format has run
+        self.get_conditions: Callable[[], RunConditions] = RunConditions
+        self._select_format(None)
+        if caution := formats.get_caution(averaging):
+            warn_once(caution)
+        self.reducers: dict[str, QuantizedReducer] = {}
+        self._plans: dict[str, tuple[Shapes, torch.device, int]] = {}
+        self._turns: Counter[str] = Counter()  # by unit
+        self._stored: dict[str, Tensor] = {}  # residuals that no reducer holds
+        self._carried: dict[str, Tensor] = {}  # an earlier format's residuals, sent with the next gradient
+        self._accumulated: dict[str, Tensor] = {}
+        self._has_averaged = False
+        self._has_sent_residuals = False  # since the last mean began
+        # Of the unit in progress:
+        self._unit = ""
+        self._gradients: dict[str, Tensor] = {}
+        self._unsent: list[GradientChunk] = []
+        self._preparations: list[Callable[[], object]] = []
+
+    def set_model_shapes(self, shapes: Shapes) -> None:
+        """Take the whole model's shapes, which are the same on all processes, before the first plan."""
+        self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
+        self._unstarted = shapes if self._rank and self._runner.position.hosts > 1 else {}
+        self._select_format(self.chosen or None)
+
+    def change_model_shapes(self, shapes: Shapes, numel: int) -> None:
+        """Plan a whole model again, whose trained parameters have changed. If their number has more than
+        doubled, ``auto`` chooses again, since a format that suits a head may take minutes for all layers.
+        """
+        (_, device, numel_before), before = self._plans[""], self._format
+        self._rank, self._is_measured = find_adapter_rank(shapes), is_measured_adapter(shapes)
+        self._unstarted = shapes if self._unstarted and self._rank else {}
+        # Before the first mean, a chosen format is that of a checkpoint, which had these parameters.
+        if self._configured == formats.AUTO_FORMAT and numel > 2 * numel_before and self._has_averaged:
+            if self._initial != _WITHOUT_RESIDUALS:
+                self._initial = self._configured
+            self._select_format(None)
+            self._replan(before, self._initial)
+        else:
+            self._select_format(self.chosen or None)  # forgets the steps that were timed
+        self.choose_place_of_residuals(numel)
+        self.plan(shapes, device, numel)
+
+    def choose_place_of_residuals(self, numel: int) -> None:
+        """Keep a GPU's residuals of ``numel`` gradient elements in host memory, if they fit there."""
+        self._offloads = fits_host_memory(numel, self._runner.position.workers_per_host)
+
+    def check_memory(self, numel: int, like: Tensor, gather_shards: Callable[[Tensor], Tensor]) -> None:
+        """Decide, before the first plan, where the residuals of ``numel`` gradient elements go. If a host
+        lacks the memory, ``auto`` begins without any on all workers. Collective.
+        """
+        position = self._runner.position
+        self.choose_place_of_residuals(numel)
+        self._reserve_solver(like.device)  # FSDP2 plans only during backward
+        if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
+            return
+        row = like.new_tensor([[self._offloads]], dtype=torch.float32)
+        if not gather_shards(gather_rows(row, position, partial(self._run, like))).all():
+            self._initial = _WITHOUT_RESIDUALS
+            self._select_format(self.chosen or None)
+            announce(f"auto begins in {self._initial}: a machine lacks the memory for the residuals of int4.")
+
+    def _reserve_solver(self, device: torch.device) -> None:
+        """Prepare for the formats below 4 bits. ``auto`` may time them even where it cannot choose them."""
+        if formats.is_gradient_only(self.averaging):
+            reserve_solver_handles(device, self._runner.position)
+
+    def _run(self, like: Tensor, reductions: Iterable[Steps]) -> None:
+        for collectives in reductions:
+            self._runner.submit(collectives, like)
+        self._runner.wait()
+
+    def plan(self, shapes: Shapes, device: torch.device, numel: int, unit: str = "") -> None:
+        """Split a unit's gradients into chunks, for a model of ``numel`` elements. Residuals of an earlier
+        plan are kept, also those of parameters that this one leaves out.
+        """
+        if unit in self.reducers:
+            _add_by_name(self._stored, self.reducers.pop(unit).copy_residuals())
+        self._plans[unit] = shapes, device, numel
+        reducer = self._build_reducer(unit)
+        if shapes.keys() & self._stored.keys():
+            self._stored = reducer.load_residuals(self._stored)
+
+    def _build_reducer(self, unit: str) -> QuantizedReducer:
+        (shapes, device, numel), position = self._plans[unit], self._runner.position
+        splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
+        self.reducers.pop(unit, None)  # frees its residuals first
+        self._reserve_solver(device)
+        kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
+        reducer = kind(shapes, self._format, position, device, numel, self._dtype, splits)
+        self.reducers[unit] = reducer
+        if self._should_compile(unit) and self.averaging != formats.AUTO_FORMAT:  # it may choose no quantizer
+            reducer.compile_quantizers()
+        if self._in_order:
+            order = {name: index for index, name in enumerate(shapes)}
+            reducer.chunks.sort(key=lambda chunk: max(order[part.name] for part in chunk.parts))
+        return reducer
+
+    def _should_compile(self, unit: str) -> bool:
+        _, device, numel = self._plans[unit]
+        if self._rank:  # it would stall the start, and saves little beside the frozen model's passes
+            return False
+        return self._compiles and numel >= MIN_ELEMENTS_TO_COMPILE and device.type in ("cpu", "cuda")
+
+    # ---- a step ----
+
+    def send_residuals(self, unit: str = "") -> None:
+        """Start to send an adapter's residuals, if the format does so and this step has not yet.
+
+        The link is idle until the last backward pass, so call it when a step begins; :meth:`begin` does
+        otherwise. Their mean is added to that of the same step's gradients.
+        """
+        if formats.count_messages(self.averaging) > 1 and not self._has_sent_residuals:
+            self._has_sent_residuals, reducer = True, self.reducers[unit]
+            for chunk in reducer.list_residual_chunks():
+                collectives = reducer.iter_residual_collectives(chunk)
+                self._runner.submit(collectives, reducer.checksum, reducer.count_bytes_in_flight(chunk))
+
+    def begin(self, unit: str = "") -> None:
+        """Expect each of a unit's gradients once."""
+        self.send_residuals(unit)
+        self._has_sent_residuals, self._has_averaged = False, True
+        reducer = self.reducers[unit]
+        reducer.turn = self._turns[unit]
+        self._turns[unit] += 1
+        self._unit, self._gradients, self._unsent, self._preparations = unit, {}, reducer.chunks, []
+
+    def submit(self, gradients: Mapping[str, Tensor], fill: Callable[[], object] | None = None) -> None:
+        """Take some gradients, and start to average every chunk that they complete.
+
+        Args:
+            fill: writes their values, in the background before the next chunk is read.
+        """
+        if self._timer is not None:
+            self._timer.record_gradients(gradients)
+        if fill is None:
+            self._add_backlog(gradients)
+        else:
+            self._preparations += [fill, partial(self._add_backlog, gradients)]
+        self._gradients.update(gradients)
+        reducer, chunks, self._unsent = self.reducers[self._unit], iter(self._unsent), []
+        for chunk in chunks:
+            if all(part.name in self._gradients for part in reversed(chunk.parts)):
+                collectives = reducer.iter_all_reduce_collectives(chunk, self._gradients)
+                nbytes = reducer.count_bytes_in_flight(chunk)
+                self._runner.submit(_run_after(self._preparations, collectives), reducer.checksum, nbytes)
+                self._preparations = []
+            else:
+                self._unsent += [chunk, *chunks] if self._in_order else [chunk]
+
+    def accumulate(self, gradients: Mapping[str, Tensor]) -> None:
+        """Keep a copy of gradients, to be added to those that are submitted next."""
+        for name, gradient in gradients.items():
+            self._accumulated[name] = gradient.float() + self._accumulated.get(name, 0.0)
+
+    def flush_into(self, buffer: Tensor, sizes: Iterable[tuple[str, int]]) -> None:
+        """Add what remains of residuals to a buffer of these gradients, which the caller averages itself."""
+        self._has_averaged = True
+        if self._stored or self._carried:
+            self._add_backlog(split_by_parameter(buffer, dict(sizes)))
+
+    def _add_backlog(self, gradients: Mapping[str, Tensor]) -> None:
+        for kept in (self._stored, self._accumulated, self._carried):
+            for name in gradients.keys() & kept.keys():
+                # The mean of an unused parameter may be discarded.
+                if kept is not self._carried or gradients[name].any():
+                    _add_across_devices(gradients[name], kept.pop(name))
+
+    def wait(self) -> dict[str, Tensor]:
+        """Wait for the chunks in flight, and return the gradients submitted since :meth:`begin`."""
+        self._runner.wait()
+        gradients, self._gradients = self._gradients, {}
+        return gradients
+
+    def finish_step(
+        self,
+        gather_shards: Callable[[Tensor], Tensor] = lambda own: own,
+        while_planning: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """Reset the residuals if a mean overflowed, and let a format that measures choose. Collective.
+
+        Args:
+            gather_shards: joins a tensor of all processes that share this worker's model.
+            while_planning: the context of a change of format, which may compile for a minute.
+        """
+        own = [reducer.checksum for reducer in self.reducers.values()]
+        checksums = gather_shards(own[0] if len(own) == 1 else torch.stack(own).sum(0))
+        for unit in self.reducers:  # a name for a reducer would keep its residuals through a change of format
+            self.reducers[unit].finish_step(checksums)
+        if self._timer is None:
+            return
+        self._timer.finish_step(own[0].device)
+        if len(self._timer.steps) >= TIMED_STEPS:
+            chosen = self._choose_format(self._timer, gather_shards)
+            with while_planning():
+                self.set_format(chosen)
+
+    # ---- the format ----
+
+    @property
+    def needs_first_format(self) -> bool:
+        """Whether :meth:`choose_first_format` has yet to communicate."""
+        return bool(self._unstarted) and self.averaging == self._initial == formats.AUTO_FORMAT
+
+    def choose_first_format(self, like: Tensor) -> None:
+        """Let ``auto`` begin an adapter below 4 bits on a slow link. Collective in the first step, by which
+        the link and the optimizer are known.
+        """
+        if not self.needs_first_format:
+            return
+        position, before, run = self._runner.position, self._format, partial(self._run, like)
+        self._initial = choose_first_format(self._unstarted, self.get_conditions(), position, run, like)
+        self._unstarted = {}
+        self._select_format(None)
+        self._replan(before, self._initial)
+
+    def set_format(self, averaging: str) -> None:
+        """Change the format, keeping all residuals. Every worker must do so between the same two steps."""
+        before = self._format
+        self._select_format(averaging)
+        self._replan(before, averaging)
+
+    def _replan(self, before: TileFormat | None, averaging: str) -> None:
+        """Move the residuals from the format ``before`` to the current one, whose name is ``averaging``."""
+        if before is not None and self._format == before:
+            for unit in filter(self._should_compile, self._plans):
+                self.reducers[unit].compile_quantizers()
+            return
+        rest, self._stored = self._stored, {}
+        for unit in self._plans:
+            if before is not None:
+                _add_by_name(rest, self.reducers.pop(unit).copy_residuals())
+            reducer = self._build_reducer(unit)
+            # From 4 bits up, a residual of a coarser format would be dropped as that of a spike.
+            if formats.is_gradient_only(averaging):
+                rest = reducer.load_residuals(rest, estimates_state=False)
+        residuals = {key: x for key, x in rest.items() if not get_param_name_from_state_key(key) and x.any()}
+        # On the CPU, since the next step's activations may need the device's memory.
+        _add_by_name(self._carried, {name: x.cpu() for name, x in residuals.items()})
+
+    def _select_format(self, chosen: str | None) -> None:
+        name = self._configured if chosen is None else chosen
+        formats.check_all_reduce_averaging(name)
+        self._format, self._dtype = build_wire_format(self._initial if name == self._configured else name)
+        self.averaging, self.chosen, runner = name, chosen or "", self._runner
+        is_settled = formats.uses_adapter_format(name, self._rank)  # its choices send an adapter alike
+        measures = formats.list_choices(name) and runner.position.hosts > 1 and not is_settled
+        self._timer = StepTimer(lambda: runner.waited_seconds) if measures else None
+
+    def _choose_format(self, timer: StepTimer, gather_shards: Callable[[Tensor], Tensor]) -> str:
+        reducers, compiles = list(self.reducers.values()), self._should_compile(self._unit)
+        run = partial(self._run, reducers[0].checksum)
+        position, conditions = self._runner.position, self.get_conditions()
+        chooser = FormatChooser(
+            timer, reducers, position, run, gather_shards, conditions, compiles, self._rank, self._is_measured
+        )
+        return chooser.choose(
+            self.averaging, self._initial if self.averaging == self._configured else self.averaging
+        )
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return this process's residuals by parameter name, and any other state under keys with a colon."""
+        reducers = self.reducers.values() if self._format else ()
+        state = {key: x for reducer in reducers for key, x in reducer.copy_residuals().items()}
+        for kept, suffix in ((self._stored, ""), (self._accumulated, ""), (self._carried, _CARRIED)):
+            _add_by_name(state, {name + suffix: x.clone() for name, x in kept.items()})
+        if self._format and self._format.takes_turn:
+            state |= {_TURN + unit: torch.tensor([turn]) for unit, turn in self._turns.items()}
+        return state | encode_choice(self._configured, self.chosen)
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Restore what :meth:`state_dict` returned. A change of format is restored only if both runs were
+        configured with the same one.
+
+        Raises:
+            CheckpointError: a residual of another size than its parameter.
+        """
+        before = self.averaging
+        self._select_format(decode_choice(self._configured, state) or None)
+        rest = {key: x for key, x in state.items() if not key.startswith(":") and not key.endswith(_CARRIED)}
+        for unit in self._plans:
+            reducer = self.reducers[unit] if self.averaging == before else self._build_reducer(unit)
+            rest = reducer.load_residuals(rest)
+        self._stored, self._accumulated = rest, {}
+        self._carried = {key.removesuffix(_CARRIED): x for key, x in state.items() if key.endswith(_CARRIED)}
+        turns = {key.removeprefix(_TURN): int(x) for key, x in state.items() if key.startswith(_TURN)}
+        self._turns = Counter(turns)
+
+    def split_stored_residual(self, key: str, sizes: Mapping[str, int]) -> None:
+        """Divide a loaded residual of a whole buffer, if there is one, among the buffer's parameters."""
+        if key in self._stored:
+            self._stored.update(split_by_parameter(self._stored.pop(key), sizes))
+
+    def clear(self) -> None:
+        """Free all plans and residuals."""
+        self.reducers, self._plans = {}, {}
+        self.load_state_dict({})
+
+
+def encode_choice(configured: str, chosen: str) -> dict[str, Tensor]:
+    """Return the part of a :class:`HostMean`'s state that holds its chosen format, if there is one."""
+    return {_FORMAT + configured: torch.tensor([*chosen.encode()], dtype=torch.uint8)} if chosen else {}
+
+
+def decode_choice(configured: str, state: Mapping[str, Tensor]) -> str:
+    """Return the format that a state holds in place of the configured one, or an empty string."""
+    return bytes(state[key].tolist()).decode() if (key := _FORMAT + configured) in state else ""
+
+
+def split_by_parameter(buffer: Tensor, sizes: Mapping[str, int]) -> dict[str, Tensor]:
+    """Return views of a flat buffer by the names of the parameters in it."""
+    return dict(zip(sizes, torch.split(buffer, list(sizes.values())), strict=True))
+
+
+def _add_by_name(totals: dict[str, Tensor], tensors: Mapping[str, Tensor]) -> None:
+    for name, tensor in tensors.items():
+        totals[name] = tensor + totals[name].to(tensor) if name in totals else tensor
+
+
+def _add_across_devices(total: Tensor, other: Tensor) -> None:
+    size = len(total) if other.device == total.device else _PIECE
+    for target, piece in zip(torch.split(total, size), torch.split(other, size), strict=True):
+        target.add_(piece.to(total.device))
+
+
+def _run_after(preparations: Sequence[Callable[[], object]], collectives: Steps) -> Steps:
+    for prepare in preparations:
+        prepare()
+    yield from collectives

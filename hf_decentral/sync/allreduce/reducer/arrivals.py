@@ -1,0 +1,183 @@
+"""Follow the gradients of a backward pass, and tell when a bucket is complete.
+
+Autograd knows which parameters a pass will reach, except inside reentrant checkpoints, which run nested
+passes. Those are expected to deliver as many parts of a gradient as they have at most before. A part that
+arrives after its bucket was sent is *late*, and is kept apart.
+
+Autograd has a thread for each device, so the hooks of a parameter on the CPU or on a second GPU run beside
+the others. They all hold one lock, also while they send, so that no bucket overtakes another.
+
+The hooks run for every parameter in every pass, so they avoid calls of Python functions. Hashing a tensor is
+one, which is why parameters are known by their ``id``.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import Node
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.sync.allreduce.reducer.buckets import Bucket
+
+
+@dataclass
+class Arrivals:
+    """What one backward pass has delivered, by the ``id`` of the parameters.
+
+    Attributes:
+        has_begun: whether the pass has come to any parameter.
+        nested: how many parts have arrived from nested passes.
+        reached: the parameters that have got a gradient, in the order of their last parts.
+        late: the parameters with a late part, which is all that their ``grad`` now holds.
+    """
+
+    has_begun: bool = False
+    nested: Counter[int] = field(default_factory=Counter)
+    reached: dict[int, Tensor] = field(default_factory=dict)
+    late: set[int] = field(default_factory=set)
+
+
+class ArrivalHooks:
+    """Hooks on the nodes that accumulate the gradients of some buckets. They stay between the passes."""
+
+    def __init__(self, buckets: Sequence[Bucket]) -> None:
+        self._buckets = buckets
+        self._params = [(bucket.index(), param) for bucket in buckets for param in bucket.parameters()]
+        self._accumulators: dict[int, Node] = {}  # a parameter holds its node only weakly
+        # The garbage collector cannot see through a node, so its hooks must not lead back to this object.
+        self._tracker = _BucketTracker()
+        self._handles: list[RemovableHandle] = []
+        weakref.finalize(self, _remove_hooks, self._handles)
+
+    @contextmanager
+    def watch(
+        self, losses: Sequence[Tensor], send: Callable[[Bucket], None] | None, nested: Mapping[int, int]
+    ) -> Iterator[Arrivals]:
+        """Return the context of one pass.
+
+        Args:
+            send: starts to average a bucket; None if none may be sent during the pass.
+            nested: how many parts of each gradient to expect from nested passes.
+        """
+        for index, param in self._params:
+            if param.requires_grad and id(param) not in self._accumulators:
+                self._hook_accumulator(index, param)
+        expect = partial(self._expect_gradients, nested)
+        hooks = [loss.register_hook(expect) for loss in losses]  # type: ignore[no-untyped-call]
+        try:
+            yield self._tracker.begin_pass(self._buckets, send)
+        finally:
+            self._tracker.end_pass()
+            _remove_hooks(hooks)
+
+    def _hook_accumulator(self, index: int, param: Tensor) -> None:
+        with torch.enable_grad():
+            view: Any = param.view_as(param)
+        node = view.grad_fn.next_functions[0][0]
+        if node is not self._accumulators.get(id(param)):
+            self._accumulators[id(param)] = node
+            # An accumulator's hook runs after all hooks that the script has on the parameter.
+            self._handles.append(node.register_prehook(partial(self._tracker.begin_arrival, index, param)))
+            self._handles.append(node.register_hook(partial(self._tracker.record_arrival, index, param)))
+
+    def _expect_gradients(self, nested: Mapping[int, int], _: Tensor) -> None:
+        will_run = torch._C._will_engine_execute_node
+        with self._tracker.lock:
+            if self._tracker.outer_pass is not None:
+                return
+            self._tracker.outer_pass = torch._C._current_graph_task_id()
+            for index, param in self._params:
+                if not param.requires_grad:
+                    continue
+                key = id(param)
+                if not will_run(self._accumulators[key]):  # moving a parameter gives it a new node
+                    self._hook_accumulator(index, param)
+                if parts := will_run(self._accumulators[key]) + nested.get(key, 0):
+                    self._tracker.missing[index][key] = parts
+
+
+class _BucketTracker:
+    """Counts the arrivals of the current pass, and sends its buckets. Between passes it holds nothing.
+
+    Attributes:
+        outer_pass: autograd's number for the pass, once that has begun at a loss.
+        missing: by bucket, how many parts of each gradient are still expected.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.end_pass()
+
+    def begin_pass(self, buckets: Sequence[Bucket], send: Callable[[Bucket], None] | None) -> Arrivals:
+        self._buckets = buckets
+        self._send = send
+        self.missing: list[dict[int, int]] = [{} for _ in buckets]
+        self._adding = [0] * len(buckets)  # the parts that autograd is adding now, outside the lock
+        self._sent = 0
+        self._arrivals: Arrivals | None = Arrivals()
+        return self._arrivals
+
+    def end_pass(self) -> None:
+        self.outer_pass: int | None = None
+        self._arrivals = None
+        self._buckets = ()
+        self._send = None
+
+    def begin_arrival(self, index: int, param: Tensor, _: object) -> None:
+        """Hold a bucket back while autograd adds a part to it, or set the part apart if it is late."""
+        if (arrivals := self._arrivals) is None or not param.requires_grad:
+            return
+        with self.lock:
+            self._adding[index] += 1
+            if index < self._sent and id(param) not in arrivals.late:
+                arrivals.late.add(id(param))
+                param.grad = None  # the bucket has the earlier parts, and may share their memory
+
+    def record_arrival(self, index: int, param: Tensor, _: object, parts: Sequence[Tensor | None]) -> None:
+        """Count a part that autograd has added, and send the buckets that it completes."""
+        if (arrivals := self._arrivals) is None or not param.requires_grad:
+            return
+        key = id(param)
+        with self.lock:
+            self._adding[index] -= 1
+            arrivals.has_begun = True
+            if parts[0] is not None:
+                arrivals.reached.pop(key, None)
+                arrivals.reached[key] = param
+            if self.outer_pass is None:  # the pass began at no tensor, so nothing is known of it
+                return
+            if torch._C._current_graph_task_id() != self.outer_pass:
+                arrivals.nested[key] = arrivals.nested.get(key, 0) + 1
+            if index < self._sent:
+                return
+            # While a part is being added, another thread may be writing this very gradient.
+            if self._buckets[index].shares_memory and not self._adding[index]:
+                self._buckets[index].free_gradient(param)
+            missing = self.missing[index]
+            if (count := missing.pop(key, 0)) > 1:
+                missing[key] = count - 1
+            if not self.missing[self._sent]:
+                self._send_complete_buckets()
+
+    def _send_complete_buckets(self) -> None:
+        # The last bucket stays until the pass has ended, since a hook may wait there for all others.
+        while self._send and self._sent < len(self._buckets) - 1:
+            if self.missing[self._sent] or self._adding[self._sent]:
+                return
+            self._sent += 1
+            self._send(self._buckets[self._sent - 1])
+
+
+def _remove_hooks(handles: Sequence[RemovableHandle]) -> None:
+    for handle in handles:
+        handle.remove()

@@ -1,0 +1,173 @@
+"""Pack gradients into the flat buckets that DDP's communication hooks take."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Container, Sequence
+from functools import cached_property
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch._C import _distributed_c10d as c10d
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.sync.replicas.parameters import is_non_overlapping_and_dense
+
+
+class Bucket:
+    """A buffer for the gradients of some parameters, with the methods of ``torch.distributed.GradBucket``.
+
+    Attributes:
+        shares_memory: whether the gradients become views of the buffer, as by ``gradient_as_bucket_view``.
+    """
+
+    def __init__(
+        self, params: list[Tensor], device: torch.device, index: int, is_last: bool, shares_memory: bool
+    ) -> None:
+        self._params, self._index, self._is_last = params, index, is_last
+        self.shares_memory = shares_memory and params[0].device == device
+        self._device = device
+        self._replaced: Tensor | None = None
+
+    @cached_property
+    def _storage(self) -> Tensor:
+        # Allocated on first use, when the buckets that this one replaces have been freed.
+        size = sum(p.numel() for p in self._params)
+        return torch.empty(size, dtype=self._params[0].dtype, device=self._device)
+
+    @cached_property
+    def _flat(self) -> Tensor:
+        return torch.view_as_real(self._storage).flatten() if self._storage.is_complex() else self._storage
+
+    @cached_property
+    def _view_of(self) -> dict[int, Tensor]:  # by id, since hashing a tensor is a call into Python
+        parts = torch.split(self._storage, [p.numel() for p in self._params])
+        return {id(p): _view_like(part, p) for part, p in zip(parts, self._params, strict=True)}
+
+    def release_memory(self) -> None:
+        """Free the buffer until its next use."""
+        for name in ("_storage", "_flat", "_view_of"):
+            vars(self).pop(name, None)
+
+    def index(self) -> int:
+        """Return this bucket's place in the order of sending."""
+        return self._index
+
+    def is_last(self) -> bool:
+        """Return whether this bucket is sent last."""
+        return self._is_last
+
+    def buffer(self) -> Tensor:
+        """Return the flat gradients."""
+        return self._flat if self._replaced is None else self._replaced
+
+    def set_buffer(self, buffer: Tensor) -> None:
+        """Replace the flat gradients for one exchange, as torch's compressing hooks do."""
+        self._replaced = buffer
+
+    def parameters(self) -> list[Tensor]:
+        """Return the parameters, in the buffer's order."""
+        return self._params
+
+    def gradients(self) -> list[Tensor]:
+        """Return each parameter's part of the buffer."""
+        if self._params[0].is_complex():
+            return list(self._view_of.values())
+        parts = torch.split(self.buffer(), [p.numel() for p in self._params])
+        return [part.view(p.shape) for part, p in zip(parts, self._params, strict=True)]
+
+    def free_gradient(self, param: Tensor) -> None:
+        """Move a new gradient into the buffer at once, whose memory it is to share."""
+        view = self._view_of[id(param)]
+        if param.grad is not None and param.grad is not view:
+            param.grad = view.copy_(param.grad.detach())
+
+    @torch.no_grad()
+    def fill(self) -> None:
+        """Copy the gradients into the buffer; a parameter without one counts as zeros."""
+        self._replaced = None
+        views, gradients = [], []
+        for param, view in zip(self._params, self._view_of.values(), strict=True):
+            if (gradient := param.grad) is None:
+                view.zero_()
+            elif gradient is not view:
+                views.append(view)
+                gradients.append(gradient)
+        if views:
+            torch._foreach_copy_(views, gradients)
+
+    @torch.no_grad()
+    def write_means(self, mean: Tensor, unused: Container[int], late: Container[int]) -> None:
+        """Replace the gradients by a hook's result.
+
+        Args:
+            unused: the ids of the parameters without a gradient on any worker. Optimizers must skip them.
+            late: the ids of those whose gradient is a further part, which arrived after the bucket was sent.
+        """
+        if mean.data_ptr() != self._flat.data_ptr():
+            self._flat.copy_(mean)
+        self._replaced = None
+        views, gradients = [], []
+        for param, view in zip(self._params, self._view_of.values(), strict=True):
+            if id(param) in unused:
+                continue
+            if id(param) in late and param.grad is not None:
+                view.add_(param.grad.to(view.device))
+            if self.shares_memory:
+                param.grad = view
+                continue
+            if param.grad is None:
+                param.grad = torch.empty_like(param)
+            views.append(view)
+            gradients.append(param.grad)
+        if views:
+            torch._foreach_copy_(gradients, views)
+
+
+class BucketLayout(NamedTuple):
+    """Divides parameters among buckets as DDP does, since a ring's rounding depends on a value's place.
+
+    Attributes:
+        limits: the bytes at which the first buckets are closed; the last limit holds for all others.
+        follows_arrivals: whether the buckets are rebuilt in the order in which the first gradients arrived.
+    """
+
+    limits: list[int]
+    follows_arrivals: bool
+    shares_memory: bool
+    device: torch.device
+
+    @classmethod
+    def from_ddp(cls, model: DistributedDataParallel) -> BucketLayout:
+        """Return the layout that a wrapper's arguments ask for."""
+        first = [c10d._DEFAULT_FIRST_BUCKET_BYTES] if model.bucket_bytes_cap_default else []
+        limits = getattr(model, "bucket_bytes_cap_list", None) or [*first, model.bucket_bytes_cap]
+        return cls(limits, not model.find_unused_parameters, model.gradient_as_bucket_view, model.device)
+
+    def build_first_buckets(self, params: Sequence[Tensor]) -> list[Bucket]:
+        """Return the buckets for parameters in the model's order, of which the last are sent first."""
+        limits = [sys.maxsize] if self.follows_arrivals else self.limits
+        groups, _ = c10d._compute_bucket_assignment_by_size(list(params), limits)
+        return self._build(params, groups[::-1])
+
+    def build_ordered_buckets(self, params: Sequence[Tensor]) -> list[Bucket]:
+        """Return the buckets for parameters in the order in which their gradients arrive."""
+        groups, _ = c10d._compute_bucket_assignment_by_size(list(params), self.limits)
+        return self._build(params, sorted(groups, key=max))
+
+    def _build(self, params: Sequence[Tensor], groups: list[list[int]]) -> list[Bucket]:
+        buckets = []
+        for index, group in enumerate(groups):
+            members = [params[k] for k in group]
+            # A scalar outside the model may have stayed on the CPU, which NCCL cannot send.
+            device = members[0].device if members[0].device.type == self.device.type else self.device
+            buckets.append(Bucket(members, device, index, index == len(groups) - 1, self.shares_memory))
+        return buckets
+
+
+def _view_like(part: Tensor, param: Tensor) -> Tensor:
+    """Return a flat tensor with a parameter's shape and memory layout, such as channels-last."""
+    is_dense = is_non_overlapping_and_dense(param)
+    view = part.as_strided(param.shape, param.stride()) if is_dense else part.view(param.shape)
+    return view.data  # not a view for autograd, so that zero_grad() may detach it in place

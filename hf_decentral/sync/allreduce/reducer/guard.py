@@ -1,0 +1,67 @@
+"""Stop a run whose gradients torch's reducer has missed, before the optimizer applies them.
+
+That reducer stays in a wrapper that the script has made itself, and in one that needs its features.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from hf_decentral.errors import ParameterError
+from hf_decentral.sync.replicas import replicas
+from hf_decentral.sync.replicas.parameters import get_params
+
+
+class ReducerGuard:
+    """Watches one wrapper for the two ways to train past torch's reducer.
+
+    Attributes:
+        is_wrapper_used: whether the script has run a forward pass with gradients through the wrapper.
+    """
+
+    def __init__(self, model: DistributedDataParallel) -> None:
+        named = model.module.named_parameters()
+        self._params = {name: p for name, p in named if name not in model.parameters_to_ignore}
+        self._frozen = {name for name, p in self._params.items() if not p.requires_grad}
+        self.is_wrapper_used = bool(model._use_python_reducer)  # which needs no forward pass
+
+    def check_step(self, optimizer: Optimizer, gather: Callable[[Any], list[Any]]) -> None:
+        """Compare the gradients that the reducer has not seen, once: the script may have averaged them.
+
+        Raises:
+            ParameterError: they differ between the workers.
+        """
+        if self.is_wrapper_used and not self._frozen:
+            return
+        optimized = set(map(id, get_params(optimizer)))
+        unseen = {
+            name: p
+            for name, p in self._params.items()
+            if p.requires_grad and id(p) in optimized and (name in self._frozen or not self.is_wrapper_used)
+        }
+        if not any(p.grad is not None for p in unseen.values()):
+            return
+        fingerprints = replicas.compute_param_fingerprints(map(_read_gradient, unseen.values()))
+        if drift := replicas.find_replica_drift(unseen, gather(fingerprints)):
+            raise self._make_error(drift.worst)
+        self._params = {name: p for name, p in self._params.items() if name not in unseen}
+
+    def _make_error(self, name: str) -> ParameterError:
+        if self.is_wrapper_used:
+            cause, advice = "it was frozen when the model was wrapped", "wrap it again after unfreezing"
+        else:
+            cause, advice = "the script calls the model inside the wrapper", "call the wrapper"
+        return ParameterError(
+            f"the gradient of {name!r} was not averaged between the workers, because {cause}",
+            "torch's DDP averages only what passes its forward(), if it was trainable at first",
+            f"{advice}; or let Accelerate wrap it, without static_graph, join() or sparse layers",
+        )
+
+
+def _read_gradient(param: Tensor) -> Tensor:
+    return param.new_zeros(1) if param.grad is None else param.grad.to_dense()

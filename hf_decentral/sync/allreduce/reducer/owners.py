@@ -1,0 +1,91 @@
+"""Give each parameter one owner, the synchronizer that averages it, and decide how long that lives.
+
+A new wrapper takes over from those whose parameters it has, which then lead to its synchronizer. So it does
+not matter whether a process has collected an old wrapper yet, nor which wrapper the script uses later.
+Models that share only some of their parameters keep an owner each, as they would have a reducer each.
+
+A wrapper keeps its synchronizer alive. Its Accelerator and the prepared optimizers keep the wrapper alive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
+from hf_decentral.utils.wrappers import unwrap_compiled
+
+_SYNCHRONIZER = "_gradient_synchronizer"
+_KEPT = "_kept_wrappers"
+_wrappers: WeakSet[DistributedDataParallel] = WeakSet()
+
+
+class _KeptWrappers(WeakKeyDictionary[object, DistributedDataParallel]):
+    """Wrappers that live as long as both the module that has this attribute, and their key."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, ()  # a copy of the module keeps none
+
+    def __deepcopy__(self, memo: object) -> Any:
+        return False
+
+
+def find_synchronizer(model: nn.Module) -> GradientSynchronizer | None:
+    """Return the synchronizer of a wrapper, compiled or not; None if it has torch's reducer."""
+    return vars(unwrap_compiled(model)).get(_SYNCHRONIZER) or None
+
+
+def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> None:
+    """Make a new wrapper's synchronizer the owner of its parameters."""
+    for former_wrapper, former in retire_owners(wrapper.module):
+        owner.runs |= former.runs
+        vars(former_wrapper)[_SYNCHRONIZER] = owner
+        _keep(former_wrapper, former_wrapper, wrapper)
+    params = set(map(id, wrapper.module.parameters()))
+    for _, other in _list_owners():
+        if other is not owner and not params.isdisjoint(map(id, other.module.parameters())):
+            other.later_sharers.add(owner)
+    vars(wrapper)[_SYNCHRONIZER] = owner
+    _wrappers.add(wrapper)
+
+
+def retire_owners(module: nn.Module) -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
+    """Retire the owners that have no parameters outside this module; return them and their wrappers."""
+    params = set(map(id, module.parameters()))
+    retired = [pair for pair in _list_owners() if params.issuperset(map(id, pair[1].module.parameters()))]
+    for _, owner in retired:
+        owner.retire()
+    return retired
+
+
+def remove_owner(wrapper: DistributedDataParallel) -> bool:
+    """Retire a wrapper's synchronizer for good; return whether it had one."""
+    if owner := vars(wrapper).pop(_SYNCHRONIZER, None):
+        owner.retire()
+    return bool(owner)
+
+
+def keep_with_model(wrapper: DistributedDataParallel, users: Iterable[object]) -> None:
+    """Keep a wrapper alive while the script has both its model, and one of the objects that train it."""
+    for user in users:
+        _keep(wrapper.module, user, wrapper)
+
+
+def stop_keeping(wrapper: DistributedDataParallel) -> None:
+    """Undo :func:`keep_with_model`, for a wrapper that its run holds again, or no longer needs."""
+    kept = vars(wrapper.module).get(_KEPT) or {}
+    for user in [user for user, held in kept.items() if held is wrapper]:
+        del kept[user]
+
+
+def _keep(module: nn.Module, user: object, wrapper: DistributedDataParallel) -> None:
+    kept = vars(module)[_KEPT] = vars(module).get(_KEPT) or _KeptWrappers()
+    kept[user] = wrapper
+
+
+def _list_owners() -> list[tuple[DistributedDataParallel, GradientSynchronizer]]:
+    return [(wrapper, owner) for wrapper in _wrappers if (owner := find_synchronizer(wrapper))]

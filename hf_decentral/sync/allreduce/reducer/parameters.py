@@ -1,0 +1,64 @@
+"""Keep track of the parameters whose gradients the workers have agreed to average."""
+
+from __future__ import annotations
+
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.sync.allreduce.reducer.interface import Run
+from hf_decentral.sync.replicas.handshake import check_same_on_all_workers
+
+
+class AveragedParameters:
+    """The parameters of a model that any worker has trained so far.
+
+    One that is frozen again stays, so a script that alternates between parts of its model pays only once.
+
+    Attributes:
+        agreed: the averaged parameters by name, the same on all workers.
+        candidates: all parameters that may become part of ``agreed``, by name.
+    """
+
+    def __init__(self, model: DistributedDataParallel, run: Run) -> None:
+        self._module, self._ignored, self._run = model.module, model.parameters_to_ignore, run
+        self.candidates = self._list_model_parameters()
+        self.agreed = {name: p for name, p in self.candidates.items() if p.requires_grad}
+        self._optimized: list[Tensor] = []
+        self._outside: dict[str, Tensor] = {}
+
+    def list_trainable(self) -> list[Tensor]:
+        """Return the parameters that this worker trains now, agreed or not."""
+        # Walking a large model takes milliseconds, and a new parameter matters only once it is optimized.
+        optimized = list(self._run.list_optimized())
+        if list(map(id, optimized)) != list(map(id, self._optimized)):
+            self._optimized = optimized
+            self._find_candidates()
+        return [p for p in self.candidates.values() if p.requires_grad]
+
+    def has_new(self) -> bool:
+        """Return whether this worker trains a parameter that is not averaged yet."""
+        return not set(map(id, self.list_trainable())) <= set(map(id, self.agreed.values()))
+
+    def agree_on_new(self) -> None:
+        """Add the parameters that any worker trains. Collective.
+
+        Raises:
+            MismatchError: only some workers have one of them.
+        """
+        self._find_candidates()
+        trainable = [name for name, p in self.candidates.items() if p.requires_grad]
+        names = sorted(set(self.agreed).union(*self._run.gather(trainable)))
+        shapes = [str(list(self.candidates[n].shape)) if n in self.candidates else "absent" for n in names]
+        for name, *values in zip(names, *self._run.gather(shapes), strict=True):
+            check_same_on_all_workers(f"the shape of the trained parameter {name!r}", values)
+        kept = set(names)
+        self.agreed = {name: p for name, p in self.candidates.items() if name in kept}
+        self._run.set_averaged_parameters(self._module, self.agreed)
+
+    def _find_candidates(self) -> None:
+        self._outside.update(self._run.find_outside_weights(self._module))  # they outlast free_memory()
+        # The first are sent last, which suits weights of which we do not know when their gradient arrives.
+        self.candidates = {**self._outside, **self._list_model_parameters()}
+
+    def _list_model_parameters(self) -> dict[str, Tensor]:
+        return {name: p for name, p in self._module.named_parameters() if name not in self._ignored}

@@ -1,0 +1,71 @@
+"""Name the habits of scripts for one GPU that FSDP2 cannot follow, before they lead to a wrong step."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+
+from hf_decentral.errors import ParameterError
+from hf_decentral.sync.replicas.backward import find_parameters_in_graph
+from hf_decentral.sync.replicas.parameters import find_fsdp_modules
+
+
+class ShardedUsageCheck:
+    """Checks that all processes use the same parameters in a step.
+
+    FSDP2 sends only the gradients that exist, without their names. Processes that differ would hang, or add
+    up the gradients of different parameters.
+    """
+
+    def __init__(self) -> None:
+        self._used: set[Tensor] = set()
+
+    def check_pass(
+        self, models: Sequence[nn.Module], loss: Tensor, ends_step: bool, gather: Callable[[Any], list[Any]]
+    ) -> None:
+        """Compare the processes before a backward pass. Collective."""
+        reached, names = find_parameters_in_graph([loss]), []
+        self._used |= reached
+        if ends_step:
+            names = [name for name, param in _list_gathered_parameters(models) if param in self._used]
+            self._used = set()
+        # A pass that reaches no parameter at all skips FSDP2's collectives.
+        if len(set(gather((zlib.crc32(repr(names).encode()), bool(reached))))) == 1:
+            return
+        every = list(map(set, gather(names)))
+        differing = set.union(*every) - set.intersection(*every)
+        subject = repr(min(differing)) if differing else "the model"
+        raise ParameterError(
+            f"only some workers' losses depend on {subject} in this step",
+            "under FSDP2 all workers must use the same parameters",
+            "use them for every batch, if need be with a weight of zero; or train without FSDP2",
+        )
+
+
+@contextmanager
+def explain_call_of_sharded_layer() -> Iterator[None]:
+    """Give the cause of torch's error for a layer whose weights FSDP2 has not gathered."""
+    try:
+        yield
+    except RuntimeError as error:
+        if "mixed torch.Tensor and DTensor" not in str(error):  # it has no class of its own
+            raise
+        raise ParameterError(
+            "the script used a layer or weight of the model while it was sharded",
+            "FSDP2 gathers weights only during the model's forward()",
+            "move that code into forward(), or train without FSDP2",
+        ) from error
+
+
+def _list_gathered_parameters(models: Sequence[nn.Module]) -> Iterator[tuple[str, Tensor | None]]:
+    """Yield the whole parameters that autograd sees, which FSDP2 keeps apart from the model's shards."""
+    for module in (module for model in models for module in find_fsdp_modules(model)):
+        state: Any = module._get_fsdp_state()
+        for group in filter(None, getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]):
+            if not getattr(group, "reduce_scatter_unused_params", False):  # with which FSDP2 sends zeros
+                for param in group.fsdp_params:
+                    yield param._param_fqn, getattr(param, "_unsharded_param", None)

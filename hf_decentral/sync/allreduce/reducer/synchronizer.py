@@ -1,0 +1,294 @@
+"""Decide when a model's gradients are averaged: before they are clipped, read or applied.
+
+Averaging is collective, so it needs a place that all workers reach. A backward pass is one in these cases:
+
+1. It follows a forward pass through the wrapper outside ``no_sync()``, as under DDP.
+2. It is the ``accelerator.backward()`` that ends a step, with the model in training mode. The first time that
+   this is a step's only pass, a roll call shows whether all workers run it.
+3. It trains the model of a loop that uses neither of the two, and has been seen to bypass the wrapper.
+
+Any other pass may be one worker's alone, as for a saliency map. Its gradients are averaged only if the script
+then clips or applies them. So are those of a script that assigns them, as from ``torch.autograd.grad``. What
+is computed or applied inside ``no_sync()`` stays local, as under DDP.
+
+Only the first case is certain. If another is presumed wrongly, the step numbers in the messages differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from enum import Enum, auto
+from typing import Any
+from weakref import WeakSet
+
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from hf_decentral.sync.allreduce.reducer.arrivals import Arrivals
+from hf_decentral.sync.allreduce.reducer.averager import BucketAverager, make_update_in_backward_error
+from hf_decentral.sync.allreduce.reducer.interface import Run
+from hf_decentral.sync.allreduce.reducer.roll_call import RollCall
+from hf_decentral.sync.replicas.backward import add_backward_listener, run_callbacks_at_end
+from hf_decentral.sync.replicas.parameters import get_params
+from hf_decentral.sync.replicas.step_listeners import add_step_listener, add_unscale_listener
+from hf_decentral.sync.replicas.steps import is_nested_step
+from hf_decentral.utils.log import warn_once
+
+
+class _Pass(Enum):
+    """What is known about whether all workers run a backward pass."""
+
+    CERTAIN = auto()
+    PRESUMED = auto()
+    UNKNOWN = auto()  # until the roll call
+    LOCAL = auto()
+
+
+class GradientSynchronizer:
+    """Keeps the gradients of one DDP model equal on all workers.
+
+    Attributes:
+        module: the model inside the wrapper.
+        averager: exchanges the gradients.
+        runs: those that train these parameters: the one that made the wrapper, and any that it replaced.
+        later_sharers: the synchronizers of later wrappers that have some of these parameters too.
+        is_retired: whether something else synchronizes the parameters now.
+        is_enabled: False inside ``no_sync()``.
+        has_local_gradients: whether any gradients must still be averaged before their use.
+        bypasses_wrapper: whether the script has taken a layer or method from the wrapper, or has used
+            gradients that did not come through it.
+    """
+
+    def __init__(self, model: DistributedDataParallel, run: Run) -> None:
+        self.module, self._run, self.averager = model.module, run, BucketAverager(model, run)
+        self._roll_call = RollCall(model.process_group, run.timeout)
+        self.runs = WeakSet([run])
+        self.later_sharers: WeakSet[GradientSynchronizer] = WeakSet()
+        self.is_retired = False
+        self.is_enabled = True
+        # What the script has done so far:
+        self._is_wrapper_used = self.bypasses_wrapper = self._uses_accelerator = False
+        self._may_assign_gradients = True  # until a backward pass writes them
+        self._pass_past_wrapper = _Pass.UNKNOWN  # of an accelerator.backward() that is a step's only pass
+        # In this step:
+        self.has_local_gradients = self._is_new_step = True
+        self._follows_forward = self._follows_local_forward = self._has_accumulated = False
+        self._has_forward_in_step = False
+        # In this pass:
+        self._is_in_backward = self._is_only_model = False
+        self._ends_step: bool | None = None  # outside accelerator.backward()
+        if model.process_group.size() > 1:
+            add_backward_listener(self)
+            add_step_listener(self)
+            add_unscale_listener(self)
+
+    def retire(self) -> None:
+        """Leave the parameters alone, unless the script goes back to this wrapper or its Accelerator."""
+        self.is_retired = True
+        self.forget_forward()
+        self.averager.release_memory()
+
+    # ---- passes ----
+
+    def record_forward(self) -> None:
+        """Note a forward pass with gradients through the wrapper."""
+        self.is_retired = False
+        self._is_wrapper_used = True
+        self._follows_forward |= self.is_enabled
+        self._has_forward_in_step |= self.is_enabled
+        self._follows_local_forward = not self.is_enabled
+
+    def expect_all_workers(self) -> None:
+        """Note that all workers will run the next backward pass, as if it followed a forward pass."""
+        self._follows_forward = True
+
+    def forget_forward(self) -> None:
+        """Forget the forward passes that no backward pass has followed."""
+        self._follows_forward = self._follows_local_forward = False
+
+    @contextmanager
+    def declare_backward(self, ends_step: bool, is_only_model: bool) -> Iterator[None]:
+        """Return the context of ``accelerator.backward()``.
+
+        Args:
+            is_only_model: whether the loss must be this model's, even if it reaches no parameter here.
+        """
+        self._ends_step, self._is_only_model = ends_step, is_only_model
+        self._uses_accelerator = True
+        try:
+            yield
+        finally:
+            self._ends_step = None
+            self._is_only_model = False
+
+    @contextmanager
+    def watch_backward(self, losses: Sequence[Tensor]) -> Iterator[None]:
+        """Average the gradients of a backward pass, or note that they are still local."""
+        if self.is_retired:
+            yield
+            return
+        self._is_new_step = False
+        snapshot = _GradientSnapshot(self.averager.parameters.list_trainable())
+        if (self.is_enabled or self._follows_forward) and self._run.averages_gradients(self.module):
+            with self._watch_pass_outside_no_sync(losses, snapshot):
+                yield
+        else:
+            yield
+            self.forget_forward()
+            self._record_micro_batch(snapshot)
+            self.has_local_gradients = self._may_assign_gradients = False
+
+    @contextmanager
+    def _watch_pass_outside_no_sync(
+        self, losses: Sequence[Tensor], snapshot: _GradientSnapshot
+    ) -> Iterator[None]:
+        kind = self._classify_pass()
+        self._is_in_backward = kind is not _Pass.LOCAL
+        watch = self.averager.watch(losses, overlaps=kind is not _Pass.UNKNOWN)
+        try:
+            with nullcontext() if kind is _Pass.LOCAL else watch as arrivals:
+                yield
+        finally:
+            self._is_in_backward = self._follows_local_forward = False
+        self._record_micro_batch(snapshot)
+        is_due = arrivals and (
+            arrivals.has_begun or snapshot.has_changed() or self._takes_part_without_gradient()
+        )
+        if arrivals and is_due and (kind is not _Pass.UNKNOWN or self._call_roll()):
+            self._may_assign_gradients = False
+            self._finish(arrivals, is_presumed=kind is not _Pass.CERTAIN)
+        else:
+            self.has_local_gradients |= snapshot.has_changed(ignored=self._find_settled_shared_parameters())
+
+    def _classify_pass(self) -> _Pass:
+        if self._follows_forward:
+            return _Pass.CERTAIN
+        if self._follows_local_forward or not self.module.training:
+            return _Pass.LOCAL
+        if self._ends_step:
+            return _Pass.PRESUMED if self._has_accumulated else self._pass_past_wrapper
+        is_bypassing_loop = self.bypasses_wrapper and not (self._is_wrapper_used or self._uses_accelerator)
+        return _Pass.PRESUMED if is_bypassing_loop else _Pass.LOCAL
+
+    def _call_roll(self) -> bool:
+        """Return whether all workers have run this pass, and expect the same of the next such passes."""
+        with self._run.translate_errors():
+            are_all_present = self._roll_call.are_all_present()
+        self._pass_past_wrapper = _Pass.PRESUMED if are_all_present else _Pass.LOCAL
+        if not are_all_present:
+            warn_once(
+                "Not all workers joined an accelerator.backward() on the unwrapped model, so its gradients "
+                "stay local until they are clipped or applied. If such a pass is one worker's alone, "
+                "accelerator.no_sync(model) around it saves the wait."
+            )
+        return are_all_present
+
+    def _record_micro_batch(self, snapshot: _GradientSnapshot) -> None:
+        if self._ends_step is False and not self._has_accumulated:
+            self._has_accumulated = self._is_only_model or snapshot.has_changed()
+
+    def _takes_part_without_gradient(self) -> bool:
+        """Return whether to average although this worker's pass has reached no parameter."""
+        if self._ends_step and self._has_accumulated and self._list_with_gradients():
+            return True  # only earlier micro-batches have used this model
+        trains_inner_model = self.averager.has_averaged and not self._is_wrapper_used
+        return self._is_only_model and (self._follows_forward or trains_inner_model)
+
+    def _find_settled_shared_parameters(self) -> set[int]:
+        """Return the ids of the parameters that a later owner has dealt with; its pass ends first."""
+        settled = [
+            other for other in self.later_sharers if not (other.has_local_gradients or other.is_retired)
+        ]
+        return {id(p) for other in settled for p in other.averager.parameters.agreed.values()}
+
+    # ---- uses of the gradients ----
+
+    def average_local_gradients(self) -> bool:
+        """Average what passes have left local, before it is used; return whether there was any."""
+        if not (self._may_have_local_gradients() and self._list_with_gradients()):
+            return False
+        self.bypasses_wrapper = True
+        if self._pass_past_wrapper is _Pass.LOCAL:  # a worker was only late for the roll call
+            self._pass_past_wrapper = _Pass.PRESUMED
+        with run_callbacks_at_end():
+            self._finish(Arrivals(), is_presumed=True)
+        return True
+
+    def before_unscale(self, optimizer: Optimizer) -> None:
+        """Average what is still local, so that all workers find the same overflows and keep one scale."""
+        if self._is_trained_by(optimizer) and self._is_on_all_workers(optimizer):
+            self.average_local_gradients()
+
+    def before_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Check that the gradients that an optimizer is about to apply are averaged, and count the step."""
+        if self._is_trained_by(optimizer):
+            self._check_step(optimizer)
+        # Any later gradients are new.
+        self.has_local_gradients |= self._may_assign_gradients
+        self._is_new_step, self._has_forward_in_step = True, False
+
+    def _check_step(self, optimizer: Optimizer) -> None:
+        if self._is_in_backward:
+            raise make_update_in_backward_error()
+        if self._is_on_all_workers(optimizer):
+            if self.average_local_gradients():
+                warn_once(
+                    "Some gradients were averaged only in optimizer.step(), so what read or clipped them "
+                    "before saw one worker's. Use accelerator.backward(), or clip with "
+                    "accelerator.clip_grad_norm_()."
+                )
+            self.averager.record_step()
+        elif self._applies_local_gradients(optimizer) and not is_nested_step():
+            warn_once(
+                "An optimizer that was not prepared applies gradients that were not averaged, so each worker "
+                "updates its own weights. To train together, pass it to accelerator.prepare()."
+            )
+
+    def _is_trained_by(self, optimizer: Optimizer) -> bool:
+        trainable = set() if self.is_retired else set(map(id, self.averager.parameters.list_trainable()))
+        return not trainable.isdisjoint(map(id, get_params(optimizer)))
+
+    def _is_on_all_workers(self, optimizer: Optimizer) -> bool:
+        # Beside the prepared optimizers, one worker may have another, as for test-time training.
+        return not self._run.has_optimizers or any(run.has_optimizer(optimizer) for run in self.runs)
+
+    def _applies_local_gradients(self, optimizer: Optimizer) -> bool:
+        if not self._may_have_local_gradients():
+            return False
+        local = set(map(id, self._list_with_gradients())) - self._find_settled_shared_parameters()
+        return not local.isdisjoint(map(id, get_params(optimizer)))
+
+    def _may_have_local_gradients(self) -> bool:
+        """Return whether a pass has left some, or the step has had a forward pass but no backward pass."""
+        if self.is_retired or not self.is_enabled:
+            return False
+        is_local = self.has_local_gradients or (self._is_new_step and self._has_forward_in_step)
+        return is_local and self._run.averages_gradients(self.module)
+
+    def _list_with_gradients(self) -> list[Tensor]:
+        return [p for p in self.averager.parameters.list_trainable() if p.grad is not None]
+
+    def _finish(self, arrivals: Arrivals, is_presumed: bool) -> None:
+        self._follows_forward = self.has_local_gradients = self._has_accumulated = self._is_new_step = False
+        with self._run.translate_errors():
+            self.averager.finish(arrivals, is_presumed)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return bool, ()  # a copy of the wrapper has none, and gets torch's reducer
+
+
+class _GradientSnapshot:
+    """Tells whether a pass has written gradients, without a hook and without keeping them alive."""
+
+    def __init__(self, params: list[Tensor]) -> None:
+        self._params = params
+        self._versions = self._read_versions()
+
+    def has_changed(self, ignored: Container[int] = ()) -> bool:
+        states = zip(self._params, self._versions, self._read_versions(), strict=True)
+        return any([before != now and id(p) not in ignored for p, before, now in states])  # noqa: C419
+
+    def _read_versions(self) -> list[tuple[int, int] | None]:
+        return [None if (grad := p.grad) is None else (id(grad), grad._version) for p in self._params]

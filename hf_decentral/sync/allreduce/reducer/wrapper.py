@@ -1,0 +1,195 @@
+"""Give a DDP wrapper a synchronizer in place of torch's reducer, and the attributes of its model.
+
+The wrapper keeps its class, since scripts test ``type(model) is DistributedDataParallel`` to unwrap it. So a
+few methods of that class are patched; for any other wrapper they do what they did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import cache, partialmethod
+from operator import getitem
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch._C import _distributed_c10d as c10d
+from torch._compile import _disable_dynamo
+from torch.nn.parallel import DistributedDataParallel
+
+from hf_decentral.sync.allreduce.reducer.interface import Run
+from hf_decentral.sync.allreduce.reducer.owners import (
+    find_synchronizer,
+    remove_owner,
+    retire_owners,
+    set_owner,
+)
+from hf_decentral.sync.allreduce.reducer.synchronizer import GradientSynchronizer
+from hf_decentral.utils.wrappers import unwrap_compiled
+
+_Method = Callable[..., Any]
+_FORWARDS = "_forwards_attributes"
+# Libraries look for these to learn what they have done to this very object.
+_NOT_FORWARDED = frozenset({
+    "_orig_mod", "_is_accelerate_prepared", "_original_forward", "_old_forward", "_hf_hook",
+    "_torchdynamo_orig_callable", "module",
+})  # fmt: skip
+# The features behind these methods are built into torch's reducer.
+_NEED_TORCH_REDUCER = (
+    "join_hook", "_set_static_graph", "_register_builtin_comm_hook", "_register_fused_optim",
+    "_register_buffer_comm_hook", "_update_process_group",
+)  # fmt: skip
+
+
+def attach_synchronizer(model: DistributedDataParallel, run: Run) -> None:
+    """Take over a new wrapper's gradients, unless it needs torch's reducer; forward its attributes."""
+    _patch_class()
+    if model.static_graph or name_feature_of_torch_reducer(model.module):
+        retire_owners(model.module)
+    else:
+        # DDP's other code needs a reducer. One for a single number frees the buckets, and never runs.
+        _replace_reducer(model, [torch.zeros(1, device=model.device, requires_grad=True)])
+        set_owner(model, GradientSynchronizer(model, run))
+    if hasattr(model.module, "dim"):  # DDP no longer uses its attribute of that name
+        del model.dim
+    vars(model)[_FORWARDS] = True
+
+
+class TransparentWrapper(DistributedDataParallel):
+    """A wrapper that passes for its model, for runs that must equal the script on one GPU.
+
+    Its names have no ``module.`` in front, ``isinstance`` accepts both classes, and a copy is the model's.
+    """
+
+    def _call_on_model(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self.module, name)(*args, **kwargs)
+
+    named_parameters: Any = partialmethod(_call_on_model, "named_parameters")
+    named_buffers: Any = partialmethod(_call_on_model, "named_buffers")
+    named_modules: Any = partialmethod(_call_on_model, "named_modules")
+    state_dict: Any = partialmethod(_call_on_model, "state_dict")
+    named_children: Any = partialmethod(_call_on_model, "named_children")
+
+    def _change_model(self, name: str, /, *args: Any, **kwargs: Any) -> TransparentWrapper:
+        self._call_on_model(name, *args, **kwargs)
+        self.training = self.module.training
+        return self
+
+    # These would recurse through the children, and so skip the model itself.
+    train: Any = partialmethod(_change_model, "train")
+    apply: Any = partialmethod(_change_model, "apply")
+    _apply: Any = partialmethod(_change_model, "_apply")
+
+    def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Load weights under the model's names, or under those that DDP gives them."""
+        has_prefix = all(name.startswith("module.") for name in state_dict)
+        if has_prefix and not hasattr(self.module, "module"):
+            return super().load_state_dict(state_dict, *args, **kwargs)
+        return self.module.load_state_dict(state_dict, *args, **kwargs)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        # Not torch.compile's class: whoever unwraps that would skip this wrapper.
+        return type(unwrap_compiled(self.module))
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return getitem, ([self.module], 0)
+
+    def will_sync_module_buffers(self) -> bool:
+        """Return whether a forward pass broadcasts buffers; see :meth:`broadcast_buffers_of_step`."""
+        return not find_synchronizer(self) and bool(super().will_sync_module_buffers())  # type: ignore[no-untyped-call]
+
+    def broadcast_buffers_of_step(self) -> None:
+        """Broadcast the buffers before a step's passes, which call the model unequally often. Collective."""
+        vars(self)["require_forward_param_sync"] = True
+        if super().will_sync_module_buffers():  # type: ignore[no-untyped-call]
+            self._sync_buffers()  # type: ignore[no-untyped-call]
+
+
+def name_feature_of_torch_reducer(module: nn.Module) -> str:
+    """Return what a model uses that only torch's reducer supports, or an empty string."""
+    if torch._dynamo.config.compiled_autograd or torch._dynamo.config.optimize_ddp == "python_reducer":
+        return "compiled autograd"
+    if any(getattr(layer, "sparse", False) is True for layer in module.modules()):
+        return "sparse gradients"
+    if any(hasattr(p, "_in_backward_optimizers") for p in module.parameters()):
+        return "an optimizer inside DDP's backward pass"
+    return ""
+
+
+def _replace_reducer(model: Any, params: Sequence[Tensor]) -> None:
+    model.reducer._remove_autograd_hooks()
+    model._ddp_init_helper(params, [False] * len(params), {}, False)
+    for hook, state in model._comm_hooks:
+        c10d._register_comm_hook(model.reducer, state, hook)
+
+
+def restore_torch_reducer(model: nn.Module) -> None:
+    """Give a DDP wrapper, compiled or not, torch's reducer in place of its synchronizer, if it has one."""
+    wrapper: Any = unwrap_compiled(model)
+    if remove_owner(wrapper):
+        _replace_reducer(wrapper, [p for p in wrapper._module_parameters if p.requires_grad])
+
+
+def _call_with_torch_reducer(original: _Method, model: Any, *args: Any, **kwargs: Any) -> Any:
+    restore_torch_reducer(model)
+    return original(model, *args, **kwargs)
+
+
+@_disable_dynamo
+def _post_forward(original: _Method, model: Any, output: Any) -> Any:
+    if not (synchronizer := find_synchronizer(model)):
+        return original(model, output)
+    vars(model)["require_forward_param_sync"] = torch.is_grad_enabled() and model.require_backward_grad_sync
+    if torch.is_grad_enabled():
+        synchronizer.record_forward()
+    return output
+
+
+def _get_attribute(original: _Method, model: Any, name: str) -> Any:
+    try:
+        return original(model, name)
+    except AttributeError:
+        if name in _NOT_FORWARDED or name.startswith("__"):
+            raise
+    value = getattr(original(model, "module"), name)
+    if callable(value) and (synchronizer := find_synchronizer(model)):
+        synchronizer.bypasses_wrapper = True  # under DDP, the script would have failed here
+    return value
+
+
+def _set_attribute(original: _Method, model: Any, name: str, value: Any) -> None:
+    if name == "require_backward_grad_sync" and (synchronizer := find_synchronizer(model)):
+        synchronizer.is_enabled = value
+    # So Accelerate's trigger_sync_in_backward() says that the last forward pass was not local after all.
+    is_triggered = name == "require_forward_param_sync" and value and not model.require_forward_param_sync
+    if is_triggered and (synchronizer := find_synchronizer(model)) and synchronizer.is_enabled:
+        synchronizer.expect_all_workers()
+    is_wrappers = name in vars(model) or name in _NOT_FORWARDED or hasattr(type(model), name)
+    is_models = hasattr(model.module, name) or (type(model) is TransparentWrapper and name[0] != "_")
+    if is_models and not is_wrappers:
+        setattr(model.module, name, value)
+    else:
+        original(model, name, value)
+
+
+def _patch_method(name: str, replacement: _Method) -> None:
+    original = getattr(DistributedDataParallel, name)
+
+    def method(model: DistributedDataParallel, /, *args: Any, **kwargs: Any) -> Any:
+        if _FORWARDS in model.__dict__:
+            return replacement(original, model, *args, **kwargs)
+        return original(model, *args, **kwargs)
+
+    for function in (method, _get_attribute, _set_attribute):  # as torch's methods, they are not compiled
+        torch._dynamo.eval_frame.skip_code(function.__code__)
+    setattr(DistributedDataParallel, name, method)
+
+
+@cache
+def _patch_class() -> None:
+    _patch_method("_post_forward", _post_forward)
+    _patch_method("__getattr__", _get_attribute)
+    _patch_method("__setattr__", _set_attribute)
+    for name in _NEED_TORCH_REDUCER:
+        _patch_method(name, _call_with_torch_reducer)

@@ -1,0 +1,475 @@
+"""The arithmetic of the quantized All-Reduce, shared by real processes and simulated workers.
+
+Gradients are split into chunks, and every host owns one shard of each chunk. For one chunk,
+:meth:`QuantizedReducer.iter_all_reduce_collectives` yields these collectives::
+
+    hop             between          sends                          the receiver then
+    SCATTER_INSIDE  a host's workers float32, a part to each        sums its part exactly
+    SCATTER         hosts            quantized shard k to host k    adds them to its own shard, quantizes
+    GATHER          hosts            the quantized sum, to all      has its part of the chunk
+    GATHER_INSIDE   a host's workers that part, still quantized     decodes the mean into the gradients
+
+The two inner hops are skipped if each host has one worker. Both quantizations keep their rounding error as a
+residual, and add it to the next step's gradient (error feedback). All workers decode the same bytes, so their
+gradients are bitwise equal.
+
+Two hosts skip SCATTER: each sends its whole quantized chunk in GATHER, and both decode the mean of the two
+messages. That takes the same bytes, but one latency instead of two, and a gradient is quantized only once.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import re
+from collections.abc import Callable, Generator, Iterable, Mapping
+from functools import cache, partial
+
+import torch
+from torch import Tensor
+
+from hf_decentral.errors import CheckpointError, SettingsError
+from hf_decentral.sync.allreduce.last_chunks import split_last_chunks
+from hf_decentral.sync.allreduce.residuals import OffloadedResidual, Residual
+from hf_decentral.sync.codecs.gradients import tiles as tiling
+from hf_decentral.sync.codecs.gradients.formats import build_format, count_hops_between_hosts, count_messages
+from hf_decentral.sync.codecs.gradients.tiles import (
+    CompilableQuantizer,
+    GradientChunk,
+    Shapes,
+    TileFormat,
+    TileQuantizer,
+)
+from hf_decentral.sync.transport.collectives import (
+    CollectiveKind,
+    CollectiveRequest,
+    Steps,
+    WorkerPosition,
+    simulate_collectives,
+)
+
+logger = logging.getLogger(__name__)
+_Hops = Generator[CollectiveRequest, Tensor, Tensor]
+_MIN_NONZERO_SHARE = 0.99  # a gradient with fewer nonzero elements counts as masked
+_SPIKE = 16  # times a gradient's scale; an ordinary residual is about as large as the gradient
+_LARGEST_UNQUANTIZED = 1 << 22  # elements of a chunk; as many bytes as the largest has in int4
+
+
+@cache
+def _log_compilation_notice() -> None:
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        logger.warning("Compiling the quantizer. That can take a minute, and less once torch has cached it.")
+
+
+@cache  # shared by all chunks of one shape, so that it is compiled and checked once
+def _get_quantizer(fmt: TileFormat, height: int, width: int, device: torch.device) -> TileQuantizer:
+    return fmt.make_quantizer(height, width, device)
+
+
+@cache
+def _compile_quantizer(
+    quantizer: CompilableQuantizer, counts: tuple[int, ...], device: torch.device, for_means: bool
+) -> bool:
+    return quantizer.compile_kernels(counts, device, for_means)
+
+
+class QuantizedReducer:
+    """One worker's side of the quantized All-Reduce for a fixed set of gradients: it splits them into chunks,
+    quantizes and sums them, and keeps the error-feedback residuals.
+
+    Args:
+        shapes: the gradients' shapes, by name.
+        fmt: the format of the matrices; None leaves them unquantized.
+        position: this worker's host, and its place in that host.
+        device: the gradients' device.
+        numbers: the whole model's number of gradient elements, which sets the chunk size; by default the
+            total of ``shapes``.
+        dtype: what unquantized chunks are sent in between hosts.
+        splits_last_chunks: send a small model's last gradients in smaller chunks.
+
+    Attributes:
+        chunks: the pieces into which the gradients are split; each is sent as one message.
+        sizes: the number of elements of each gradient.
+        turn: the number of earlier means, which the owner counts.
+        checksum: a one-element tensor that is not finite if any averaged gradient of this step is not. See
+            :meth:`finish_step`.
+    """
+
+    offloads = False
+
+    def __init__(
+        self,
+        shapes: Shapes,
+        fmt: TileFormat | None,
+        position: WorkerPosition,
+        device: torch.device,
+        numbers: int | None = None,
+        dtype: torch.dtype = torch.float32,
+        splits_last_chunks: bool = False,
+    ) -> None:
+        self.sizes = {name: math.prod(shape) for name, shape in shapes.items()}
+        if fmt and position.hosts > 1 and not fmt.runs_on(device):
+            raise SettingsError(
+                f"a format below 4 bits, such as int1, was chosen for gradients on {device}",
+                "these formats compute in float64, which Apple's GPUs lack",
+                "choose averaging='int4', or train on the CPU",
+            )
+        self._position, self._workers = position, position.hosts * position.workers_per_host
+        self._one_hop = count_hops_between_hosts(position.hosts) == 1
+        self._shapes, self._dtype = shapes, dtype
+        self._chunk_size = tiling.choose_chunk_size(numbers or sum(self.sizes.values()), device.type == "cpu")
+        self._splits = splits_last_chunks and position.hosts > 1 and self._chunk_size <= tiling.SMALLEST_CHUNK
+        self.chunks = self.plan_chunks(fmt if position.hosts > 1 else None)
+        self.checksum = torch.zeros(1, dtype=torch.float32, device=device)
+        self._quantizers = {
+            p: _get_quantizer(p.format, *p.shape[1:], device) for p in self.chunks if p.format
+        }
+        self._home = torch.device("cpu") if self.offloads else device
+        store = OffloadedResidual if self.offloads else Residual
+        # [hosts, tiles, height, width]. Where shards are scattered, the own one and the last one swap places,
+        # so that all shards that are sent away form one tensor.
+        self._residuals = {
+            p: store((position.hosts, p.shape[0] // self._workers, *p.shape[1:]), self.checksum)
+            for p in self._quantizers
+        }
+        self._states = {p: self._make_state(p) for p in self._quantizers}  # each [hosts, tiles, ...]
+        self._unchecked = {
+            part.name for p in self.chunks if p.format and not p.format.keeps_zeros for part in p.parts
+        }
+        self._early: dict[GradientChunk, Tensor] = {}  # the gathered messages of this step's residuals
+        self.turn = 0
+
+    def plan_chunks(self, fmt: TileFormat | None) -> list[GradientChunk]:
+        """Return the chunks in which a format would send these gradients."""
+        size = self._chunk_size if fmt else min(self._chunk_size, _LARGEST_UNQUANTIZED)
+        chunks = tiling.split_gradients_into_chunks(self._shapes, size, self._workers, fmt)
+        return split_last_chunks(chunks, self._workers, fmt is not None) if self._splits else chunks
+
+    def _make_state(self, chunk: GradientChunk) -> dict[str, Tensor]:
+        residual = self._residuals[chunk].read()
+        state = chunk.format.make_state(residual.flatten(0, 1)) if chunk.format else {}
+        return {kind: torch.unflatten(x.contiguous(), 0, residual.shape[:2]) for kind, x in state.items()}
+
+    def warn_if_gradient_masked(self, name: str, parameter: Tensor, gradient: Tensor) -> None:
+        """Warn once if a backward hook seems to mask a parameter's gradient, as for pruning, since
+        quantization below 4 bits does not preserve zeros.
+        """
+        if name not in self._unchecked or not parameter._backward_hooks:
+            return
+        self._unchecked.remove(name)
+        used = gradient.reshape(len(parameter), -1) != 0
+        in_used_lines = int(used.any(0).sum() * used.any(1).sum())  # whole rows and columns stay zero
+        if int(used.sum()) < _MIN_NONZERO_SHARE * in_used_lines:
+            self._unchecked.clear()
+            logger.warning(
+                "%r has a hook and gradients that are zero. If that is a mask, it is lost below 4 bits: "
+                "mask the gradients after backward, or use int4.",
+                name,
+            )
+
+    def compile_quantizers(self) -> bool:
+        """Compile the quantizers with torch.compile; return False if any stays eager because no compiler
+        works.
+        """
+        fused = True
+        for chunk, quantizer in self._quantizers.items():
+            hosts, shard = self._residuals[chunk].shape[:2]
+            if isinstance(quantizer, CompilableQuantizer):
+                _log_compilation_notice()
+                counts = (hosts * shard,) if self._one_hop else ((hosts - 1) * shard, shard)
+                fused &= _compile_quantizer(
+                    quantizer, (chunk.shape[0], *counts), self.checksum.device, self._one_hop
+                )
+        return fused
+
+    def count_bytes_in_flight(self, chunk: GradientChunk) -> int:
+        """Return the size of a chunk's message between hosts, and of the shard that waits for the answer."""
+        if chunk.format is None:
+            return chunk.shape[0] * self._dtype.itemsize
+        shard = 0 if self._one_hop else math.prod(self._residuals[chunk].shape[1:])
+        return chunk.message_bits // 8 + shard * torch.float32.itemsize
+
+    def iter_all_reduce_collectives(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> Steps:
+        """Average one chunk of the gradients over the workers, as a generator that yields each collective to
+        run and is sent its result.
+        """
+        quantizer = self._quantizers.get(chunk)
+        message = yield from self._gather_messages(chunk, gradients, is_gradient=True)
+        mean = self._decode_mean_over_workers(quantizer, message)
+        if quantizer and (early := self._early.pop(chunk, None)) is not None:
+            _drop_residuals_of_spikes(quantizer.view_scales(early), quantizer.view_scales(message))
+            mean.add_(self._decode_mean_over_workers(quantizer, early))
+        chunk.unpack_from_tiles(mean, gradients)
+
+    def iter_residual_collectives(self, chunk: GradientChunk) -> Steps:
+        """Send a chunk's residuals alone. Their mean is added to that of its next gradients."""
+        # The parts have one size. Not expanded, since a GPU stacks only contiguous tensors in one kernel.
+        zero = self.checksum.new_zeros(self.sizes[chunk.parts[0].name])
+        zeros = {part.name: zero for part in chunk.parts}
+        self._early[chunk] = yield from self._gather_messages(chunk, zeros, is_gradient=False)
+
+    def list_residual_chunks(self) -> list[GradientChunk]:
+        """Return the chunks whose residuals can be sent alone: those of an adapter below 4 bits."""
+        return [chunk for chunk in self.chunks if chunk.format and chunk.format.can_send_residual]
+
+    def _gather_messages(
+        self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
+    ) -> _Hops:
+        if quantizer := self._quantizers.get(chunk):
+            message = yield from self._exchange_quantized(chunk, gradients, is_gradient)
+        else:
+            message = yield from self._exchange_unquantized(chunk, gradients)
+        if self._position.workers_per_host > 1:
+            message = yield CollectiveRequest(CollectiveKind.GATHER_INSIDE, message)
+        self.checksum.add_(
+            (quantizer.view_scales(message) if quantizer else message).sum(dtype=torch.float32)
+        )
+        return message
+
+    def _sum_inside_host(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
+        tiles, inside = chunk.pack_into_tiles(gradients, torch.float32), self._position.workers_per_host
+        if inside == 1:
+            return tiles
+        return _sum_over_senders((yield CollectiveRequest(CollectiveKind.SCATTER_INSIDE, tiles)), inside)
+
+    def _exchange_unquantized(self, chunk: GradientChunk, gradients: Mapping[str, Tensor]) -> _Hops:
+        hop = CollectiveKind.GATHER if self._one_hop else CollectiveKind.SCATTER
+        # The tiles get no name, so that a GPU frees them once a runner has copied them to the CPU.
+        message = yield CollectiveRequest(
+            hop, (yield from self._sum_inside_host(chunk, gradients)).to(self._dtype)
+        )
+        if self._one_hop:
+            return message
+        message = _sum_over_senders(message, self._position.hosts)
+        return (yield CollectiveRequest(CollectiveKind.GATHER, message))
+
+    def _exchange_quantized(
+        self, chunk: GradientChunk, gradients: Mapping[str, Tensor], is_gradient: bool
+    ) -> _Hops:
+        tiles = yield from self._sum_inside_host(chunk, gradients)
+        quantize = partial(self._quantize_with_residuals, chunk, is_gradient)
+        if self._one_hop:
+            message = quantize(tiles, slice(None))
+            del tiles  # a chunk in flight holds only its messages
+        else:
+            own, message = self._quantize_outgoing_shards(chunk, tiles, quantize)
+            del tiles  # a chunk in flight holds only its messages and its own shard
+            message = yield CollectiveRequest(CollectiveKind.SCATTER, message, (own,))
+            message = quantize(self._sum_own_shard(chunk, own, message), slice(-1, None))
+            del own
+        return (yield CollectiveRequest(CollectiveKind.GATHER, message))
+
+    def _decode_mean_over_workers(self, quantizer: TileQuantizer | None, gathered: Tensor) -> Tensor:
+        """Return a chunk's mean tiles from the gathered messages: the shards' sums, or both hosts' chunks."""
+        if not self._one_hop:
+            weight = 1 / self._workers
+            return quantizer.decode(gathered, weight) if quantizer else gathered.float() * weight
+        inside = self._position.workers_per_host
+        first, second = (x.flatten(0, 1) for x in torch.unflatten(gathered, 0, (inside, 2, -1)).unbind(1))
+        if quantizer:
+            mean = quantizer.decode_mean(first, second)
+        else:
+            mean = first.to(torch.float32, copy=True).add_(second).mul_(0.5)
+        return mean if inside == 1 else mean.mul_(1 / inside)
+
+    def _quantize_outgoing_shards(
+        self, chunk: GradientChunk, tiles: Tensor, quantize: Callable[[Tensor, slice], Tensor]
+    ) -> tuple[Tensor, Tensor]:
+        """Prepare a gradient chunk for the reduce-scatter between hosts: return the shard that this host
+        sums, unquantized, and the message with a quantized shard for each other host.
+        """
+        host, residual = self._position.host, self._residuals[chunk]
+        shards = tiles.view(residual.shape)
+        own = shards[host].clone()
+        shards[host] = shards[-1]
+        message = quantize(shards[:-1].flatten(0, 1), slice(-1))
+        # The last host's part goes back to its place. The part for this host is never read.
+        last = min(host, len(shards) - 2) * len(own)
+        return own, torch.cat([message, message[last : last + len(own)]])
+
+    def _sum_own_shard(self, chunk: GradientChunk, own_shard: Tensor, received: Tensor) -> Tensor:
+        """Return this host's own shard of a chunk plus the quantized ones that the other hosts have sent."""
+        host, hosts, *_ = self._position
+        quantizer, parts = self._quantizers[chunk], torch.unflatten(received, 0, (hosts, -1))
+        parts[host] = parts[-1]
+        others = _sum_over_senders(quantizer.decode(parts[:-1].flatten(0, 1)), hosts - 1)
+        return others.add_(own_shard)
+
+    def _quantize_with_residuals(
+        self, chunk: GradientChunk, is_gradient: bool, tiles: Tensor, shards: slice
+    ) -> Tensor:
+        state = {kind: x[shards].flatten(0, 1) for kind, x in self._states[chunk].items() if is_gradient}
+        turn = {"turn": self.turn} if chunk.format and chunk.format.takes_turn else {}
+        with self._residuals[chunk].edit(shards) as residual:
+            return self._quantizers[chunk].encode(tiles, residual.flatten(0, 1), **state, **turn)
+
+    def finish_step(self, checksums: Tensor) -> None:
+        """Finish a step's reduction: zero the error-feedback residuals if any of ``checksums`` (sums over the
+        averaged gradients) is not finite, since the optimizer skips such a step.
+        """
+        overflow = ~checksums.sum().isfinite()
+        if not overflow.is_cpu or overflow:  # asking an accelerator would stall the host
+            for chunk, residual in self._residuals.items():
+                residual.zero_if(overflow)
+                for kept in self._states[chunk].values():
+                    kept.masked_fill_(overflow, 0.0)
+        self.checksum.zero_()
+
+    def copy_residuals(self) -> dict[str, Tensor]:
+        """Return a flat copy of each gradient's error-feedback residual by name, and the format's state."""
+        flat = {name: self.checksum.new_zeros(size, device=self._home) for name, size in self.sizes.items()}
+        for chunk, residual in self._residuals.items():
+            chunk.unpack_from_tiles(self._zero_pad_to_full_chunk(residual.read().to(self._home)), flat)
+            for kind, own in self._states[chunk].items():
+                parts = _split_state_by_parameter(chunk, kind, self._zero_pad_to_full_chunk(own))
+                flat |= {key: x.to(self._home, copy=True) for key, x in parts.items()}
+        return flat
+
+    def load_residuals(
+        self, residuals: Mapping[str, Tensor], estimates_state: bool = True
+    ) -> dict[str, Tensor]:
+        """Load the error-feedback residuals from a checkpoint, and return the entries that this reduction
+        does not use.
+
+        Unused entries belong to other parameters, or to elements that this worker does not quantize. Where
+        the format's state is missing, it is estimated from the residuals, or else left as it is.
+
+        Raises:
+            CheckpointError: a residual of another size than its parameter.
+        """
+        for name in self.sizes.keys() & residuals.keys():
+            if residuals[name].numel() != self.sizes[name]:
+                raise CheckpointError(
+                    f"the residual of {name!r} has {residuals[name].numel()} elements",
+                    f"expected {self.sizes[name]}, as many as this process holds of that parameter",
+                    "load the state that this process saved for the same model",
+                )
+        rest = {
+            key: x for key, x in residuals.items() if get_param_name_from_state_key(key) not in self.sizes
+        }
+        for chunk in self._residuals:
+            self._take_residual(chunk, rest, residuals)
+        self._load_states(residuals, estimates_state)
+        for name in self.sizes.keys() & rest.keys():
+            if (unused := rest.pop(name)).any():
+                rest[name] = unused.to(self._home, torch.float32, copy=True).flatten()
+        return rest
+
+    def _take_residual(
+        self, chunk: GradientChunk, rest: dict[str, Tensor], saved: Mapping[str, Tensor]
+    ) -> None:
+        """Move this worker's part of a chunk out of ``rest``, leaving the tensors of ``saved`` unchanged."""
+        for name, *_ in chunk.parts:
+            if name not in rest:
+                rest[name] = self.checksum.new_zeros(self.sizes[name], device=self._home)
+            elif rest[name] is saved.get(name):
+                rest[name] = saved[name].to(self._home, torch.float32, copy=True).flatten()
+        with self._residuals[chunk].edit() as residual:
+            tiles = chunk.pack_into_tiles(rest, residual.dtype).view(-1, *residual.shape)
+            residual.copy_(self._swap_own_and_last_shard(tiles[self._position.local]))
+        tiles[self._position.local] = 0.0
+        chunk.unpack_from_tiles(tiles, rest)
+        for name, first, height, width in chunk.parts:
+            if (first + height) * width == self.sizes[name] and not rest[name].any():
+                del rest[name]  # or the copies would add up to a whole model
+
+    def _load_states(self, saved: Mapping[str, Tensor], estimates: bool) -> None:
+        """Restore the format's state of each tile that the checkpoint has in the same place."""
+        for chunk, state in self._states.items():
+            for kind, initial in (self._make_state(chunk) if estimates else state).items():
+                whole = self._zero_pad_to_full_chunk(initial)
+                for key, part in _split_state_by_parameter(chunk, kind, whole).items():
+                    if key in saved and saved[key].shape == part.shape:
+                        part.copy_(saved[key])
+                state[kind].copy_(self._swap_own_and_last_shard(whole[self._position.local]))
+
+    def _zero_pad_to_full_chunk(self, local_state: Tensor) -> Tensor:
+        """Expand this worker's quantization state to the layout of a whole gradient
+        chunk, with zeros for what the host's other workers hold.
+        """
+        tiles = local_state.new_zeros(self._position.workers_per_host, *local_state.shape)
+        tiles[self._position.local] = self._swap_own_and_last_shard(local_state)
+        return tiles
+
+    def _swap_own_and_last_shard(self, shards: Tensor) -> Tensor:
+        if self._one_hop:
+            return shards
+        order, host = list(range(len(shards))), self._position.host
+        order[host], order[-1] = order[-1], order[host]
+        return shards[order]
+
+
+class OffloadingReducer(QuantizedReducer):
+    """A reducer for a GPU that keeps its residuals, and the copies of them, in the host's memory."""
+
+    offloads = True
+
+
+def _split_state_by_parameter(chunk: GradientChunk, kind: str, state: Tensor) -> dict[str, Tensor]:
+    """Return one kind of state of a chunk's tiles, as flat views by checkpoint key.
+
+    Each slice of a parameter gets one key. It includes the slice's position in the chunk, since that can
+    change between steps under FSDP2.
+    """
+    by_tile = state.view(chunk.shape[0], -1)
+    return {
+        f"{part.name}:{part.first},{span.start}-{span.stop} of {chunk.shape}:{kind}": by_tile[span].view(-1)
+        for part, span in chunk.iter_row_ranges_with_tiles()
+    }
+
+
+def get_param_name_from_state_key(key: str) -> str | None:
+    """Return the parameter's name in a checkpoint key of a format's state; None for any other key."""
+    match = re.fullmatch(r"(.*):\d[^:]*:\w+", key)
+    return match[1] if match else None
+
+
+def _drop_residuals_of_spikes(early: Tensor, late: Tensor) -> None:
+    """Zero the scales of the tiles whose residual was far larger than their gradient, since it would undo the
+    clipping of a spike. All workers decide by the same bytes.
+    """
+    early.masked_fill_(early.amax(1, keepdim=True) > _SPIKE * late.amax(1, keepdim=True), 0)
+
+
+def _sum_over_senders(received: Tensor, senders: int) -> Tensor:
+    return torch.unflatten(received, 0, (senders, -1)).sum(0)
+
+
+class SimulatedAllReduce:
+    """A simulation of the quantized All-Reduce for workers in one process. Its results are bitwise equal to
+    those of a real run with one worker per host.
+
+    Args:
+        code: the format, as for ``QuantizedAllReduce``.
+        parameters: named tensors ``[W, *shape]``, in the model's order.
+
+    Attributes:
+        workers: each worker's :class:`QuantizedReducer`.
+    """
+
+    def __init__(self, code: str, parameters: Iterable[tuple[str, Tensor]]) -> None:
+        named = list(parameters)[::-1]
+        shapes, like = {name: tensor.shape[1:] for name, tensor in named}, named[0][1]
+        self._sends_residuals = count_messages(code) > 1
+        self.workers = [
+            QuantizedReducer(shapes, build_format(code), WorkerPosition(w, len(like)), like.device)
+            for w in range(len(like))
+        ]
+
+    @torch.no_grad()
+    def reduce_(self, gradients: Mapping[str, Tensor]) -> None:
+        """Average stacked gradients over the workers, in place; each is contiguous, ``[workers, *shape]``."""
+        rows = [{name: g[w].view(-1) for name, g in gradients.items()} for w in range(len(self.workers))]
+        for chunk in self.workers[0].list_residual_chunks() if self._sends_residuals else ():
+            simulate_collectives([worker.iter_residual_collectives(chunk) for worker in self.workers])
+        for chunk in self.workers[0].chunks:
+            simulate_collectives(
+                [
+                    worker.iter_all_reduce_collectives(chunk, own)
+                    for worker, own in zip(self.workers, rows, strict=True)
+                ]
+            )
+        for worker in self.workers:
+            worker.finish_step(worker.checksum)
+            worker.turn += 1

@@ -1,0 +1,70 @@
+"""Keep a chunk's residual on its device, or in the host's memory while a GPU does not work on it.
+
+A residual is as large as a float32 gradient, and DDP has none. Offloaded, it crosses the bus twice a step,
+which is little beside a link that is worth quantizing for. The arithmetic is the same in both places.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.transport.pinned import PinnedTensor, has_free_host_memory
+
+
+class Residual:
+    """A tensor ``[hosts, tiles, height, width]`` of the dtype and device of ``like``, zero at first."""
+
+    def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
+        self.shape, self._values = shape, like.new_zeros(shape)
+
+    def read(self, shards: slice = slice(None)) -> Tensor:
+        """Return some hosts' shards on the device, not to be changed."""
+        return self._values[shards]
+
+    @contextmanager
+    def edit(self, shards: slice = slice(None)) -> Iterator[Tensor]:
+        """Yield some hosts' shards on the device, and keep the caller's changes."""
+        yield self._values[shards]
+
+    def zero_if(self, condition: Tensor) -> None:
+        """Zero the residual if a scalar on the device is true, without waiting for it."""
+        self._values.masked_fill_(condition, 0.0)
+
+
+class OffloadedResidual(Residual):
+    """A residual in pinned memory. Only the GPU's streams touch it, so the host never waits for a copy."""
+
+    def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
+        self.shape, self._like = shape, like
+        self._shards = [PinnedTensor(shape[1:], like) for _ in range(shape[0])]
+        self._is_zero = like.new_ones(shape[0], 1, 1, 1, dtype=torch.bool)  # whatever a shard holds
+
+    def read(self, shards: slice = slice(None)) -> Tensor:
+        """Copy some hosts' shards to the GPU."""
+        values = self._like.new_empty(len(self._shards[shards]), *self.shape[1:])
+        for shard, pinned in zip(values, self._shards[shards], strict=True):
+            pinned.read_into(shard)
+        return values.masked_fill_(self._is_zero[shards], 0.0)
+
+    @contextmanager
+    def edit(self, shards: slice = slice(None)) -> Iterator[Tensor]:
+        """Yield some hosts' shards on the GPU, and copy them back."""
+        yield (values := self.read(shards))
+        for shard, pinned in zip(values, self._shards[shards], strict=True):
+            pinned.write(shard)
+        self._is_zero[shards].zero_()
+
+    def zero_if(self, condition: Tensor) -> None:
+        """Have the residual read as zero if a scalar on the GPU is true."""
+        self._is_zero.logical_or_(condition)
+
+
+def fits_host_memory(numel: int, workers_per_host: int) -> bool:
+    """Return whether this machine can hold the residuals of its processes, each with ``numel`` gradient
+    elements, and the flat copies that they make for a checkpoint.
+    """
+    return has_free_host_memory((1 + 1 / workers_per_host) * numel * torch.float32.itemsize)

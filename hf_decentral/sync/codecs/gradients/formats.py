@@ -1,0 +1,379 @@
+"""The formats in which All-Reduce sends gradients. Importing this module does not import torch.
+
+Settings, handlers, the planner, benchmarks and experiments all read this table.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.utils.names import import_object, parse_call_expression
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.codecs.gradients.tiles import TileFormat
+
+PLAIN, AUTO_FORMAT = "plain", "auto"
+AUTO_CHOICES = PLAIN, "bf16", "int8", "int4"
+"""The formats among which ``auto`` chooses, the most exact first."""
+AUTO_SUGGESTIONS = "int1", "subbit"
+"""The formats that ``auto`` names if they would be faster, where it may not take them."""
+SAME_BYTES = 0.9
+"""Advice names a format only if it sends less than this share of the current one's bytes."""
+DENSE = "-dense"
+"""After a format's name: it treats an adapter like any other matrices, as in checkpoints of release 0.1."""
+IDLE = "-idle"
+"""After a format's name: an adapter's residual is also sent at the start of a step, when the link is idle."""
+_ADAPTER_HOME = ".sync.codecs.gradients.narrow_format.NarrowFormat"
+
+
+class RelativeStepsToConverge(NamedTuple):
+    """How many optimizer steps a method needs to reach the loss of uncompressed All-Reduce, as a multiple of
+    the steps that All-Reduce needs.
+
+    Attributes:
+        steps: the method's steps divided by All-Reduce's steps.
+        spread: the known range of that ratio, as text such as ``"1 to 1.03"``.
+        source: the measurement or assumption that the ratio comes from.
+    """
+
+    steps: float
+    spread: str
+    source: str
+
+
+class GradientFormat(NamedTuple):
+    """The properties of one format in which All-Reduce can send gradients, such as ``bf16`` or ``int4``.
+
+    Attributes:
+        step_ratio: the steps needed to reach a loss, relative to uncompressed All-Reduce.
+        bits: the nominal bits per element; None for formats that torch's own DDP hooks send.
+        gossip_fallback: the format to use instead while a run still gossips, before it switches to
+            All-Reduce; None if gossip supports this format.
+        passes: the number of memory passes over the gradients for encoding and for decoding, from which the
+            planner estimates their time.
+        tolerance: the largest relative error that the ``doctor`` command accepts.
+        look_ahead: the default of the setting ``look_ahead`` where this format is sent between hosts.
+        home: the dotted path of the function that returns a quantized format's ``TileFormat``.
+        arguments: the names of that function's optional arguments, which are positive integers.
+        caution: where its loss is not known to be All-Reduce's. Such a format warns of that at the start, and
+            the planner compares it only on request.
+        choices: the dotted path of the values among which a run chooses if the argument is left out, the most
+            exact first.
+        slack: the share by which a more exact choice may lengthen a step.
+        adapter_bits: the most bits per element of an adapter, which then has the format of ``narrow.py``.
+    """
+
+    step_ratio: RelativeStepsToConverge
+    bits: float | None = None
+    gossip_fallback: str | None = None
+    passes: tuple[int, int] = (6, 3)
+    tolerance: float = 0.15
+    look_ahead: float = 0.0
+    home: str = ""
+    arguments: tuple[str, ...] = ()
+    caution: str = ""
+    choices: str = ""
+    slack: float = 0.03
+    adapter_bits: float = 0.0
+
+
+FORMATS = {
+    PLAIN: GradientFormat(RelativeStepsToConverge(1.0, "1", "the unit; bf16 is taken to lose nothing")),
+    "bf16": GradientFormat(RelativeStepsToConverge(1.0, "1", "as plain")),
+    "int8": GradientFormat(
+        RelativeStepsToConverge(1.0, "1 to 1.03", "taken to be no worse than int4"),
+        8,
+        tolerance=0.01,
+        home=".sync.codecs.gradients.quantizer.int8",
+    ),
+    "int4": GradientFormat(
+        RelativeStepsToConverge(1.0, "1 to 1.03", "at most 0.3 % above All-Reduce's loss, 3 seeds"),
+        4,
+        home=".sync.codecs.gradients.quantizer.int4",
+    ),
+    "int2": GradientFormat(
+        RelativeStepsToConverge(1.0, "1 to 1.06", "level with look-ahead, one seed, 4,096 tokens a step"),
+        2,
+        "int4",
+        (39, 9),
+        look_ahead=0.5,
+        home=".sync.codecs.gradients.low_bit_format.int2",
+        adapter_bits=2.3,
+    ),
+    "int1": GradientFormat(
+        RelativeStepsToConverge(1.0, "1 to 1.15", "level with look-ahead, 512 to 16,384 tokens a step"),
+        1,
+        "int4",
+        (31, 9),
+        look_ahead=0.5,
+        home=".sync.codecs.gradients.low_bit_format.int1",
+        adapter_bits=1.3,
+    ),
+    "subbit": GradientFormat(
+        RelativeStepsToConverge(1.5, "1 to 2", "assumed; measured only in short runs of small models"),
+        0.15,
+        "int4",
+        (14, 4),
+        look_ahead=0.5,
+        home=".sync.codecs.gradients.subbit.build",
+        arguments=("k",),
+        caution="subbit is meant for fine-tuning with AdamW or Adafactor. In hf-decentral's own short runs "
+        "it ended about 1 % above All-Reduce's loss with SGD, with Muon, and in pre-training, which needs "
+        "subbit(8) or subbit(2). Compare it with int4 before a long run.",
+        choices=".sync.codecs.gradients.subbit.PERIODS",
+        slack=0.1,  # here fewer bits cost loss
+        adapter_bits=0.65,
+    ),
+}
+_AUTO_ROW = FORMATS["int4"]._replace(gossip_fallback="int4")  # until it has chosen
+_FINEST_FIRST = sorted(FORMATS, key=lambda name: FORMATS[name].bits or math.inf, reverse=True)
+QUANTIZED = {name: bits for name in _FINEST_FIRST if (bits := FORMATS[name].bits)}
+"""The bits of each quantized format, finest first."""
+
+GRADIENT_ONLY = tuple(name for name in _FINEST_FIRST if FORMATS[name].gossip_fallback)
+"""The formats that gossip lacks, finest first."""
+
+*_FINER, _SMALLEST = (name for name in _FINEST_FIRST if FORMATS[name].adapter_bits)
+ADAPTER_CHOICES = (*_FINER, _SMALLEST + IDLE, _SMALLEST)
+"""The further formats among which ``auto`` chooses for an adapter, the most exact first."""
+ADAPTER_GAIN = 0.1
+"""The share of the time to a loss that one of them must save."""
+_ADAPTER_SLACK = 0.01  # small, since the step ratios already count what fewer bits cost
+# By the bits of a column, which are the bits of an element times the rank: what a format can spend on
+# directions. From scripts/maintenance/adapter_loss.py; see docs/results.md.
+_ADAPTER_STEP_RATIOS = {
+    20: RelativeStepsToConverge(1.04, "1 to 1.11", "subbit-idle at rank 16 and 4,096 tokens a step, 3 seeds"),
+    10: RelativeStepsToConverge(1.15, "1 to 1.3", "subbit at rank 16 and 4,096 tokens a step, 3 seeds"),
+    0: RelativeStepsToConverge(1.3, "1 to 1.5", "assumed; level at rank 8 with small batches"),
+}
+_UNMEASURED_FACTOR = 1.5  # assumed, on top of LoRA's ratio
+_MEASURED_STEPS = 60  # the length of the runs behind those ratios
+_DELAY = 0.5  # steps that a run loses to its last residual; runs of 10 steps lost about 0.3
+
+
+@dataclass(frozen=True)
+class FormatSpec:
+    """The parts of a format's name, such as ``subbit(2)-dense``.
+
+    Attributes:
+        family: the name without arguments and suffix, such as ``subbit``.
+        call: the name without its suffix, such as ``subbit(2)``.
+        is_dense: whether it ends in :data:`DENSE`.
+        is_idle: whether it ends in :data:`IDLE`.
+    """
+
+    family: str
+    call: str
+    is_dense: bool = False
+    is_idle: bool = False
+
+    @property
+    def suffix(self) -> str:
+        """What follows the call in the name; it may be empty."""
+        if self.is_idle:
+            return IDLE
+        return DENSE if self.is_dense else ""
+
+    @property
+    def row(self) -> GradientFormat:
+        """The family's properties; those of ``plain`` if it is no gradient format."""
+        return _AUTO_ROW if self.family == AUTO_FORMAT else FORMATS.get(self.family, FORMATS[PLAIN])
+
+
+@lru_cache
+def parse_format(averaging: str) -> FormatSpec:
+    """Return the parts of a name. It refuses none, since gossip's methods are looked up here too."""
+    is_dense, is_idle = averaging.endswith(DENSE), averaging.endswith(IDLE)
+    call = averaging.removesuffix(IDLE if is_idle else DENSE)
+    has_rules = ";" in averaging  # for some parameters, which only gossip has
+    family = averaging if has_rules else call.partition("(")[0].strip()
+    return FormatSpec(family, call, is_dense, is_idle)
+
+
+def strip_arguments(averaging: str) -> str:
+    """Return the name of a format or method without the arguments in parentheses."""
+    return parse_format(averaging).family
+
+
+def is_quantized(averaging: str | None) -> bool:
+    """Return whether ``averaging`` names a quantized gradient format, or begins in one, as ``auto`` does."""
+    return averaging is not None and parse_format(averaging).row.bits is not None
+
+
+def is_gradient_only(averaging: str) -> bool:
+    """Return whether ``averaging`` names a gradient format that gossip lacks."""
+    return parse_format(averaging).row.gossip_fallback is not None
+
+
+def is_gradient_format(averaging: str) -> bool:
+    """Return whether All-Reduce has this format. Gossip's ``int4(0.5)`` is none."""
+    spec = parse_format(averaging)
+    known = ADAPTER_CHOICES if spec.suffix else (*FORMATS, AUTO_FORMAT)
+    return spec.call in known or bool(spec.row.arguments)
+
+
+def list_choices(averaging: str) -> tuple[str, ...]:
+    """Return the formats among which a run chooses, the most exact first; none if ``averaging`` is fixed."""
+    if averaging in FORMATS and (path := FORMATS[averaging].choices):
+        return tuple(f"{averaging}({value})" for value in import_object(path))
+    return AUTO_CHOICES if averaging == AUTO_FORMAT else ()
+
+
+def get_slack(averaging: str) -> float:
+    """Return the share by which a more exact choice may lengthen a step."""
+    return parse_format(averaging).row.slack
+
+
+def choose_most_exact(averaging: str, seconds: Mapping[str, float]) -> str:
+    """Return the most exact choice of ``averaging`` that is about as fast as any, given their step times."""
+    known = {name: seconds[name] for name in list_choices(averaging) if name in seconds}
+    limit = (1 + get_slack(averaging)) * min(known.values())
+    return next(name for name, own in known.items() if own <= limit)
+
+
+def get_step_ratio(
+    averaging: str, rank: int = 0, hosts: int = 2, steps: int = 0, is_measured: bool = True
+) -> RelativeStepsToConverge:
+    """Return the steps that a format needs to reach a loss; for an adapter, given its rank.
+
+    Args:
+        steps: the length of an adapter's run, or 0 if it is unknown.
+        is_measured: whether the ratios were measured for its kind of adapter.
+    """
+    row = parse_format(averaging).row
+    if not uses_adapter_format(averaging, rank):
+        return row.step_ratio
+    bits_a_step = row.adapter_bits * count_messages(averaging)
+    column = bits_a_step * rank / max(1, count_hops_between_hosts(hosts))  # each hop quantizes
+    ratio = _ADAPTER_STEP_RATIOS[max(bits for bits in _ADAPTER_STEP_RATIOS if bits <= column)]
+    needed = ratio.steps
+    if 0 < steps < _MEASURED_STEPS:
+        needed += _DELAY * (1 / steps - 1 / _MEASURED_STEPS)
+    if is_measured:
+        return ratio._replace(steps=round(needed, 2))
+    return RelativeStepsToConverge(round(_UNMEASURED_FACTOR * needed, 2), "unknown", "assumed")
+
+
+def has_adapter_format(averaging: str) -> bool:
+    """Return whether a format sends an adapter's matrices in a way of their own."""
+    spec = parse_format(averaging)
+    return bool(spec.row.adapter_bits) and not spec.is_dense
+
+
+def count_messages(averaging: str) -> int:
+    """Return how often a step sends an adapter's matrices in a format."""
+    return 2 if parse_format(averaging).is_idle else 1
+
+
+def uses_adapter_format(averaging: str, rank: int) -> bool:
+    """Return whether all matrices are sent in that way. ``rank`` is 0 unless only an adapter is trained."""
+    return rank > 0 and has_adapter_format(averaging)
+
+
+def choose_for_adapter(
+    seconds: Mapping[str, float],
+    usual: str,
+    rank: int,
+    hosts: int = 2,
+    steps: int = 0,
+    is_measured: bool = True,
+) -> str:
+    """Return what ``auto`` takes for an adapter, given the formats' step times: its ``usual`` choice, unless
+    one below 4 bits reaches a loss clearly sooner.
+    """
+    to_loss = {
+        name: own * get_step_ratio(name, rank, hosts, steps, is_measured).steps
+        for name, own in seconds.items()
+    }
+    limit = min((1 - ADAPTER_GAIN) * to_loss[usual], (1 + _ADAPTER_SLACK) * min(to_loss.values()))
+    return next((name for name in ADAPTER_CHOICES if to_loss.get(name, math.inf) <= limit), usual)
+
+
+def get_caution(averaging: str) -> str:
+    """Return the warning with which a run in this format starts, or an empty string."""
+    return parse_format(averaging).row.caution
+
+
+def _parse_arguments(averaging: str) -> tuple[int, ...]:
+    spec = parse_format(averaging)
+    name, names = spec.family, spec.row.arguments
+    with suppress(ValueError, TypeError):
+        given = parse_call_expression(spec.call).arguments or ()
+        if len(given) <= len(names) and all(type(number) is int and number > 0 for number in given):
+            return given
+    expected = f"{name} or {name}({', '.join(names)}) with whole numbers, 1 or more" if names else name
+    raise out_of_range_error("averaging", averaging, expected, "correct the arguments, or leave them out")
+
+
+def normalize_format_name(averaging: str) -> str:
+    """Return a format in its canonical spelling; raise a :class:`SettingsError` for bad arguments."""
+    spec = parse_format(averaging)
+    arguments = ", ".join(map(str, _parse_arguments(averaging)))
+    return spec.family + (arguments and f"({arguments})") + spec.suffix
+
+
+def build_format(averaging: str) -> TileFormat:
+    """Return the quantized format of this name; raise a :class:`SettingsError` if there is none."""
+    if not isinstance(averaging, str) or not is_quantized(averaging):
+        raise unknown_name_error("averaging for All-Reduce", averaging, QUANTIZED)
+    row = parse_format(averaging).row
+    built = import_object(row.home)(*_parse_arguments(averaging))
+    if has_adapter_format(averaging):
+        built = replace(built, adapter=import_object(_ADAPTER_HOME)(row.adapter_bits))
+    return cast("TileFormat", built)
+
+
+def get_gradient_format_title(name: str) -> str:
+    """Return the display title of a gradient format, such as ``"All-Reduce in 4 bits"`` for ``"int4"``."""
+    if (bits := QUANTIZED.get(name, 0)) >= 1:
+        return f"All-Reduce in {bits} bit{'s' * (bits > 1)}"
+    return "All-Reduce" if name == PLAIN else f"All-Reduce in {name}"
+
+
+def count_hops_between_hosts(hosts: int) -> int:
+    """Return how many times in a row a quantized gradient crosses the network.
+
+    It goes to the host that sums it, and back. Two hosts exchange their gradients directly, in as many bytes.
+    """
+    return min(hosts - 1, 2)
+
+
+def resolve_look_ahead_setting(averaging: str, explicit_value: float | None) -> float:
+    """Return the setting ``look_ahead`` if it is given, and otherwise the default of ``averaging``."""
+    return parse_format(averaging).row.look_ahead if explicit_value is None else explicit_value
+
+
+def check_all_reduce_averaging(averaging: str) -> None:
+    """Raise a :class:`SettingsError` unless ``averaging`` names a format that All-Reduce supports."""
+    if not is_gradient_format(averaging):
+        raise SettingsError(
+            f"averaging={averaging!r} was given with topology='allreduce'",
+            f"All-Reduce sends gradients in one of these formats: {', '.join(FORMATS)}, or {AUTO_FORMAT}",
+            "leave averaging out, or name a topology such as 'aer'",
+        )
+
+
+def check_gossip_averaging(averaging: str, error_context: str = "for gossip") -> None:
+    """Raise a :class:`SettingsError` if ``averaging`` names a format that only All-Reduce supports, such as
+    ``int1``.
+    """
+    if is_gradient_only(averaging):
+        raise SettingsError(
+            f"averaging={averaging!r} was given {error_context}",
+            "it quantizes the gradients of a whole model for All-Reduce, and gossip sends weights",
+            "choose topology 'allreduce' (in plain PyTorch, QuantizedAllReduce), or gossip with "
+            f"{get_gossip_compatible_averaging(averaging)!r}",
+        )
+
+
+def get_gossip_compatible_averaging(averaging: str) -> str:
+    """Return the averaging to use for gossip before a run switches to All-Reduce: ``averaging`` itself, or
+    its fallback if only All-Reduce supports it (``int4`` for ``int1``).
+    """
+    return parse_format(averaging).row.gossip_fallback or averaging

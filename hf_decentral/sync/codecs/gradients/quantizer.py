@@ -1,0 +1,222 @@
+"""Quantization of gradient tiles with error feedback (Karimireddy et al. 2019, arXiv 1901.09847).
+
+An element is sent as an integer, times its row's scale, times its column's scale. Each of the three
+has at most 8 significant bits, so their product is exact in float32: every device decodes the same bits,
+compiled or not, and replicas stay equal.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.codecs.gradients.tiles import (
+    SCALE_BITS,
+    GradientChunk,
+    GradientRowRange,
+    TileFormat,
+    TileQuantizer,
+    find_best_tiling,
+)
+
+logger = logging.getLogger(__name__)
+
+# The largest integer by the bits; not 127, which scales that were rounded down could turn into 128.
+_LEVELS = {8: 126, 4: 7}
+_SMALLEST_ROW, _SMALLEST_COLUMN = 1e-25, 1e-12  # scales; their product is still a normal float32
+# A residual is at most half a quantization step. If it exceeds this many steps of the next gradient, that has
+# fallen to less than a fifth: there was a spike, and feeding its residual back would undo the clipping.
+_STALE_STEPS = 2.5
+_LARGEST_TILE = 1 << 17  # elements; in larger tiles an outlier would coarsen more of its neighbours
+_SILENT = 2.0**60  # a scale with which everything rounds to zero
+
+
+def _find_absmax(tiles: Tensor) -> Tensor:
+    """Return the largest absolute value ``[N, 1]`` of each tile."""
+    return tiles.abs().amax((1, 2))[:, None]
+
+
+def _compute_scales(tiles: Tensor, levels: int) -> Tensor:
+    """Return the row and column scales ``[N, height + width]`` of tiles ``[N, height, width]``."""
+    size = tiles.abs()
+    rows = size.amax(2).clamp_(min=_SMALLEST_ROW)
+    columns = size.div_(rows[:, :, None]).amax(1).div_(levels).clamp_(min=_SMALLEST_COLUMN)
+    return torch.cat([rows, columns], 1)
+
+
+def _quantize(tiles: Tensor, scales: Tensor, packed: bool) -> Tensor:
+    """Round ``tiles`` to integer multiples of their row and column scales, and overwrite them with the
+    rounding error. Return the integers, two per byte value if ``packed``.
+    """
+    _, height, width = tiles.shape
+    rows, columns = scales[:, :height, None], scales[:, None, -width:]
+    step = rows * columns
+    integers = torch.div(tiles, step, out=step).round_()
+    # Packed, a byte holds an element of the tile's upper half and one of its lower half.
+    half = height // 2
+    if packed:
+        words = integers[:, :half].add(integers[:, half:], alpha=16)
+    else:
+        words = integers.clone() if torch.compiler.is_compiling() else integers.to(torch.int8)
+    tiles.addcmul_(integers.mul_(columns), rows, value=-1)
+    return words
+
+
+def _dequantize(messages: Sequence[tuple[Tensor, Tensor]], packed: bool) -> Tensor:
+    """Return the sum ``[N, height, width]`` of gradient tiles, each given as quantized integers and their row
+    and column scales; ``packed`` means two 4-bit integers per value.
+    """
+    total, *others = (_dequantize_halves(*message, packed) for message in messages)
+    while others:  # each is freed before the halves are joined
+        total = [x.add_(y) for x, y in zip(total, others.pop(0), strict=True)]
+    return torch.cat(total, 1) if packed else total[0]
+
+
+def _dequantize_halves(integers: Tensor, scales: Tensor, packed: bool) -> list[Tensor]:
+    """Return the upper and lower halves of dequantized tiles, or the whole tiles if not ``packed``."""
+    _, half, width = integers.shape
+    rows, columns = scales[:, :-width, None], scales[:, None, -width:]
+    if not packed:
+        # The integers are a copy. Compiled code needs no temporary, and would have to write them back.
+        scaled = integers.mul(columns) if torch.compiler.is_compiling() else integers.mul_(columns)
+        return [scaled.mul_(rows)]
+    high = integers.mul(1 / 16).round_()
+    low = integers.sub(high, alpha=16)
+    return [low.mul_(columns).mul_(rows[:, :half]), high.mul_(columns).mul_(rows[:, half:])]
+
+
+_EAGER: tuple[Callable[..., Tensor], ...] = _find_absmax, _compute_scales, _quantize, _dequantize
+_without_compiler: set[torch.device] = set()
+
+
+class Quantizer:
+    """Quantizes a batch of equally shaped gradient sub-matrices (tiles) to 8 or 4 bits, with row and column
+    scales and error feedback. Each tile becomes one row of bytes.
+
+    A NaN or infinite element makes its row's scale non-finite, so every worker sees the overflow, as with
+    uncompressed All-Reduce.
+    """
+
+    def __init__(self, bits: int, height: int, width: int) -> None:
+        self._bits, self._height, self._width = bits, height, width
+        self._set_kernels(_EAGER)
+
+    def encode(self, tiles: Tensor, residual: Tensor) -> Tensor:
+        """Quantize ``N`` gradient tiles with error feedback: return the message ``[N, bytes]`` for
+        ``tiles + residual``, and store the new quantization error in ``residual``.
+        """
+        levels = _LEVELS[self._bits]
+        # Detached, or compiled code would be specific to the tensors that these are views of.
+        largest, residual = self._find_absmax(tiles.detach()), residual.detach()
+        # An unused parameter sends zeros and keeps its residual, which DDP would otherwise discard.
+        unused = largest == 0
+        keep = unused | (self._find_absmax(residual) <= largest * (_STALE_STEPS / levels))
+        total = torch.addcmul(tiles, residual, keep[:, :, None], out=residual)
+        # Casts stay outside compiled code, which may drop a rounding, and converts bytes slowly on CPUs.
+        scales = self._compute_scales(total, levels).masked_fill_(unused, _SILENT).bfloat16()
+        words = self._quantize(total, scales.float(), self._bits == 4).to(torch.int8)
+        return torch.cat([scales.view(torch.int8), words.flatten(1)], 1)
+
+    def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
+        """Dequantize a message into float32 gradient tiles ``[N, height, width]``, multiplied by
+        ``weight``.
+        """
+        return self._dequantize([self._unpack_integers_and_scales(message, weight)], self._bits == 4)
+
+    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
+        """Return the mean of the tiles in two messages, rounded once, so that every device agrees."""
+        messages = [self._unpack_integers_and_scales(message, 0.5) for message in (first, second)]
+        return self._dequantize(messages, self._bits == 4)
+
+    def _unpack_integers_and_scales(self, message: Tensor, weight: float) -> tuple[Tensor, Tensor]:
+        scales = self.view_scales(message).float()
+        if weight != 1:
+            scales[:, : self._height].mul_(weight)
+        words = message[:, scales.shape[1] * torch.bfloat16.itemsize :].view(len(message), -1, self._width)
+        return words.float(), scales
+
+    def view_scales(self, message: Tensor) -> Tensor:
+        """Return a view of the row and column quantization scales in a message,
+        ``[tiles, height + width]``.
+        """
+        return message.view(torch.bfloat16)[:, : self._height + self._width]
+
+    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
+        """Compile the quantization kernels with ``torch.compile`` for batches of each size in ``counts``.
+        Return False, and stay eager, if compiling fails or the results differ from eager torch.
+
+        With ``for_means``, :meth:`decode_mean` is compiled instead of :meth:`decode`.
+
+        Encoding and decoding never trigger a recompilation, since they may run concurrently with the backward
+        pass. Inputs that no compiled kernel matches run eagerly.
+        """
+        if device in _without_compiler:
+            return False
+        try:
+            self._set_kernels(torch.compile(function, dynamic=True) for function in _EAGER)
+            with torch.no_grad(), torch.autocast(device.type, enabled=False):
+                for count in dict.fromkeys(counts):
+                    self._check_kernels_match_eager(count, device, for_means)
+        except Exception as error:  # a missing or broken compiler fails in many ways
+            reason = str(error).strip().partition("\n")[0]
+            logger.warning("Gradients are quantized without torch.compile, which is slower: %s", reason)
+            _without_compiler.add(device)
+            self._set_kernels(_EAGER)
+            return False
+        self._set_kernels(map(torch._dynamo.run, _EAGER))
+        return True
+
+    def _set_kernels(self, functions: Iterable[Callable[..., Tensor]]) -> None:
+        self._find_absmax, self._compute_scales, self._quantize, self._dequantize = functions
+
+    def _check_kernels_match_eager(self, num_tiles: int, device: torch.device, for_means: bool) -> None:
+        """Check the compiled kernels on ``num_tiles`` random tiles: decoding must equal eager torch bit for
+        bit, and decoded values plus residual must give the input.
+        """
+        draw = torch.Generator(device).manual_seed(0)
+        tiles = (
+            torch.rand(num_tiles, self._height, self._width, generator=draw, device=device).float().sub_(0.5)
+        )
+        residual = torch.zeros_like(tiles)
+        message = self.encode(tiles, residual)
+        eager = Quantizer(self._bits, self._height, self._width)
+        if for_means:
+            pair = message, message.flip(0)
+            same = torch.equal(self.decode_mean(*pair), eager.decode_mean(*pair))
+        else:
+            same = torch.equal(self.decode(message, 1 / 3), eager.decode(message, 1 / 3))
+        if not (same and residual.add_(eager.decode(message)).sub_(tiles).abs_().max() < 1e-5):
+            raise ArithmeticError("the compiled kernels disagree with eager torch")
+
+
+@dataclass(frozen=True)
+class IntegerFormat(TileFormat):
+    """Integers of 8 or 4 bits, with a scale for each row and column of a tile."""
+
+    bits: int
+
+    def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
+        """Choose the tile shape that sends the fewest bytes."""
+        return find_best_tiling(parts, workers, self, unit=2, largest=_LARGEST_TILE)
+
+    def count_tile_bits(self, height: int, width: int) -> int:
+        """Count the integers and the scales."""
+        return self.bits * height * width + SCALE_BITS * (height + width)
+
+    def make_quantizer(self, height: int, width: int, device: torch.device) -> TileQuantizer:
+        """Return a :class:`Quantizer`."""
+        return Quantizer(self.bits, height, width)
+
+
+def int4() -> IntegerFormat:
+    """Return the format ``int4``."""
+    return IntegerFormat(4)
+
+
+def int8() -> IntegerFormat:
+    """Return the format ``int8``."""
+    return IntegerFormat(8)

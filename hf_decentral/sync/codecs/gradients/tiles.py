@@ -1,0 +1,381 @@
+"""Split a model's gradients into chunks, and the matrices of a chunk into tiles of one shape.
+
+A tile is inside one parameter, so its scales never mix parameters. All tiles of a chunk form one tensor, so
+the number of device operations depends neither on the parameters in it nor on the number of hosts. The layout
+follows from the shapes alone, not from DistributedDataParallel's buckets, which change after the first step.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import product
+from typing import Any, ClassVar, NamedTuple, Protocol, runtime_checkable
+
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.codecs.gradients.adapters import WIDE, find_adapter_matrices, list_matrices
+from hf_decentral.sync.codecs.gradients.adapters import Shapes as Shapes
+
+SCALE_BITS = 16
+_CHUNKS_PER_MODEL = 11  # chunks per model: more would overlap better with backward, and launch more kernels
+SMALLEST_CHUNK, _LARGEST_CHUNK = 1 << 18, 1 << 25  # elements; the upper bound limits temporary memory
+LARGEST_ON_CPU = 1 << 20  # no launches to save there, and large temporaries cause page faults
+_SHARE_OF_REST = 1 / 3  # of an adapter's unsent matrices; a larger chunk would hold up the last ones
+_SMALLEST_VECTOR_CHUNK = 1 << 13  # elements
+_FOLDED = 16  # columns; so few that every format sends such a matrix in 4 bits
+
+
+class GradientRowRange(NamedTuple):
+    """A range of consecutive rows of one parameter's gradient, which is viewed as a matrix."""
+
+    name: str
+    first: int
+    height: int
+    width: int
+
+
+class TileQuantizer(Protocol):
+    """The interface for quantizing batches of gradient sub-matrices (tiles) with error feedback."""
+
+    def encode(self, tiles: Tensor, residual: Tensor, *state: Any, **options: Any) -> Tensor:
+        """Quantize ``tiles + residual`` into a message of bytes, and store the new quantization error in
+        ``residual``.
+        """
+
+    def decode(self, message: Tensor, weight: float = 1.0) -> Tensor:
+        """Dequantize a message into float32 gradient tiles, multiplied by ``weight``."""
+
+    def decode_mean(self, first: Tensor, second: Tensor) -> Tensor:
+        """Return the mean of the tiles in two messages, bitwise equal on every device."""
+
+    def view_scales(self, message: Tensor) -> Tensor:
+        """Return the quantization scales in a message. A NaN or infinite scale shows that the gradient held
+        such a value.
+        """
+
+
+@runtime_checkable
+class CompilableQuantizer(Protocol):
+    """A quantizer whose kernels can be compiled before training."""
+
+    def compile_kernels(self, counts: Iterable[int], device: torch.device, for_means: bool = False) -> bool:
+        """Compile for batches of each size in ``counts``, and return whether that worked."""
+
+
+class TileFormat(ABC):
+    """A quantized gradient format. A subclass is a frozen dataclass, named by a row in ``formats.FORMATS``.
+
+    Attributes:
+        keeps_zeros: whether an element that is always zero is decoded as zero.
+        needs_float64: whether the quantizer computes in float64.
+        takes_turn: whether ``encode`` takes ``turn``, the number of means that the hosts have finished.
+        vector_chunks: into about how many chunks the vectors are split. A single one is ready only when
+            backward ends.
+        has_equal_parts: whether a chunk holds whole matrices of one shape, which a GPU copies together.
+        can_send_residual: whether ``encode`` sends the residual of zero tiles if it gets no state.
+        adapter: the format of an adapter's matrices, if it is another.
+    """
+
+    keeps_zeros: ClassVar[bool] = True
+    needs_float64: ClassVar[bool] = False
+    takes_turn: ClassVar[bool] = False
+    vector_chunks: ClassVar[int] = 1
+    has_equal_parts: ClassVar[bool] = False
+    can_send_residual: ClassVar[bool] = False
+    adapter: TileFormat | None = None
+
+    @abstractmethod
+    def plan_chunk(self, parts: tuple[GradientRowRange, ...], workers: int) -> GradientChunk:
+        """Return the chunk that sends these matrices. It may have another format, if that suits them."""
+
+    @abstractmethod
+    def count_tile_bits(self, height: int, width: int) -> int:
+        """Return the size of one tile's message, which is the same in every step."""
+
+    @abstractmethod
+    def make_quantizer(self, height: int, width: int, device: torch.device) -> TileQuantizer:
+        """Return a quantizer for tiles of this shape. It is stateless, since chunks and threads share it."""
+
+    def runs_on(self, device: torch.device) -> bool:
+        """Return whether a device can compute this format. Apple's GPUs lack float64."""
+        return not self.needs_float64 or device.type != "mps"
+
+    def scale_chunk_size(self, size: int) -> int:
+        """Return this format's elements per chunk, given the usual number."""
+        return size
+
+    def make_state(self, residual: Tensor) -> dict[str, Tensor]:
+        """Return the initial tensors ``[N, ...]`` that ``encode`` takes by name and updates, for ``N`` tiles
+        with this residual. They are saved in checkpoints, and zeroed after an overflow.
+        """
+        return {}
+
+
+@dataclass(frozen=True)
+class GradientChunk:
+    """A group of gradients that is quantized and sent as one tensor of equally shaped sub-matrices
+    (tiles).
+
+    Attributes:
+        parts: the row ranges of gradients that it holds.
+        shape: ``(tiles, height, width)``, padded with zeros; the tiles divide evenly among the workers.
+        format: how its tiles are quantized; None for a chunk of vectors and small tensors, which is sent
+            unquantized in tiles of one element.
+    """
+
+    parts: tuple[GradientRowRange, ...]
+    shape: tuple[int, int, int]
+    format: TileFormat | None
+
+    @property
+    def message_bits(self) -> int:
+        """The size in bits of this chunk's quantized message, including scales and low-rank factors."""
+        count, height, width = self.shape
+        if self.format is None:
+            return count * torch.finfo(torch.float32).bits
+        return count * self.format.count_tile_bits(height, width)
+
+    def iter_row_ranges_with_tiles(self) -> Iterator[tuple[GradientRowRange, slice]]:
+        """Yield each gradient row range in this chunk, with the slice of the chunk's tiles that holds it."""
+        _, height, width = self.shape
+        end = 0
+        for part in self.parts:
+            begin, end = end, end + _ceil_div(part.height, height) * _ceil_div(part.width, width)
+            yield part, slice(begin, end)
+
+    def pack_into_tiles(self, flat: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
+        """Copy this chunk's gradients from ``flat`` (flattened, by parameter name) into a new zero-padded
+        tensor ``[tiles, height, width]``.
+        """
+        like = flat[self.parts[0].name]
+        padded = sum(part.height * part.width for part in self.parts) < math.prod(self.shape)
+        tiles = (like.new_zeros if padded else like.new_empty)(self.shape, dtype=dtype)
+        if self._stacks_parts(like):
+            views = self._iter_stacked_views(tiles, torch.stack([flat[part.name] for part in self.parts]))
+        else:
+            views = self._iter_tile_and_gradient_views(tiles, flat)
+        tiled, plain = zip(*views, strict=True)
+        torch._foreach_copy_(tiled, plain)
+        return tiles
+
+    def unpack_from_tiles(self, tiles: Tensor, flat: Mapping[str, Tensor]) -> None:
+        """Copy this chunk's tensor ``[tiles, height, width]`` back into the flattened gradients; the inverse
+        of :meth:`pack_into_tiles`.
+        """
+        like, tiles = flat[self.parts[0].name], tiles.view(self.shape)
+        if self._stacks_parts(like):
+            stacked = tiles.new_empty(len(self.parts), like.numel())
+            for source, target in self._iter_stacked_views(tiles, stacked):
+                target.copy_(source)
+            torch._foreach_copy_([flat[part.name] for part in self.parts], stacked.unbind())
+            return
+        tiled, plain = zip(*self._iter_tile_and_gradient_views(tiles, flat), strict=True)
+        torch._foreach_copy_(plain, tiled)
+
+    def _stacks_parts(self, like: Tensor) -> bool:
+        """Return whether to copy through a stack: a strided copy takes a GPU a kernel for each matrix."""
+        return self.format is not None and self.format.has_equal_parts and not like.is_cpu
+
+    def _iter_stacked_views(self, tiles: Tensor, stacked: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        *_, (part, span) = self.iter_row_ranges_with_tiles()
+        return _iter_matching_views(tiles[: span.stop], stacked.view(-1, part.height, part.width))
+
+    def _iter_tile_and_gradient_views(
+        self, tiles: Tensor, flat: Mapping[str, Tensor]
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield matching views of the tiled tensor and of the flattened gradients, for copying between the
+        two.
+        """
+        for part, span in self.iter_row_ranges_with_tiles():
+            matrix = flat[part.name].view(-1, part.width)[part.first : part.first + part.height]
+            if self.format is None:
+                yield tiles[span].view_as(matrix), matrix
+            else:
+                yield from _iter_matching_views(tiles[span], matrix[None])
+
+
+def _iter_matching_views(tiles: Tensor, matrices: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield matching views of matrices ``[count, rows, columns]`` and of their tiles."""
+    (_, height, width), (count, *sides) = tiles.shape, matrices.shape
+    grid = tiles.view(count, -1, _ceil_div(sides[1], width), height, width).transpose(2, 3)
+    for rows, columns in product(*map(_split_axis_into_tiles, sides, (height, width))):
+        tiled = grid[:, rows.tiles, : rows.used, columns.tiles, : columns.used]
+        yield tiled, matrices[:, rows.source, columns.source].view_as(tiled)
+
+
+class _AxisTileRange(NamedTuple):
+    """A run of tiles along one axis of a matrix that all hold the same number of rows or columns: the tiles'
+    slice, that number, and the slice of the matrix that they cover.
+    """
+
+    tiles: slice
+    used: int
+    source: slice
+
+
+def _split_axis_into_tiles(length: int, tile_length: int) -> Iterator[_AxisTileRange]:
+    """Split a matrix axis of ``length`` into tiles of ``tile_length``; yield the run of full tiles, then the
+    partly filled last tile.
+    """
+    full, rest = divmod(length, tile_length)
+    if full:
+        yield _AxisTileRange(slice(full), tile_length, slice(full * tile_length))
+    if rest:
+        yield _AxisTileRange(slice(full, None), rest, slice(full * tile_length, None))
+
+
+def choose_chunk_size(numel: int, on_cpu: bool = False) -> int:
+    """Return how many gradient elements to quantize and send at a time, for a model with ``numel``
+    of them.
+    """
+    return min(max(SMALLEST_CHUNK, numel // _CHUNKS_PER_MODEL), LARGEST_ON_CPU if on_cpu else _LARGEST_CHUNK)
+
+
+def split_gradients_into_chunks(
+    shapes: Shapes, size: int, workers: int, fmt: TileFormat | None
+) -> list[GradientChunk]:
+    """Group a model's gradients into chunks of about ``size`` elements that are sent together. Each is cut
+    into sub-matrices (tiles) of the shape that sends the fewest bytes.
+
+    Args:
+        shapes: the gradients' shapes.
+        size: the target number of elements per chunk; see :func:`choose_chunk_size`.
+        workers: the number of workers among which a chunk's tiles are divided.
+        fmt: the format of the matrices, or None for no quantization.
+    """
+    if fmt is None or fmt.adapter is None or not (narrow := find_adapter_matrices(shapes)):
+        return _split_by_kind(shapes, size, workers, fmt)
+    by_shape: dict[tuple[int, int], list[GradientRowRange]] = defaultdict(list)
+    for name, matrix in narrow.items():
+        by_shape[matrix].append(GradientRowRange(name, 0, *matrix))
+    chunks = [
+        _build_chunk(parts, workers, fmt.adapter)
+        for matrices in by_shape.values()
+        for parts in _group_equal_matrices(matrices, size, workers)
+    ]
+    rest = {name: _fold_long_vector(shape) for name, shape in shapes.items() if name not in narrow}
+    return chunks + _split_by_kind(rest, size, workers, fmt)
+
+
+def _fold_long_vector(shape: Sequence[int]) -> Sequence[int]:
+    """Return a shape in which a vector is quantized. In float32, DoRA's would outweigh its matrices."""
+    numel = math.prod(shape)  # a shard of FSDP2 may be a single row
+    return (numel // _FOLDED, _FOLDED) if numel in shape and numel % _FOLDED == 0 else shape
+
+
+def _group_equal_matrices(
+    matrices: Sequence[GradientRowRange], group_numel: int, workers: int
+) -> Iterator[tuple[GradientRowRange, ...]]:
+    """Yield groups of whole matrices with about ``group_numel`` elements, which the workers divide evenly.
+
+    Each shape's last group is ready only when backward ends, so a GPU's groups shrink to a CPU's size.
+    """
+    numel = matrices[0].height * matrices[0].width
+    while matrices:
+        size = min(group_numel, max(LARGEST_ON_CPU, _SHARE_OF_REST * len(matrices) * numel))
+        count = max(1, round(size / numel))
+        count -= count % workers if count > workers else 0
+        yield tuple(matrices[:count])
+        matrices = matrices[count:]
+
+
+def _split_by_kind(shapes: Shapes, size: int, workers: int, fmt: TileFormat | None) -> list[GradientChunk]:
+    """Return chunks of vectors, and chunks of matrices that are about equally narrow."""
+    size, matrices = (fmt.scale_chunk_size(size), list_matrices(shapes)) if fmt else (size, {})
+    kinds: dict[tuple[int, ...], list[GradientRowRange]] = defaultdict(list)
+    for name, shape in shapes.items():
+        if matrix := matrices.get(name):
+            kinds[tuple(min(side, WIDE).bit_length() for side in matrix)].append(
+                GradientRowRange(name, 0, *matrix)
+            )
+        elif numel := math.prod(shape):
+            kinds[()].append(GradientRowRange(name, 0, numel, 1))
+    share = sum(part.height for part in kinds.get((), ())) // (fmt.vector_chunks if fmt else 1)
+    vector_size = min(size, max(share, _SMALLEST_VECTOR_CHUNK))
+    return [
+        _build_chunk(parts, workers, fmt if kind else None)
+        for kind, ranges in kinds.items()
+        for parts in _group_row_ranges_by_size(ranges, size if kind else vector_size)
+    ]
+
+
+def compute_bits_per_element(shapes: Shapes, workers: int, fmt: TileFormat, on_cpu: bool = False) -> float:
+    """Return the average bits that quantized All-Reduce sends per gradient element, including scales,
+    low-rank factors, padding and unquantized vectors.
+    """
+    numel = sum(map(math.prod, shapes.values()))
+    chunks = split_gradients_into_chunks(shapes, choose_chunk_size(numel, on_cpu), workers, fmt)
+    return sum(chunk.message_bits for chunk in chunks) / numel
+
+
+def _group_row_ranges_by_size(
+    matrices: Sequence[GradientRowRange], group_numel: int
+) -> Iterator[tuple[GradientRowRange, ...]]:
+    """Yield groups of gradient row ranges with about ``group_numel`` elements each, by splitting large
+    matrices and joining small ones.
+    """
+    group: list[GradientRowRange] = []
+    filled = 0
+    for name, _, height, width in matrices:
+        splits = max(1, round(height * width / group_numel))
+        step = _ceil_div(height, splits * WIDE) * WIDE
+        for first in range(0, height, step):
+            part = GradientRowRange(name, first, min(step, height - first), width)
+            if group and filled + part.height * width / 2 > group_numel:
+                yield tuple(group)
+                group, filled = [], 0
+            group.append(part)
+            filled += part.height * width
+    yield tuple(group)
+
+
+@lru_cache(maxsize=1024)
+def _build_chunk(parts: tuple[GradientRowRange, ...], workers: int, fmt: TileFormat | None) -> GradientChunk:
+    if fmt is not None:
+        return fmt.plan_chunk(parts, workers)
+    numel = sum(part.height * part.width for part in parts)
+    return GradientChunk(parts, (_ceil_div(numel, workers) * workers, 1, 1), None)
+
+
+def find_best_tiling(
+    row_ranges: tuple[GradientRowRange, ...], workers: int, fmt: TileFormat, unit: int, largest: int
+) -> GradientChunk:
+    """Return a chunk of these row ranges, in tiles of the shape that sends the fewest bytes.
+
+    Args:
+        unit: a tile's sides are multiples of it, so that a message is a whole number of bf16 values.
+        largest: the most elements in a tile.
+    """
+    matrices = Counter((part.height, part.width) for part in row_ranges)
+
+    def make_chunk(height: int, width: int) -> GradientChunk:
+        tiles = sum(times * _ceil_div(m, height) * _ceil_div(n, width) for (m, n), times in matrices.items())
+        return GradientChunk(row_ranges, (_ceil_div(tiles, workers) * workers, height, width), fmt)
+
+    heights, widths = (_list_candidate_tile_lengths(lengths, unit) for lengths in zip(*matrices, strict=True))
+    chunks = (make_chunk(h, w) for h, w in product(heights, widths) if h * w <= largest)
+    return min(chunks, key=lambda candidate: candidate.message_bits)
+
+
+def _list_candidate_tile_lengths(matrix_dims: Sequence[int], multiple_of: int) -> list[int]:
+    """Return candidate tile heights or widths: multiples of ``multiple_of`` that split the given matrix
+    dimensions with little padding.
+    """
+    counts = [odd << power for odd in (1, 3) for power in range(12)]
+    return sorted(
+        {
+            multiple_of * _ceil_div(length, multiple_of * count)
+            for length in {*matrix_dims, 256}
+            for count in counts
+        }
+    )
+
+
+def _ceil_div(number: int, divisor: int) -> int:
+    return -(-number // divisor)

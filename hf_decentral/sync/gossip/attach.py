@@ -1,0 +1,331 @@
+"""The entry points of gossip: decentralize an optimizer, get its handle, and change its plan."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hf_decentral.errors import LaunchError, ParameterError, SettingsError, out_of_range_error
+from hf_decentral.sync.gossip.averaging.rules import find_unused_rules
+from hf_decentral.sync.gossip.handle import Gossip
+from hf_decentral.sync.gossip.hooks import install_hooks
+from hf_decentral.sync.gossip.machines import MachineGroups
+from hf_decentral.sync.gossip.plan import GossipPlan, Order, assign_averaging_rules, make_gossip_plan
+from hf_decentral.sync.gossip.registry import HANDLE, find_gossip_handle, list_gossip_handles
+from hf_decentral.sync.replicas.checks import check_parameters, check_sharded_model
+from hf_decentral.sync.replicas.handshake import SettingRows, build_and_check_ranks_agree, describe_parameters
+from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import (
+    find_fsdp_modules,
+    get_params,
+    get_trainable_params,
+    reshard_fsdp_modules,
+)
+from hf_decentral.sync.transport import (
+    InMemoryTransport,
+    ProcessTransport,
+    Transport,
+    find_host_of_each_worker,
+)
+from hf_decentral.sync.transport.groups import create_and_track_process_groups
+from hf_decentral.sync.transport.processes import open_transport
+from hf_decentral.topology.base import Hosts, Topology
+from hf_decentral.utils.network import COMM_TIMEOUT
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+Opt = TypeVar("Opt", bound=Optimizer)
+
+
+def decentralize(
+    optimizer: Opt,
+    topology: str | Topology = "aer",
+    *,
+    model: nn.Module | None = None,
+    order: str = "awc",
+    averaging: str = "plain",
+    hosts: Hosts = None,
+    transport: Transport | None = None,
+    comm_timeout: float = COMM_TIMEOUT,
+    guard: bool | None = None,
+    bucket_mb: float = 4.0,
+    delay: int | None = None,
+    mesh: DeviceMesh | None = None,
+) -> Opt:
+    """Make an optimizer average its parameters with neighbours, overlapped with compute. Collective.
+
+    Returns the same optimizer; all workers then have worker 0's parameters and buffers. A ``step()`` computes
+    ``x_i(t+1) = sum_j w_ij x_j(t) + u_i(g_i(x_i(t)))`` (From Promise to Practice, arXiv 2410.11998).
+
+    Args:
+        optimizer: any ``torch.optim.Optimizer`` that takes no closure.
+        topology: a name (``hf-decentral topology list``) or a :class:`Topology`.
+        model: the model, for its buffers and parameter names; required with ``"cta"`` and with FSDP2.
+        order: ``"awc"`` as above; ``"atc"`` waits for the mean after a step, ``"cta"`` before it.
+        averaging: the averaging method (``averaging.names()``), optionally with rules by parameter name:
+            ``"plain; *.experts.*: own"`` (:mod:`hf_decentral.sync.gossip.averaging.rules`).
+        hosts: each worker's host number; by default found from the launcher and the host names.
+        transport: by default torch.distributed, or none for a single worker.
+        comm_timeout: longest wait for a neighbour, in seconds.
+        guard: drop a local update whose gradient is not finite; by default on the CPU only.
+        bucket_mb: size of a bucket of parameters, in megabytes.
+        delay: local steps for which an exchange is in flight; by default 1 with ``"awc"``, else 0.
+        mesh: with FSDP2, the axis of the device mesh that runs across the workers.
+
+    Raises:
+        SettingsError, TopologyError, ParameterError: an argument is wrong, or the optimizer cannot be used.
+        MismatchError, LaunchError: the workers disagree (all raise it), or have no process group.
+    """
+    _check_optimizer_and_timeout(optimizer, comm_timeout)
+    transport = transport or _open_default_transport(comm_timeout, mesh)
+
+    def build() -> Gossip:  # a failure on one worker is raised on all
+        found = hosts or find_host_of_each_worker(transport)
+        plan = make_gossip_plan(topology, order, averaging, transport.workers, found, bucket_mb, delay)
+        return _create_gossip_handle(optimizer, model, transport, plan)
+
+    handle = build_and_check_ranks_agree(transport, build, partial(_list_settings_to_compare, model=model))
+    _attach_gossip_to_optimizer(handle, model, guard)
+    return optimizer
+
+
+def gossip(optimizer: Any) -> Gossip:
+    """Return the :class:`Gossip` handle that controls a decentralized optimizer's averaging. Wrappers that
+    keep the optimizer as ``.optimizer`` are accepted too.
+
+    Raises:
+        ParameterError: the optimizer does not gossip.
+    """
+    if isinstance(handle := find_gossip_handle(optimizer), Gossip):
+        return handle
+    raise ParameterError(
+        f"this {type(optimizer).__name__} does not gossip",
+        "expected an optimizer that decentralize() returned (a deepcopy or a pickled copy does not)",
+        "call decentralize(optimizer, topology=...) first",
+    )
+
+
+def switch_topology(
+    optimizer: Any,
+    topology: str | Topology,
+    averaging: str | None = None,
+    *,
+    hosts: Hosts = None,
+    average: bool = True,
+) -> Gossip:
+    """Switch a decentralized optimizer to another topology from the next step on. Collective.
+
+    A pending exchange with the neighbours is applied first, or dropped if it is delayed by several steps.
+    Every worker then gets the mean parameters, from which the averaging method creates new state.
+    Moments, step count, ``order``, ``delay`` and ``bucket_mb`` are kept; rounds follow the step count.
+
+    Args:
+        optimizer: a decentralized optimizer or its handle; all workers must be between the same two steps.
+        topology: a name or a :class:`Topology`.
+        averaging: the averaging method; by default the current one.
+        hosts: each worker's host number; by default found from the launcher and the host names.
+        average: average the parameters; pass False if parameters and state are loaded next.
+
+    Raises:
+        SettingsError, TopologyError: an argument is wrong, or is incompatible with the order or the delay.
+        ParameterError: the optimizer does not gossip.
+        MismatchError: the workers disagree, or another one raised such an error; nothing has changed then.
+        PeerLost: a neighbour sent nothing within the deadline.
+    """
+    handle = optimizer if isinstance(optimizer, Gossip) else gossip(optimizer)
+    old, transport = handle.plan, handle.transport
+    found = hosts or find_host_of_each_worker(transport)
+
+    def build() -> GossipPlan:
+        how = old.order.value, averaging or old.averaging, transport.workers, found, old.bucket_mb, old.delay
+        plan = make_gossip_plan(topology, *how)
+        _check_param_patterns_unchanged(plan, old)
+        plan.check_optimizer(handle.optimizer)
+        if average:
+            handle.average_with_received_params()
+        return plan
+
+    # Workers that are about to load a checkpoint may be at different steps.
+    now: SettingRows = (("the step at which it begins", str(handle.step)),) if average else ()
+    plan = build_and_check_ranks_agree(
+        transport, build, lambda plan: plan.settings_all_workers_must_share + now
+    )
+    _create_process_groups(transport, plan)
+    handle.average_parameters() if average else handle.discard_exchange()
+    with torch.inference_mode(False), torch.no_grad():
+        handle.set_plan(plan)
+    return handle
+
+
+def _check_param_patterns_unchanged(plan: GossipPlan, old_plan: GossipPlan) -> None:
+    """Check that new gossip settings select parameters by the same name patterns (such as ``*.bias``) as the
+    old ones. Each pattern has its own averaging method, and the parameters are already grouped by them.
+    """
+    if [rule.name_pattern_and_averaged_flag for rule in plan.rules] != [
+        rule.name_pattern_and_averaged_flag for rule in old_plan.rules
+    ]:
+        raise SettingsError(
+            f"averaging={plan.averaging!r} was given in the place of {old_plan.averaging!r}",
+            "expected the same patterns in the same order, with 'own' for the same of them",
+            "write the rules after the new method, or make a new optimizer",
+        )
+
+
+restore_plan = partial(switch_topology, average=False)
+"""Change the plan without averaging, before a checkpoint is loaded."""
+
+
+def _check_optimizer_and_timeout(optimizer: object, comm_timeout: float) -> None:
+    """Check that the optimizer can be decentralized and the timeout is positive, without communicating."""
+    if not isinstance(optimizer, Optimizer) or not getattr(type(optimizer).step, "hooked", False):
+        raise ParameterError(
+            f"a {type(optimizer).__name__} was given",
+            "expected a torch.optim.Optimizer whose step() runs its hooks",
+            "derive the class from torch.optim.Optimizer and call super().__init__(params, defaults)",
+        )
+    if hasattr(optimizer, HANDLE):
+        raise ParameterError(
+            f"this {type(optimizer).__name__} gossips already",
+            "an optimizer is decentralized once",
+            "use gossip(optimizer) to reach its handle",
+        )
+    if not comm_timeout > 0:
+        raise out_of_range_error(
+            "comm_timeout", comm_timeout, "seconds, more than 0", "correct it, or leave it out"
+        )
+
+
+def _create_process_groups(transport: Transport, plan: GossipPlan) -> None:
+    topology = MachineGroups(transport.workers, plan.hosts).topology if plan.method.stream else plan.topology
+    if isinstance(transport, ProcessTransport):
+        create_and_track_process_groups(partial(transport.prepare, topology), transport)
+    else:
+        transport.prepare(topology)
+
+
+def _open_default_transport(comm_timeout: float, mesh: DeviceMesh | None) -> Transport:
+    joined = dist.is_available() and dist.is_initialized()
+    if joined and dist.get_world_size() > 1:
+        return open_transport(comm_timeout, mesh)
+    world = os.environ.get("WORLD_SIZE", "1")
+    if not joined and world not in ("", "1"):
+        raise LaunchError(
+            f"WORLD_SIZE is {world}, but torch.distributed is not initialized in this process",
+            "the processes are joined before the optimizer is decentralized",
+            "make the Accelerator first (on a machine without GPU: Accelerator(cpu=True) or "
+            "ACCELERATE_USE_CPU=true), or call torch.distributed.init_process_group",
+        )
+    return InMemoryTransport(1)
+
+
+def _create_gossip_handle(
+    optimizer: Optimizer, model: nn.Module | None, transport: Transport, plan: GossipPlan
+) -> Gossip:
+    if plan.order is Order.CTA and model is None:
+        raise ParameterError(
+            f"order={plan.order.value!r} was chosen without a model",
+            "this order averages just before the forward pass, so it needs the model",
+            "pass model=..., or choose order='awc'",
+        )
+    # Otherwise the model holds other tensors than the optimizer.
+    reshard_fsdp_modules(find_fsdp_modules(model))
+    for rule in find_unused_rules(model, plan.rules):
+        raise SettingsError(
+            f"averaging has a rule for {rule.names!r}, and no parameter has such a name",
+            "expected the name of a parameter or buffer of model=..., or a pattern",
+            "look at model.named_parameters(), and write '*' for any letters, as in '*.experts.*'; with "
+            "Accelerate, prepare all models that have such names in one call",
+        )
+    assign_averaging_rules(optimizer, model, plan.rules)
+    names = {id(p): n for n, p in model.named_parameters()} if model is not None else {}
+
+    def describe(p: Tensor) -> str:
+        if id(p) in names:
+            return f"parameter {names[id(p)]!r}"
+        for g, group in enumerate(optimizer.param_groups):
+            for k, other in enumerate(group["params"]):
+                if other is p:
+                    return f"parameter {k} of group {g}"
+        return "a parameter"
+
+    check_parameters(
+        get_params(optimizer),
+        len(transport.local) if len(transport.local) > 1 else 0,
+        describe,
+        transport.shard_group,
+    )
+    check_sharded_model(model, get_params(optimizer), transport.shard_group)
+    plan.check_optimizer(optimizer)
+    return Gossip(optimizer, describe, transport, plan)
+
+
+def _list_settings_to_compare(handle: Gossip, model: nn.Module | None) -> SettingRows:
+    optimizer = handle.optimizer
+    return (
+        *handle.plan.settings_all_workers_must_share,
+        ("the optimizer", repr(type(optimizer).__name__)),
+        *describe_parameters(get_trainable_params(optimizer), handle.describe_parameter),
+        *(
+            (f"the shape of {name!r}", f"{list(t.shape)} of {t.dtype}")
+            for name, t in _find_frozen_params_and_buffers(optimizer, model).items()
+        ),
+    )
+
+
+def _find_frozen_params_and_buffers(optimizer: Optimizer, model: nn.Module | None) -> dict[str, Tensor]:
+    """Return the frozen parameters and buffers by name; they are made equal at the start, and never
+    averaged by gossip.
+    """
+    trained = {id(p) for p in get_trainable_params(optimizer)}
+    frozen = [p for p in get_params(optimizer) if id(p) not in trained]
+    named = {f"frozen parameter {k}": p for k, p in enumerate(frozen)}
+    if model is not None:
+        known = {id(p) for p in frozen} | trained
+        named.update({n: p for n, p in model.named_parameters() if id(p) not in known})
+        named.update(model.named_buffers())
+    return {n: t for n, t in named.items() if not is_worker_local(t)}
+
+
+def _attach_gossip_to_optimizer(
+    handle: Gossip, model: nn.Module | None, skip_nonfinite_grads: bool | None
+) -> None:
+    """Start gossip for an optimizer: make the workers' weights equal, then attach the :class:`Gossip` handle
+    and its step hooks. Collective.
+    """
+    _synchronize_initial_weights(handle, model)
+    setattr(handle.optimizer, HANDLE, handle)
+    install_hooks(handle, model, skip_nonfinite_grads)
+
+
+@torch.no_grad()
+def _synchronize_initial_weights(handle: Gossip, model: nn.Module | None) -> None:
+    """Prepare the workers for gossip: open the topology's process groups, stop older optimizers from
+    exchanging the same parameters, and broadcast worker 0's weights.
+    """
+    _create_process_groups(handle.transport, handle.plan)
+    optimizer = handle.optimizer
+    params = get_params(optimizer)
+    own = {id(p) for p in params}
+    for other in list_gossip_handles():
+        if other is not handle and other.averages_any_of(own):
+            other.named = None  # the new handle's rules apply from now on
+            if other.lost is None:
+                other.average_parameters(model)  # keep what all have learned, not only worker 0
+            other.stop_gossip()
+    if handle.workers > 1:
+        shared = [
+            *get_trainable_params(optimizer),
+            *_find_frozen_params_and_buffers(optimizer, model).values(),
+        ]
+        names = {id(t): name for name, t in get_named_tensors(model).items()} if model is not None else {}
+        named = {names.get(id(t), f"parameter {k}"): t for k, t in enumerate(shared)}
+        synchronize_over_transport(named, handle.transport, model)
+        handle.mark_synchronized(params)

@@ -1,0 +1,191 @@
+"""Streamed gossip: machines stay near one shared model, with a fraction of a bit per parameter and step.
+
+Every worker holds its own weights ``x`` and a copy of the shared model ``z``, which is bitwise equal on all.
+The parameters are cut into ``period`` fragments, and one of them has its turn after each local step::
+
+    x_m <- the mean of x over the workers of machine m        all parameters, exactly
+    q_m  = Q(x_m - z)                                         this step's fragment, in one bit per element
+
+    ``delay`` steps later, with q = sum_m w_m q_m and w_m the share of the workers that machine m has:
+
+    z   <- z + q
+    x_m <- x_m + q - q_m
+
+No step changes the workers' mean. What the quantizer ``Q`` drops stays in ``x_m - z``, and is sent at the
+fragment's next turn, so there is no separate residual. For the same reason a message that all machines
+discard loses nothing. CocktailSGD (Wang et al., ICML 2023) also sends parts of the difference from a shared
+model while it computes.
+
+With an ``interval``, a matrix has its turn every so many steps, in as many bytes per step. ``Q`` then keeps
+only its leading directions. The machines' differences in those directions cost the most loss, so it pays to
+average them early. Vectors and thin matrices keep their one turn in a period.
+
+This module says what is sent when. ``sync/gossip/stream.py`` sends it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import prod
+from typing import NamedTuple
+
+from hf_decentral.errors import SettingsError, out_of_range_error
+from hf_decentral.rounds import Round
+from hf_decentral.sync.codecs import factors, signs
+from hf_decentral.sync.gossip.averaging.base import (
+    Averaging,
+    GossipPlan,
+    StreamSchedule,
+    combine_plan_checks,
+    require_order,
+)
+
+_MAX_CHUNK_ELEMENTS = 1 << 21  # bounds the temporaries on a GPU
+_MIN_RANK = 2  # below it, most of a payload would be the factors' units
+
+
+class Chunk(NamedTuple):
+    """Consecutive rows of one parameter, which is seen as a matrix with its first axis as the rows.
+
+    It is sent as factors of its ``rank``, or as signs if that is 0.
+    """
+
+    parameter: int
+    first_row: int
+    rows: int
+    columns: int
+    rank: int = 0
+
+    @property
+    def payload_bytes(self) -> int:
+        """The size of this chunk in a message."""
+        if self.rank:
+            return factors.count_payload_bytes(self.rows, self.columns, self.rank)
+        return signs.count_payload_bytes(self.rows, self.columns)
+
+
+Fragment = list[Chunk]
+"""The chunks of one message."""
+
+
+def stream(period: int, delay: int, interval: int = 0) -> Averaging:
+    """Return streamed gossip, which sends a machine's difference from a shared model in fragments.
+
+    A machine sends about ``1.1 / period`` bits per parameter and step to each other machine.
+
+    Args:
+        period: the steps in which every parameter is sent once.
+        delay: the steps for which a fragment is in flight.
+        interval: the steps between two turns of a matrix, which then sends low-rank factors; 0 for one turn
+            in a period, with signs.
+    """
+    if period < 1:
+        raise out_of_range_error("period", period, "1 or more", "write 'stream(25)', or use topology 'auto'")
+    if not 1 <= delay <= period:
+        advice = f"write 'stream({period}, {min(period, 2)})': a fragment must arrive before its next turn"
+        raise out_of_range_error("the stream's delay", delay, f"1 to its period, {period}", advice)
+    if interval and not delay <= interval < period:
+        expected = f"0, or from its delay, {delay}, to less than its period, {period}"
+        advice = f"write 'stream({period}, {delay})', or use topology 'auto'"
+        raise out_of_range_error("the stream's interval", interval, expected, advice)
+    check = combine_plan_checks(require_order("awc"), _check_topology, _check_no_other_delay)
+    return Averaging(check=check, stream=StreamSchedule(period, delay, interval), joins=False)
+
+
+def _check_topology(plan: GossipPlan) -> None:
+    topology = plan.topology
+    everybody = Round.from_averaging_groups([range(topology.workers)], topology.workers)
+    if topology.least or topology.list_repeating_rounds() != (everybody,):
+        raise SettingsError(
+            f"averaging={plan.averaging!r} was given with topology {topology.name!r}",
+            "expected all workers in every round, since all of them hold the shared model",
+            "use topology 'complete', and a longer period to send less",
+        )
+
+
+def _check_no_other_delay(plan: GossipPlan) -> None:
+    if plan.delay is not None:
+        raise SettingsError(
+            f"averaging={plan.averaging!r} was given with delay={plan.delay}",
+            "expected the delay as the method's second argument",
+            f"leave delay out, and write 'stream(PERIOD, {plan.delay})'",
+        )
+
+
+class Turns:
+    """The chunks that parameters of some shapes send after each step."""
+
+    def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule) -> None:
+        share = schedule.interval / schedule.period
+        chunks = list(_iterate_chunks(shapes))
+        matrices = [chunk for chunk in chunks if _factorize(chunk, share).rank]
+        others = [chunk for chunk in chunks if not _factorize(chunk, share).rank]
+        self._in_factors: list[Fragment] = []
+        for fragment in _split_chunks(matrices, schedule.interval or 1):
+            parts = [_factorize(chunk, share) for chunk in fragment]
+            self._in_factors.append([part for part in parts if part.rank])
+            others += [part for part in parts if not part.rank]  # a few rows that a cut has left
+        self._in_signs = _split_chunks(others, schedule.period)
+
+    def get_fragment(self, step: int) -> Fragment:
+        """Return what is sent once so many steps are taken."""
+        return self._in_factors[step % len(self._in_factors)] + self._in_signs[step % len(self._in_signs)]
+
+
+def _factorize(chunk: Chunk, share: float) -> Chunk:
+    """Return the chunk with the rank that takes a share of its signs' bytes; unchanged if that is too low."""
+    rank = factors.choose_rank(chunk.rows, chunk.columns, share * chunk.payload_bytes)
+    return chunk._replace(rank=rank) if rank >= _MIN_RANK else chunk
+
+
+def split_into_fragments(shapes: Sequence[Sequence[int]], count: int) -> list[Fragment]:
+    """Cut parameters into ``count`` fragments of nearly equal payloads; a large one spans several.
+
+    A model with fewer rows than that leaves some fragments empty.
+    """
+    return _split_chunks(list(_iterate_chunks(shapes)), count)
+
+
+def _split_chunks(chunks: Fragment, count: int) -> list[Fragment]:
+    total = count_message_bytes(chunks)
+    fragments: list[Fragment] = [[] for _ in range(count)]
+    before = 0  # the bytes of all earlier chunks
+    for chunk in chunks:
+        size, row = chunk.payload_bytes, 0
+        while row < chunk.rows:
+            # A row belongs to the fragment in which its first byte falls. Integers round alike everywhere.
+            index = (before * chunk.rows + row * size) * count // (total * chunk.rows)
+            room = ((index + 1) * total - before * count) * chunk.rows
+            end = min(chunk.rows, -(-room // (size * count)))
+            fragments[index].append(chunk._replace(first_row=chunk.first_row + row, rows=end - row))
+            row = end
+        before += size
+    return fragments
+
+
+def group_chunks(chunks: Sequence[Chunk], max_bytes: int) -> list[Fragment]:
+    """Put whole chunks into messages of at most ``max_bytes``; a larger chunk gets one to itself."""
+    fragments: list[Fragment] = []
+    room = -1
+    for chunk in chunks:
+        if chunk.payload_bytes > room:
+            fragments.append([])
+            room = max_bytes
+        fragments[-1].append(chunk)
+        room -= chunk.payload_bytes
+    return fragments
+
+
+def count_message_bytes(fragment: Fragment) -> int:
+    """Return the size of a fragment's message."""
+    return sum(chunk.payload_bytes for chunk in fragment)
+
+
+def _iterate_chunks(shapes: Sequence[Sequence[int]]) -> Iterator[Chunk]:
+    for parameter, shape in enumerate(shapes):
+        if not prod(shape):
+            continue  # such as a shard of FSDP2 that got no rows
+        rows, columns = prod(shape[:1]), prod(shape[1:])
+        most = max(1, _MAX_CHUNK_ELEMENTS // columns)
+        for first in range(0, rows, most):
+            yield Chunk(parameter, first, min(most, rows - first), columns)

@@ -1,0 +1,222 @@
+"""Average models and optimizer state over all workers, and measure the workers' distance from the mean."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_map_only
+
+from hf_decentral.sync.gossip.registry import list_gossip_handles
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import (
+    find_fsdp_modules,
+    is_dtensor,
+    reshard_fsdp_modules,
+    to_local,
+    view_with_worker_axis,
+)
+from hf_decentral.sync.transport import Transport
+from hf_decentral.sync.transport.combine import HALF_DTYPES
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.gossip.bucket import Bucket
+
+_INT_BY_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+def compute_consensus_distance(buckets: Iterable[Bucket], transport: Transport) -> float:
+    """Return the consensus distance: the root mean square of the Euclidean distances between each worker's
+    parameters and the mean of all workers. Collective.
+    """
+    total, device = 0.0, None
+    for bucket in buckets:
+        own = bucket.flatten_params()
+        own, device = own.float() if own.dtype in HALF_DTYPES else own, own.device
+        mean = transport.average_(own.clone())
+        squares = mean.sub_(own).abs().square().sum(1, dtype=torch.float64)
+        total += float(squares.mean()) / bucket.copies
+    if device is None:
+        return 0.0
+    total = sum(transport.gather_in_shard_group(total))
+    squared = torch.full((len(transport.local), 1), total, dtype=torch.float64, device=device)
+    return float(transport.average_(squared)[0].sqrt())
+
+
+def average_within_sharded_worker(values: Tensor, transport: Transport) -> Tensor:
+    """Average a small tensor over the processes that share this worker's sharded model; the result is bitwise
+    equal on all of them. Collective.
+    """
+    if len(transport.shard_group) < 2:
+        return values
+    return torch.stack(transport.gather_in_shard_group(values.detach().cpu())).mean(0).to(values)
+
+
+def average_over_workers_(tensor: Tensor, transport: Transport) -> None:
+    """Replace a single tensor, in place, by its mean over all workers. Collective.
+
+    A tensor that is not sharded, such as BatchNorm's statistics, is also averaged over a worker's processes.
+    """
+    rows = view_with_worker_axis(tensor, transport)
+    mean = transport.average_(rows.clone(memory_format=torch.contiguous_format))
+    rows.copy_(mean if is_dtensor(tensor) else average_within_sharded_worker(mean, transport))
+
+
+def average_diverged_tensors(model: nn.Module, transport: Transport) -> None:
+    """Average those tensors of a model that gossip does not cover and that differ between workers, such as
+    BatchNorm's statistics. Collective.
+    """
+    for tensor in find_diverged_tensors(model, transport):
+        average_over_workers_(tensor, transport)
+
+
+_SECOND_MOMENTS = ("exp_avg_sq", "max_exp_avg_sq")
+
+
+def average_optimizer_state(optimizer: Optimizer, transport: Transport) -> None:
+    """Average an optimizer's state over all workers, for a switch from gossip to All-Reduce. Collective.
+
+    Moments are averaged. Adam's second moment is also divided by the number of workers, because it mostly
+    measures gradient noise, and averaging gradients reduces the noise variance by that factor.
+
+    A worker that skipped updates has a lower step count, or no state yet. All other state of a parameter is
+    therefore copied from the worker that updated it most often. Hyperparameters come from worker 0.
+    """
+    params = [p for group in optimizer.param_groups for p in group["params"]]
+    specs = transport.gather(
+        [tree_map_only(Tensor, _make_tensor_spec, optimizer.state.get(p, {})) for p in params]
+    )
+    for p, *states in zip(params, *specs, strict=True):
+        latest = max(states, key=lambda state: (len(state), _get_step_count(state)))
+        for name, spec in latest.items():
+            own = optimizer.state[p].get(name)
+            optimizer.state[p][name] = moment = _average_optimizer_state_entry(spec, own, p.device, transport)
+            if name in _SECOND_MOMENTS and torch.is_tensor(moment) and moment.is_floating_point():
+                moment.div_(transport.workers)
+    for group in optimizer.param_groups:
+        group.update(transport.gather({k: v for k, v in group.items() if isinstance(v, int | float)})[0])
+
+
+@dataclass(frozen=True)
+class _TensorSpec:
+    """The shape, dtype and device of a tensor in an optimizer's state; ``value`` is set for a scalar."""
+
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    on_cpu: bool
+    value: Any
+
+
+def _make_tensor_spec(tensor: Tensor) -> _TensorSpec:
+    return _TensorSpec(
+        tuple(tensor.shape), tensor.dtype, tensor.is_cpu, None if tensor.dim() else tensor.item()
+    )
+
+
+def _get_step_count(state: dict[str, Any]) -> Any:
+    step = state.get("step")
+    return getattr(step, "value", step) or 0
+
+
+def _average_optimizer_state_entry(
+    spec: Any, local_value: Any, device: torch.device, transport: Transport
+) -> Any:
+    """Return one entry of an optimizer's state, made equal on all workers. Collective.
+
+    Floating-point tensors are averaged, other tensors are broadcast, and scalars are taken from ``spec``,
+    which describes the entry. ``local_value`` is this worker's entry, or None if it has none yet.
+    """
+    if isinstance(spec, list | tuple):  # preconditioners
+        return type(spec)(
+            _average_optimizer_state_entry(a, b, device, transport)
+            for a, b in zip_longest(spec, local_value or ())
+        )
+    if isinstance(spec, dict):
+        return {
+            key: _average_optimizer_state_entry(item, (local_value or {}).get(key), device, transport)
+            for key, item in spec.items()
+        }
+    if not isinstance(spec, _TensorSpec):
+        return spec
+    if local_value is None:
+        local_value = torch.zeros(spec.shape, dtype=spec.dtype, device="cpu" if spec.on_cpu else device)
+    if spec.value is not None:
+        local_value.fill_(spec.value)
+    elif local_value.is_floating_point() or local_value.is_complex():
+        average_over_workers_(local_value, transport)
+    else:  # quantized moments have no mean
+        transport.broadcast_(view_with_worker_axis(local_value, transport))
+    return local_value
+
+
+def find_diverged_tensors(model: nn.Module, transport: Transport, whole: bool = False) -> list[Tensor]:
+    """Return a model's tensors that differ between workers and that gossip does not average. Collective.
+
+    Examples are BatchNorm's statistics, an EMA teacher, and a layer that was merged with an adapter.
+
+    Args:
+        model: the same model on all workers.
+        whole: also check the parameters that optimizers exchange.
+    """
+    if len(transport.local) > 1:
+        return []
+    for handle in list_gossip_handles():
+        handle.match_params_to_averaging_rules()
+    exchanged = (
+        set() if whole else {id(p) for handle in list_gossip_handles() for p in handle.exchanged_params}
+    )
+    # List them again: a module may have replaced its buffers.
+    present = [t for t in (*model.parameters(), *model.buffers()) if not is_worker_local(t)]
+    tensors = [t for t in present if id(t) not in exchanged and (t.is_floating_point() or t.is_complex())]
+    # Indexed by worker, process and tensor.
+    checksums = transport.gather(transport.gather_in_shard_group(compute_checksums(tensors)))
+
+    def differs(tensor: Tensor, k: int) -> bool:
+        sums = [tuple(process[k] for process in worker) for worker in checksums]
+        return len(set(sums if is_dtensor(tensor) else sum(sums, ()))) > 1
+
+    return [tensor for k, tensor in enumerate(tensors) if differs(tensor, k)]
+
+
+def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
+    """Return the sum of each tensor's bit patterns; equal tensors have equal sums."""
+    own = [to_local(t).detach() for t in tensors]
+    real = [torch.view_as_real(t) if t.is_complex() else t for t in own]
+    sums = [t.view(_INT_BY_SIZE[t.itemsize]).sum() for t in real]
+    return torch.stack([s.to(sums[0].device) for s in sums]).tolist() if sums else []  # one wait for all
+
+
+@torch.no_grad()
+def _copy_without_grad(tensor: Tensor, values: Tensor) -> None:
+    tensor.copy_(values)
+
+
+@contextmanager
+def averaged(model: nn.Module) -> Iterator[nn.Module]:
+    """Return a context in which a model holds the mean of all workers. Collective.
+
+    All floating-point parameters and buffers that differ between workers are averaged, including untrained
+    ones such as an EMA copy. On exit each worker gets its own values back, bit for bit; anything written
+    inside the context is lost. Under streamed gossip, the shared model stands in for the mean.
+    """
+    fsdp_modules = find_fsdp_modules(model)
+    reshard_fsdp_modules(fsdp_modules)
+    params = {id(p) for p in model.parameters()}
+    handles = list_gossip_handles()
+    owners = [handle for handle in handles if handle.averages_any_of(params)]
+    with ExitStack() as stack:
+        stack.callback(reshard_fsdp_modules, fsdp_modules)
+        for owner in owners:
+            stack.enter_context(owner.show_mean())
+        # Not the oldest of all: that of an earlier run may be garbage collected on only some workers.
+        handles = owners or handles[-1:]
+        for tensor in find_diverged_tensors(model, handles[0].transport) if handles else ():
+            stack.callback(_copy_without_grad, tensor, tensor.detach().clone())
+            average_over_workers_(tensor, handles[0].transport)
+        yield model

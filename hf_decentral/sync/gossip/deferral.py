@@ -1,0 +1,80 @@
+"""Leave a step's averaging, and the copy for the next exchange, to an optimizer that can do them as it
+updates. The weights are the same as if the engine had done both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from hf_decentral.rounds import Order, Round
+from hf_decentral.sync.gossip.averaging.base import Averaging, Exchange, GossipPlan
+from hf_decentral.sync.gossip.bucket import Bucket
+from hf_decentral.sync.replicas.deferred import AVERAGES, DeferredAverage, apply_without_update
+from hf_decentral.sync.replicas.parameters import to_local
+from hf_decentral.sync.transport import Send
+
+_PLAIN = Averaging()
+
+
+def can_defer(plan: GossipPlan) -> bool:
+    """Return whether the optimizer's update directly follows a plain average."""
+    is_plain = plan.method == _PLAIN and not plan.others
+    return is_plain and plan.order is Order.AWC and not plan.extra_delay_steps
+
+
+class AverageDeferral:
+    """Collects the averages that arrive before one step of an optimizer, and hands them over."""
+
+    def __init__(self) -> None:
+        self._averages: dict[int, DeferredAverage] = {}  # by the parameter's id; the optimizer empties it
+        self._copied_to: dict[Bucket, Tensor | None] = {}  # each deferred bucket's :attr:`Send.copied_to`
+        self._is_collecting = False
+
+    @contextmanager
+    def collect(self, optimizer: Optimizer) -> Iterator[None]:
+        """Return a context for the time before the step, in which :meth:`try_defer` accepts buckets."""
+        self._is_collecting = True
+        try:
+            yield
+        except BaseException:
+            self.apply()
+            raise
+        finally:
+            self._is_collecting = False
+        vars(optimizer)[AVERAGES] = self._averages
+
+    def try_defer(self, bucket: Bucket) -> bool:
+        """Wait for a bucket's exchange and keep its average; return False if the bucket must apply it."""
+        if not self._is_collecting or bucket.transfer is None or not bucket.can_defer_average:
+            return False
+        total = bucket.transfer.wait_for_unscaled_sum()
+        if total is None:
+            return False
+        # An All-Reduce is mostly followed by another. Without this copy the transport makes or converts it.
+        fills_received = total.is_summed_in_place and total.received.dtype == bucket.dtype
+        views = zip(bucket.views, bucket.iterate_param_views(total.received), strict=True)
+        for sent, ((parameter,), received) in views:
+            self._averages[id(parameter)] = DeferredAverage(
+                to_local(parameter), sent, received, total.weight, total.adds_payload, fills_received
+            )
+        bucket.transfer = None
+        self._copied_to[bucket] = total.received if fills_received else None
+        return True
+
+    def apply(self) -> None:
+        """Apply the collected averages now, because the parameters are needed before the optimizer's step."""
+        apply_without_update(self._averages)
+        self._copied_to.clear()
+
+    def has_copied(self, bucket: Bucket) -> bool:
+        """Return whether the optimizer's step, which must have ended, has filled this bucket for sending."""
+        return bucket in self._copied_to
+
+    def exchange_copies(self, bucket: Bucket, round: Round) -> Exchange:
+        """Return the plain exchange of such a bucket."""
+        average: Tensor = yield Send(round, bucket.x, into=bucket.x, copied_to=self._copied_to[bucket])
+        return average

@@ -1,0 +1,89 @@
+"""Exchange tensors between machines through one worker of each, and average the weights inside a machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from hf_decentral.rounds import Round
+from hf_decentral.sync.gossip.averaging.base import Exchange
+from hf_decentral.sync.gossip.averaging.stream import Chunk, split_into_fragments
+from hf_decentral.sync.gossip.shared_model import view_chunk_of_weights
+from hf_decentral.sync.replicas.parameters import view_with_worker_axis
+from hf_decentral.sync.transport import Send, Transport
+from hf_decentral.topology.base import Hosts, Topology, group_by_host
+
+_AVERAGE_BUCKET = 1  # keeps these messages apart from those between machines, which take bucket 0
+_AVERAGE_ELEMENTS = 1 << 22  # at once, so that a GPU needs no flat copy of the model
+
+
+class MachineGroups:
+    """The workers of a run by machine. A machine's first worker communicates for all of them.
+
+    Attributes:
+        shares: each machine's part of the workers.
+        topology: the round inside the machines, for which a transport must be prepared.
+    """
+
+    def __init__(self, workers: int, hosts: Hosts) -> None:
+        self._groups = group_by_host(workers, hosts)
+        self._machine_of = {worker: k for k, group in enumerate(self._groups) for worker in group}
+        self._inside = Round.from_averaging_groups(self._groups, workers)
+        self._across = Round.from_averaging_groups([[group[0] for group in self._groups]], workers)
+        first_workers = (self._groups[self._machine_of[worker]][0] for worker in range(workers))
+        self._from_first = Round(tuple(((first, 1.0),) for first in first_workers))
+        self.shares = [len(group) / workers for group in self._groups]
+        self.topology = Topology.from_rounds("machines", [self._inside])
+
+    def __len__(self) -> int:
+        return len(self._groups)
+
+    def is_first_worker(self, worker: int) -> bool:
+        """Return whether a worker is the one that communicates for its machine."""
+        return self._groups[self._machine_of[worker]][0] == worker
+
+    def list_local_machines(self, transport: Transport) -> list[int]:
+        """Return the machine of each worker of this process."""
+        return [self._machine_of[worker] for worker in transport.local]
+
+    def gather_messages(self, message: Tensor, received: Tensor) -> Exchange:
+        """Fill ``received``, ``[local workers, machines, bytes]``, with each machine's ``message``.
+
+        A message crosses each link once. The first workers pass on what they have received when the result
+        is asked for.
+        """
+        if self._inside.is_idle:
+            yield Send(self._across, message, into=received, gathers=True)
+            return received
+        arrived = torch.empty_like(received)
+        yield Send(self._across, message, into=arrived, gathers=True)
+        yield Send(self._from_first, arrived.flatten(1), into=received.flatten(1)[:, None], gathers=True)
+        return received
+
+    def average_inside(self, params: Sequence[Tensor], transport: Transport, step: int) -> None:
+        """Give the workers of each machine their exact mean. Collective among them."""
+        if not any(self._inside.get_in_neighbours(worker) for worker in transport.local):
+            return
+        shapes = [view_with_worker_axis(p, transport).shape[1:] for p in params]
+        batch: list[Chunk] = []
+        elements = 0
+        for chunk in split_into_fragments(shapes, 1)[0]:
+            batch.append(chunk)
+            elements += chunk.rows * chunk.columns
+            if elements >= _AVERAGE_ELEMENTS:
+                self._average_chunks(params, batch, transport, step)
+                batch, elements = [], 0
+        if batch:
+            self._average_chunks(params, batch, transport, step)
+
+    def _average_chunks(
+        self, params: Sequence[Tensor], chunks: Sequence[Chunk], transport: Transport, step: int
+    ) -> None:
+        views = [view_chunk_of_weights(params[chunk.parameter], chunk, transport) for chunk in chunks]
+        device = next((view.device for view in views if view.is_cuda), views[0].device)
+        flat = torch.cat([view.flatten(1).to(device) for view in views], 1)
+        mean = transport.start(Send(self._inside, flat, into=flat), step, _AVERAGE_BUCKET).result()
+        parts = torch.split(mean, [chunk.rows * chunk.columns for chunk in chunks], 1)
+        torch._foreach_copy_(views, [part.view(view.shape) for part, view in zip(parts, views, strict=True)])

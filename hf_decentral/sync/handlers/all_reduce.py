@@ -1,0 +1,443 @@
+"""Synchronization by All-Reduce of gradients: plain, in bf16, or quantized."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch._compile import _disable_dynamo
+from torch.amp.grad_scaler import GradScaler
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, bf16_compress_hook
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.sync.allreduce.reducer.guard import ReducerGuard
+from hf_decentral.sync.allreduce.reducer.owners import find_synchronizer
+from hf_decentral.sync.codecs.gradients.formats import is_quantized
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.tally import TrafficCounters
+from hf_decentral.sync.replicas import replicas
+from hf_decentral.sync.replicas.backward import call_after_gradients_are_averaged
+from hf_decentral.sync.replicas.ddp import (
+    comm_hook,
+    make_gradient_future,
+    time_ddp_all_reduce_wait,
+    wrap_ddp_pre_forward,
+)
+from hf_decentral.sync.replicas.handshake import broadcast_from_first_worker
+from hf_decentral.sync.replicas.parameters import (
+    find_trained_models,
+    get_trainable_params,
+    get_trainable_shards,
+)
+from hf_decentral.sync.transport import find_host_of_each_worker
+from hf_decentral.sync.transport.groups import (
+    create_and_track_process_groups,
+    create_ring_group,
+    destroy_unused_groups,
+)
+from hf_decentral.topology.base import Hosts
+from hf_decentral.utils.log import format_with_unit
+from hf_decentral.utils.wrappers import unwrap_compiled
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.gossip.handle import Gossip
+
+logger = logging.getLogger(__name__)
+_LARGE_BUFFER_BYTES = 4_000_000
+Hook = Callable[[Any], torch.futures.Future[Tensor]]
+
+
+class AllReduceHandler(SyncHandler):
+    """Synchronizes workers by averaging their gradients, under DistributedDataParallel or FSDP2.
+
+    Attributes:
+        on_forward: a callback that runs before DDP communicates at the start of a forward pass.
+    """
+
+    reduces_gradients = True
+
+    def __init__(self, config: SyncConfig) -> None:
+        super().__init__(config)
+        self._wire_dtype = torch.bfloat16 if config.averaging == "bf16" else None
+        self._gradient_bytes = 0
+        self._found_hosts: Hosts = None
+        self._counters: list[RemovableHandle] = []
+        self._times_ddp = self._warned_of_local_steps = False
+        self.on_forward: Callable[[], None] = lambda: None
+        self._reductions: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
+        self._unchecked: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._guards: weakref.WeakKeyDictionary[nn.Module, ReducerGuard] = weakref.WeakKeyDictionary()
+
+    @property
+    def uses_stock_all_reduce(self) -> bool:
+        """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
+        return self.config.averaging == "plain" and not self.replicas_differ
+
+    def find_worker_hosts(self) -> Hosts:
+        """Return each worker's host number. Collective.
+
+        As a side effect it always opens the handler's own process groups, so that later small collectives
+        have a timeout and use no GPU.
+        """
+        if self.config.workers > 1 and (self._transport is None or self._found_hosts is None):
+            self._found_hosts = find_host_of_each_worker(self.transport)
+        return self.config.hosts or self._found_hosts
+
+    def prepare_ddp(self, model: DistributedDataParallel) -> None:
+        """Register the DDP communication hook that averages the model's gradients: plain, in bf16, or
+        quantized.
+        """
+        synchronizer = find_synchronizer(model)
+        group = synchronizer.averager.group if synchronizer else None
+        hook: Hook = partial(_run_torch_hook, group, self.config.averaging)
+        if self._should_quantize():
+            reducer = self._create_quantized_all_reduce(model)
+            reducer.prepare_ddp_model(model)
+            hook = reducer.reduce
+            if self.state.has_low_latency:
+                from hf_decentral.sync.allreduce.near_hosts import ChosenFormatHook
+
+                with self.translate_errors():
+                    ring = partial(_run_torch_hook, create_ring_group(model, self.config.comm_timeout))
+                hook = ChosenFormatHook(reducer, ring, self._add_ring_bytes)
+        check = weakref.WeakMethod(self._schedule_replica_check)
+        reduced = partial(_call_weak_method, check, weakref.ref(model))
+        model.register_comm_hook(
+            _CommHookState(hook, self._make_should_reduce_callback(model), reduced), comm_hook
+        )
+
+    def _add_ring_bytes(self, count: int) -> None:
+        self._gradient_bytes += count
+
+    def _schedule_replica_check(self, model: DistributedDataParallel) -> None:
+        """If a periodic or requested check is due, compare the workers' weights at the end of this backward
+        pass, and repair any difference.
+        """
+        # Under join_uneven_inputs, workers that have run out of data fall behind on purpose.
+        if not model._join_config.enable and self._advance_replica_check_schedule(model):
+            call_after_gradients_are_averaged(partial(self._repair_replicas, model))
+
+    def _advance_replica_check_schedule(self, model: nn.Module) -> bool:
+        """Count one gradient All-Reduce of a model, and return whether to compare the workers' weights after
+        it.
+        """
+        # Not optimizer steps: a worker that skipped a step must still check with the others.
+        count = self._reductions[model] = self._reductions.get(model, 0) + 1
+        requested = model in self._unchecked
+        self._unchecked.discard(model)
+        return self.config.workers > 1 and (requested or replicas.is_replica_check_due(count))
+
+    def request_replica_check(self) -> None:
+        """Make the workers compare their weights after the next gradient All-Reduce, and repair any
+        difference. All workers must call it in the same step.
+        """
+        self._unchecked.update(map(unwrap_compiled, self.models))
+
+    def _repair_replicas(self, model: nn.Module) -> None:
+        """Compare the parameters that All-Reduce should keep equal, and overwrite those that have drifted
+        with worker 0's, and their optimizer states too. Collective.
+        """
+        gossiping = {
+            id(p)
+            for held in self.optimizers
+            if not self.keeps_replicas_equal(held)
+            for p in get_trainable_params(held)
+        }
+        ignored = getattr(model, "parameters_to_ignore", ())
+        named = (model.module if isinstance(model, DistributedDataParallel) else model).named_parameters()
+        params = {n: p for n, p in named if p.requires_grad and n not in ignored and id(p) not in gossiping}
+        fingerprints = self.transport.gather(replicas.compute_param_fingerprints(params.values()))
+        if drift := replicas.find_replica_drift(params, fingerprints):
+            from hf_decentral.sync.replicas.optimizer_repair import (
+                repair_optimizer_states,  # few runs need it
+            )
+
+            drifted = [params[name] for name in drift.names]
+            broadcast_from_first_worker(self.transport, [p.data for p in drifted])
+            self._clear_offsets(self.optimizers, drifted)
+            has_equal_states = repair_optimizer_states(self.transport, self.optimizers, drifted)
+            if self.transport.local == (0,):
+                step = self._reductions[model]
+                replicas.warn_replicas_resynchronized(
+                    drift, step, f"workers {drift.replicas}", "worker 0", has_equal_states
+                )
+
+    @contextmanager
+    def backward_context(self, sync_gradients: bool) -> Iterator[None]:
+        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker. Under
+        FSDP2 it also runs the periodic check that the workers' weights are equal.
+        """
+        with super().backward_context(sync_gradients):
+            yield
+            if sync_gradients and self.config.mesh is not None:
+                for model in map(unwrap_compiled, self.models):
+                    if model in self._reducers and self._advance_replica_check_schedule(model):
+                        self._repair_replicas(model)
+
+    def _make_should_reduce_callback(self, model: DistributedDataParallel) -> Callable[[], bool]:
+        return lambda: True
+
+    def replaces_fsdp_all_reduce(self, reduce_dtype: torch.dtype | None) -> bool:
+        """Return whether this handler averages gradients between workers in place of FSDP2, which it does
+        only to quantize them.
+        """
+        self._wire_dtype = reduce_dtype
+        return not self.uses_stock_all_reduce and self._should_quantize()
+
+    def prepare_fsdp(self, model: nn.Module) -> None:
+        """Attach a quantized All-Reduce to an FSDP2 model, to average its gradients between workers."""
+        if unwrap_compiled(model) not in self._reducers:
+            self._create_quantized_all_reduce(model).attach(model)
+        self.models.append(model)
+
+    def _should_quantize(self) -> bool:
+        hosts = self.find_worker_hosts()
+        return is_quantized(self.config.averaging) and may_span_multiple_hosts(hosts)
+
+    def _create_quantized_all_reduce(self, model: nn.Module) -> QuantizedAllReduce:
+        from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce  # only quantized runs load them
+
+        destroy_unused_groups(self.gather)
+        config, timeout = self.config, timedelta(seconds=self.config.comm_timeout)
+        hosts = self.find_worker_hosts()
+        reducer = create_and_track_process_groups(
+            partial(QuantizedAllReduce, config.averaging, hosts, timeout, config.mesh)
+        )
+        is_ddp = isinstance(
+            model, DistributedDataParallel
+        )  # whose forward passes start a step's first message
+        reducer._mean.get_conditions = partial(
+            self.state.get_run_conditions, _count_link_users(hosts), is_ddp
+        )
+        self._reducers[unwrap_compiled(model)] = reducer
+        return reducer
+
+    def prepare_model(self, model: nn.Module) -> None:
+        """Register a model for gradient averaging, and make its DDP forward pass raise :class:`PeerLost` if a
+        worker stops responding.
+        """
+        super().prepare_model(model)
+        wrap_ddp_pre_forward(model, partial(self._wrap_ddp_pre_forward, weakref.ref(unwrap_compiled(model))))
+        if isinstance(wrapper := unwrap_compiled(model), DistributedDataParallel):
+            self._guards[wrapper] = ReducerGuard(wrapper)
+            if self.state.machines.is_reporter and self.state.machines.num_hosts > 1:
+                _warn_if_ddp_sends_large_buffers(wrapper)
+
+    @contextmanager
+    def _wrap_ddp_pre_forward(self, held: weakref.ref[nn.Module]) -> Iterator[None]:
+        self.on_forward()
+        with self.translate_errors(), self.time_communication_wait():  # DDP broadcasts buffers here
+            yield
+        model = held()
+        if model is None or not torch.is_grad_enabled():
+            return
+        self._guards[model].is_wrapper_used = True
+        self._send_residuals(model)  # only now, or the buffers would queue behind them
+
+    def _send_residuals(self, model: nn.Module) -> None:
+        """Use the idle link, except before the first pass, which may change what is sent."""
+        synchronizer = find_synchronizer(model)
+        is_settled = synchronizer is None or synchronizer.averager.has_averaged
+        if is_settled and model in self._reducers and model.training:
+            self._reducers[model].send_residuals()
+
+    def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
+        """Time how long torch's reducer waits at the end of backward; a synchronizer times itself."""
+        super().before_backward(loss, scaler)
+        wrappers = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
+        if len(wrappers) == 1 and not self._guards[wrappers[0]].is_wrapper_used:
+            self._send_residuals(wrappers[0])
+        if wrappers and self.tally.remote is not None and loss.device.type in ("cpu", "cuda"):
+            times_itself = all(map(find_synchronizer, wrappers))
+            self._times_ddp |= times_itself or time_ddp_all_reduce_wait(loss, self.stopwatch)
+
+    @_disable_dynamo
+    def _check_gradients_are_averaged(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        """Stop before a step whose gradients torch's reducer has missed."""
+        if self.config.workers == 1 or not self.keeps_replicas_equal(optimizer):
+            return
+        # A script wraps its model again after unfreezing, so only the latest wrapper counts.
+        wrappers: list[Any] = [model for model in map(unwrap_compiled, self.models) if model in self._guards]
+        for model in {model.module: model for model in wrappers}.values():
+            has_all_workers = model.process_group.size() == self.config.workers
+            if has_all_workers and model.require_backward_grad_sync and not find_synchronizer(model):
+                self._guards[model].check_step(optimizer, self.gather)
+
+    def read_traffic_counters(self) -> TrafficCounters:
+        """Return the bytes sent and seconds waited so far, including gradient traffic. Unquantized gradients
+        are estimated as a ring All-Reduce.
+        """
+        sent, waited, share, averaged = super().read_traffic_counters()
+        reducers = self.quantized_all_reduces
+        sent += share * self._gradient_bytes + sum(
+            own.count_bytes_sent_to(self.tally.remote or ()) for own in reducers
+        )
+        is_timed = self._times_ddp or (reducers and not self._gradient_bytes)
+        return TrafficCounters(sent, waited if is_timed else None, share, averaged)
+
+    def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+        """Register an optimizer, and count the gradient bytes that are all-reduced for each of its steps."""
+        super().prepare_optimizer(optimizer, models)
+        self._counters.append(optimizer.register_step_pre_hook(self._check_gradients_are_averaged))
+        self._counters.append(optimizer.register_step_pre_hook(self._record_chosen_formats))
+        self._counters.append(optimizer.register_step_post_hook(self._count_gradient_bytes))
+
+    def _warn_if_step_in_no_sync(self, optimizer: Optimizer) -> None:
+        """Warn that the configured gradient compression is unused if the optimizer steps inside DDP's
+        ``no_sync()``.
+
+        Such a script (as with ``accelerate.LocalSGD``) communicates by itself, so the traffic statistics
+        would be wrong and are reset.
+        """
+        unsynced = [m for m in self.models if not getattr(m, "require_backward_grad_sync", True)]
+        if not unsynced or not find_trained_models(optimizer, unsynced):
+            return
+        self.tally.reset()
+        if (
+            not self.uses_stock_all_reduce
+            and not self._warned_of_local_steps
+            and torch.distributed.get_rank() == 0
+        ):
+            self._warned_of_local_steps = True
+            logger.warning(
+                "averaging=%r is not used: the optimizer steps inside no_sync(), as under "
+                "accelerate.LocalSGD, which sends uncompressed weights by itself. Remove that, or replace "
+                "it by the algorithm local_sgd.",
+                self.config.averaging,
+            )
+
+    @_disable_dynamo
+    def _count_gradient_bytes(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        self._warn_if_step_in_no_sync(optimizer)
+        if self.quantized_all_reduces:
+            return  # it counts its own bytes
+        for p in get_trainable_shards(optimizer):
+            self._gradient_bytes += p.numel() * min(p.itemsize, (self._wire_dtype or p.dtype).itemsize)
+
+    def release_models_and_optimizers(self) -> None:
+        """Drop the references to the prepared models and optimizers, and stop counting their gradient
+        traffic.
+        """
+        while self._counters:
+            self._counters.pop().remove()
+        super().release_models_and_optimizers()
+
+    def close(self) -> None:
+        """Stop averaging the current models' gradients, and free their quantization residuals and process
+        groups.
+        """
+        self._accumulate_traffic_totals()
+        for reducer in self.quantized_all_reduces:
+            reducer.close()
+        for model in self.models:
+            self._reducers.pop(unwrap_compiled(model), None)
+        super().close()
+
+    @property
+    def quantized_all_reduces(self) -> list[QuantizedAllReduce]:
+        """The quantized All-Reduce of each model that has one."""
+        return [
+            self._reducers[model] for model in map(unwrap_compiled, self.models) if model in self._reducers
+        ]
+
+    @property
+    def sent_bytes(self) -> float:
+        """Gradient bytes that this process has sent. Unquantized traffic is estimated as that of a ring
+        All-Reduce.
+        """
+        ring = 2 * (self.config.workers - 1) / self.config.workers * self._gradient_bytes
+        return super().sent_bytes + ring
+
+    def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
+        return [*self.handles, *self.quantized_all_reduces]
+
+    def state_dict(self) -> list[dict[str, Tensor]]:
+        """Return each model's quantization residuals (rounding errors carried into the next step) for a
+        checkpoint.
+        """
+        return [reducer.state_dict() for reducer in self.quantized_all_reduces]
+
+    def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
+        """Restore the quantization residuals (rounding errors carried into the next step) from a checkpoint,
+        or clear them if it has none.
+        """
+        residuals = iter(state)
+        for reducer in self.quantized_all_reduces:
+            reducer.load_state_dict(next(residuals, {}))
+        self._record_chosen_formats()
+
+    @_disable_dynamo
+    def _record_chosen_formats(self, *_: object) -> None:
+        self.state.chosen_formats = [reducer._mean.chosen for reducer in self.quantized_all_reduces]
+
+
+def _warn_if_ddp_sends_large_buffers(ddp: DistributedDataParallel) -> None:
+    """Warn if DDP sends large buffers in every step, such as GPTQ's frozen weights."""
+    size = sum(buffer.numel() * buffer.itemsize for buffer in getattr(ddp, "modules_buffers", ()))
+    if size >= _LARGE_BUFFER_BYTES and ddp.will_sync_module_buffers():  # type: ignore[no-untyped-call]
+        logger.warning(
+            "DDP sends the model's buffers, %s, to all machines in every step. If they are constant, "
+            "pass --ddp_broadcast_buffers false to a Trainer, or broadcast_buffers=False to DDP.",
+            format_with_unit(size, "B"),
+        )
+
+
+def _run_torch_hook(group: Any, averaging: str, bucket: Any) -> torch.futures.Future[Tensor]:
+    return (bf16_compress_hook if averaging == "bf16" else allreduce_hook)(group, bucket)
+
+
+class _CommHookState:
+    """The state object of DDP's communication hook, which either averages a gradient bucket over the workers
+    or returns it unchanged.
+
+    DDP holds it in C++, unseen by the garbage collector, so it must not refer to the model.
+    """
+
+    def __init__(
+        self, hook: Hook, should_reduce: Callable[[], bool], on_reduction: Callable[[], None]
+    ) -> None:
+        self._hook, self._should_reduce, self._on_reduction = hook, should_reduce, on_reduction
+        self._reduces = False
+
+    @_disable_dynamo
+    def reduce(self, bucket: Any) -> torch.futures.Future[Tensor]:
+        if bucket.index() == 0:
+            self._reduces = self._should_reduce()
+            if self._reduces:
+                self._on_reduction()
+        if self._reduces:
+            return self._hook(bucket)
+        future = make_gradient_future(bucket.buffer())
+        future.set_result(bucket.buffer())
+        return future
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {}  # DDP pickles its hooks, but its copy does not call them
+
+
+def _call_weak_method(method_ref: Callable[[], Any], model_ref: Callable[[], Any]) -> None:
+    if (alive := method_ref()) is not None:
+        alive(model_ref())
+
+
+def _count_link_users(hosts: Hosts) -> float:
+    """Return how many senders' bytes cross the busiest link. On unequal hosts each worker is a sender."""
+    sizes = list(Counter(hosts or ()).values())
+    workers = sum(sizes)
+    return max(size * (workers - size) for size in sizes) / (workers - 1) if len(set(sizes)) > 1 else 1.0
+
+
+def may_span_multiple_hosts(hosts: Hosts) -> bool:
+    """Return whether gradients should be quantized: True unless all workers are known to share one host."""
+    return hosts is None or len(set(hosts)) > 1

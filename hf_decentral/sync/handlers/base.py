@@ -1,0 +1,444 @@
+"""The interface through which the plugin, the Trainer and checkpoints keep workers synchronized."""
+
+from __future__ import annotations
+
+import weakref
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from statistics import fmean
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.errors import DecentralizedError
+from hf_decentral.sync.codecs.gradients.formats import resolve_look_ahead_setting
+from hf_decentral.sync.gossip import registry
+from hf_decentral.sync.gossip.averaging.rules import mark_ddp_ignored_tensors
+from hf_decentral.sync.handlers.state import RunState
+from hf_decentral.sync.handlers.tally import StepStatistics, TrafficCounters
+from hf_decentral.sync.replicas import replicas
+from hf_decentral.sync.replicas.parameters import find_trained_models, get_trainable_params
+from hf_decentral.sync.transport import ProcessTransport, find_host_of_each_worker, messages
+from hf_decentral.sync.transport.lost import (
+    WorkerStatusStore,
+    is_connection_error,
+    summarize_distributed_error,
+)
+from hf_decentral.sync.transport.processes import (
+    compute_ring_traffic_factor,
+    gather_from_all_processes,
+    open_transport,
+)
+from hf_decentral.sync.transport.script_totals import script_collectives
+from hf_decentral.sync.transport.stopwatch import Stopwatch
+from hf_decentral.topology.base import Hosts
+from hf_decentral.utils.combinations import ELASTIC, make_refusal
+from hf_decentral.utils.network import COMM_TIMEOUT
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+    from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
+    from hf_decentral.sync.gossip.handle import Gossip
+
+
+@dataclass(frozen=True)
+class SyncConfig:
+    """The settings of a :class:`SyncHandler`: the number of workers, and the communication options that
+    gossip and All-Reduce have in common.
+    """
+
+    workers: int
+    averaging: str = "plain"
+    hosts: Hosts = None
+    comm_timeout: float = COMM_TIMEOUT
+    bucket_mb: float = 4.0
+    mesh: DeviceMesh | None = None
+    look_ahead: float | None = None
+
+    @property
+    def look_ahead_share(self) -> float:
+        """The setting ``look_ahead``, or the default of the averaging."""
+        return resolve_look_ahead_setting(self.averaging, self.look_ahead)
+
+    def list_shared_settings(self, topology: str) -> dict[str, str]:
+        """Return what must be equal on all hosts of any run, by its name in error messages."""
+        share = str(self.look_ahead_share)
+        return {"the topology": topology, "the averaging": self.averaging, "look_ahead": share}
+
+
+class _CumulativeTrafficCounter:
+    """A cumulative total of one attribute, such as ``sent_bytes``, over a changing set of objects; what a
+    dropped object has counted stays in the total.
+    """
+
+    def __init__(self, counter: str) -> None:
+        self._counter, self._kept = counter, 0.0
+        self._included: weakref.WeakKeyDictionary[object, float] = weakref.WeakKeyDictionary()
+
+    def get_total(self, senders: Sequence[object]) -> float:
+        return self._kept + float(sum(getattr(s, self._counter) - self._included.get(s, 0) for s in senders))
+
+    def keep_totals_of_removed_senders(self, senders: Sequence[object]) -> None:
+        self._kept = self.get_total(senders)
+        self._included.update({sender: getattr(sender, self._counter) for sender in senders})
+
+
+class SyncHandler:
+    """Base class for keeping workers' models in sync, by gossip or All-Reduce. The default methods assume
+    that all workers hold equal weights.
+
+    Attributes:
+        replicas_differ: whether each worker has its own weights, loss and optimizer state.
+        reduces_gradients: whether models are wrapped in DistributedDataParallel.
+        models: the prepared models that are being trained.
+        optimizers: the prepared optimizers.
+        state: the machines, link, chosen formats and shares of the run.
+        tally: the step times and traffic for the report at the end of a run.
+        measures_distance: whether the distance between the workers' parameters can be computed.
+        save_on_signal: a callback that saves the last complete step if a stop signal arrives during a long
+            wait for other hosts.
+        stopwatch: the time waited in torch's and the Trainer's own collectives, for the final report.
+    """
+
+    replicas_differ = False
+    reduces_gradients = False
+    measures_distance = True
+
+    def __init__(self, config: SyncConfig) -> None:
+        self.config = config
+        self.models: list[nn.Module] = []
+        self.optimizers: list[Optimizer] = []
+        self.state = RunState()
+        self.tally, self.stopwatch = StepStatistics(), Stopwatch()
+        self.save_on_signal: Callable[[], object] | None = None
+        self._clear_offsets: Callable[[list[Optimizer], list[Tensor]], bool] = lambda *_: False
+        self._step_hooks: list[RemovableHandle] = []
+        self._reducers: weakref.WeakKeyDictionary[nn.Module, QuantizedAllReduce] = weakref.WeakKeyDictionary()
+        self._transport: ProcessTransport | None = None
+        self._sent = _CumulativeTrafficCounter("sent_bytes")
+        self._waited = _CumulativeTrafficCounter("waited_seconds")
+
+    @property
+    def uses_stock_all_reduce(self) -> bool:
+        """Whether gradients are averaged by torch's unmodified All-Reduce, with no compression or gossip."""
+        return False
+
+    @property
+    def writes_final_outputs(self) -> bool:
+        """Whether this launch should write the run's final outputs; in fault-tolerant training only one host
+        does.
+        """
+        return True
+
+    # ---- setup and teardown: all collective ----
+
+    def prepare_ddp(self, model: DistributedDataParallel) -> None:
+        """Set up gradient communication for a model that was just wrapped in DDP."""
+
+    def replaces_fsdp_all_reduce(self, reduce_dtype: torch.dtype | None) -> bool:
+        """Return whether this handler does the communication between workers, so that FSDP2 must only shard
+        inside each worker.
+        """
+        return True
+
+    def prepare_fsdp(self, model: nn.Module) -> None:
+        """Set up communication between workers for a model that FSDP2 has sharded."""
+
+    def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+        """Register a new optimizer for synchronization; ``models`` are all models prepared so far."""
+        from hf_decentral.sync.allreduce.look_ahead import configure_look_ahead, zero_look_ahead_offsets
+
+        _expose_inner_step_hooks(optimizer)
+        self._step_hooks += self.tally.watch_optimizer(optimizer, self.read_traffic_counters)
+        self.optimizers.append(optimizer)
+        self.state.optimizer_types = list(map(type, self.optimizers))
+        self._step_hooks.append(configure_look_ahead(optimizer, models, self))
+        self._clear_offsets = zero_look_ahead_offsets
+
+    def quantizes_gradients_of(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer's gradients are quantized between hosts."""
+        return bool(find_trained_models(optimizer, list(self._reducers))) and self.config.workers > 1
+
+    def prepare_model(self, model: nn.Module) -> None:
+        """Register a new model for synchronization; call it after preparing the model's optimizers."""
+        mark_ddp_ignored_tensors(model)
+        registry.notify_averaging_rules_changed()
+        self.models.append(model)
+
+    def release_models_and_optimizers(self) -> None:
+        """Drop the references to models and optimizers. Their hooks stay, so the caller can train on."""
+        self._accumulate_traffic_totals()
+        while self._step_hooks:
+            self._step_hooks.pop().remove()
+        self.models, self.optimizers = [], []
+
+    def close(self) -> None:
+        """Stop synchronizing the current models, and free the threads and process groups. New models may be
+        prepared afterwards.
+        """
+        self.release_models_and_optimizers()
+        if self._transport is not None:
+            self._transport.release()
+            self._transport = None
+
+    # ---- training ----
+
+    def iterate_steps(
+        self, start: int, total: int, stateful: Mapping[str, Any], shared_settings: Mapping[str, object]
+    ) -> Iterable[int]:
+        """Return the step numbers that a training loop should run, by default ``range(start, total)``.
+
+        Args:
+            stateful: further training state, such as a scheduler, by name; sent to hosts that join late.
+            shared_settings: the settings that must be equal on all hosts, by their name in error messages.
+        """
+        return range(start, total)
+
+    def averages_gradients_of(self, module: nn.Module) -> bool:
+        """Return whether this step averages the gradients of the model inside a DDP wrapper."""
+        return self.reduces_gradients
+
+    def set_averaged_parameters(self, module: nn.Module, params: Mapping[str, Tensor]) -> None:
+        """Expect other parameters from the model inside a DDP wrapper, as after unfreezing. Collective."""
+        for model, reducer in self._reducers.items():
+            if model.module is module:
+                reducer.set_parameters(params)
+
+    def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
+        """Receive the unscaled loss just before the backward pass. A hook for subclasses that need it; does
+        nothing by default.
+        """
+
+    @contextmanager
+    def backward_context(self, sync_gradients: bool) -> Iterator[None]:
+        """Return the context for a backward pass, which raises :class:`PeerLost` for a lost worker;
+        ``sync_gradients`` is False while gradients only accumulate.
+        """
+        with self.translate_errors(), self.time_backward(sync_gradients):
+            yield
+
+    def time_backward(self, sync_gradients: bool) -> AbstractContextManager[None]:
+        """Return a context that times a backward pass. Gossip may overlap any pass of a step."""
+        return self.tally.time_part(
+            "backward" if sync_gradients or self.replicas_differ else "local backward"
+        )
+
+    def discard_gradients_if_worker_lost(self, expected_workers: int) -> bool:
+        """Return whether the last gradient mean lacks one of ``expected_workers`` workers; it must then be
+        redone.
+        """
+        return False
+
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
+        """Return whether this optimizer's parameters should be equal on all workers."""
+        return True
+
+    def averaged(self, model: nn.Module) -> AbstractContextManager[nn.Module]:
+        """Return a context in which the model holds the mean of all workers. Collective."""
+        return nullcontext(model)
+
+    def average_parameters(self, model: nn.Module) -> None:
+        """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        if self.find_diverged_tensors(model, whole=True):
+            for handle in self.handles:
+                handle.average_parameters(model)
+
+    def find_diverged_tensors(self, model: nn.Module, whole: bool = False) -> list[Tensor]:
+        """Return a model's tensors that differ between workers and that gossip does not average, such as
+        BatchNorm's statistics. Collective.
+
+        Args:
+            whole: also check the parameters that gossip averages.
+        """
+        if self.config.workers == 1 or not (handles := self.handles):
+            return []
+        from hf_decentral.sync.gossip import consensus  # only gossip loads it
+
+        return consensus.find_diverged_tensors(model, handles[0].transport, whole)
+
+    def mean(self, value: float) -> float:
+        """Return the mean of a number over all processes, bitwise equal on all. Collective."""
+        return fmean(self.gather(value))
+
+    @property
+    def handles(self) -> list[Gossip]:
+        """The :class:`Gossip` objects of this handler's optimizers, oldest first; empty without gossip."""
+        return []
+
+    def exchanges_parameters(self, model: nn.Module) -> bool:
+        """Return whether a decentralized optimizer averages any of this model's parameters by gossip."""
+        params = {id(p) for p in model.parameters()}
+        return any(handle.averages_any_of(params) for handle in self.handles)
+
+    @property
+    def sent_bytes(self) -> float:
+        """Bytes that this process has sent."""
+        return self._sent.get_total(self._list_traffic_sources())
+
+    @property
+    def waited_seconds(self) -> float:
+        """Seconds that this process has waited for others."""
+        return self._waited.get_total(self._list_traffic_sources())
+
+    def read_traffic_counters(self) -> TrafficCounters:
+        """Return the bytes that this process has sent to remote workers and the seconds it has waited so far,
+        for the report at the end of the run.
+        """
+        remote, workers = self.tally.remote or (), self.config.workers
+        every = (self._transport, *(handle.transport for handle in self.handles))
+        transports = [own for own in every if isinstance(own, ProcessTransport)]
+        averaged = sum(own.averaged_to[k] for own in transports for k in remote)
+        sent = averaged + sum(own.sent_to[k] for own in transports for k in remote)
+        waited = self.waited_seconds + self.stopwatch.seconds
+        waited += 0.0 if self._transport is None else self._transport.waited_seconds
+        return TrafficCounters(
+            sent, waited, compute_ring_traffic_factor(workers) if self.tally.ring_leaves else 0.0, averaged
+        )
+
+    @contextmanager
+    def time_communication_wait(self) -> Iterator[None]:
+        """Return a context whose duration counts as communication wait time in the report at the end of the
+        run.
+        """
+        before = script_collectives.seconds
+        with nullcontext() if self.tally.remote is None else self.stopwatch.time_block():
+            yield
+        script_collectives.seconds = before  # or this wait would count twice
+
+    def _list_traffic_sources(self) -> Sequence[Gossip | QuantizedAllReduce]:
+        return self.handles
+
+    def _accumulate_traffic_totals(self) -> None:
+        """Add the bytes sent and seconds waited by the current optimizers and reducers to the running totals,
+        before those objects are dropped.
+        """
+        self._sent.keep_totals_of_removed_senders(self._list_traffic_sources())
+        self._waited.keep_totals_of_removed_senders(self._list_traffic_sources())
+
+    # ---- checkpoints ----
+
+    def state_dict(self) -> list[dict[str, Tensor]]:
+        """Return this process's synchronization state, such as quantization residuals, one dict per model."""
+        return []
+
+    def load_state_dict(self, state: Iterable[dict[str, Tensor]]) -> None:
+        """Restore this process's synchronization state from :meth:`state_dict`."""
+
+    def find_drifted_processes(self) -> list[int]:
+        """Return the ranks whose weights have drifted from the first worker's, although All-Reduce should
+        keep them equal. Collective.
+
+        It only detects drift, so that it is quick even after a stop signal. The next training step repairs
+        the weights.
+        """
+        trained = (
+            p
+            for optimizer in filter(self.keeps_replicas_equal, self.optimizers)
+            for p in get_trainable_params(optimizer)
+        )
+        params = {str(index): p for index, p in enumerate(trained)}
+        shard = 0 if self.config.mesh is None else int(self.config.mesh.mesh.min())
+        fingerprints = replicas.compute_param_fingerprints(params.values())
+        digests = self.gather((shard, zlib.crc32(fingerprints.numpy().tobytes())))
+        if len(set(digests)) == len(dict(digests)):  # one for each shard: the usual case, in one message
+            return []
+        every = self.gather((shard, fingerprints))
+        first = dict(reversed(every))
+        found = [
+            k
+            for k, (part, own) in enumerate(every)
+            if replicas.find_replica_drift(params, [first[part], own])
+        ]
+        if found:
+            self.request_replica_check()
+        return found
+
+    def request_replica_check(self) -> None:
+        """Ask the next step to compare the workers' weights and repair any drift; by default do nothing."""
+
+    # ---- small messages ----
+
+    @property
+    def transport(self) -> ProcessTransport:
+        """The handler's own transport, for small collectives outside optimizer steps. The first use opens it,
+        and is collective.
+        """
+        if self._transport is None:
+            self._transport = open_transport(self.config.comm_timeout, self.config.mesh)
+        return self._transport
+
+    def find_worker_hosts(self) -> Hosts:
+        """Return the number of the host (machine) that each worker runs on. Collective."""
+        return self.config.hosts or (
+            find_host_of_each_worker(self.transport) if self.config.workers > 1 else None
+        )
+
+    def gather(self, value: Any) -> list[Any]:
+        """Gather a Python value from every process; raise :class:`PeerLost` if one does not answer.
+        Collective.
+        """
+        if (transport := self._find_open_transport()) is not None:
+            return gather_from_all_processes(transport, value)
+        with self.translate_errors():
+            return gather_from_all_ranks(value) if self.config.workers > 1 else [value]
+
+    def gather_between_hosts(self, rows: list[list[float]]) -> list[list[float]]:
+        """Add to this launch's equally long ``rows`` those of a lighthouse's other hosts. Collective."""
+        return rows
+
+    @contextmanager
+    def translate_errors(self) -> Iterator[None]:
+        """Turn an error of torch.distributed into a :class:`PeerLost` that names the worker."""
+        try:
+            yield
+        except RuntimeError as error:
+            if self.config.workers == 1 or not is_connection_error(error) or not dist.is_initialized():
+                raise
+            if (transport := self._find_open_transport()) is not None:
+                raise transport.translate_error(error) from error
+            others = [rank for rank in range(dist.get_world_size()) if rank != dist.get_rank()]
+            raise WorkerStatusStore(dist.get_rank(), "before").make_peer_lost_error(
+                others, -1, summarize_distributed_error(error)
+            ) from error
+
+    def _find_open_transport(self) -> ProcessTransport | None:
+        # An optimizer's comes first: it knows in which round the others wait.
+        transports = (handle.transport for handle in self.handles)
+        return next((own for own in transports if isinstance(own, ProcessTransport)), self._transport)
+
+
+def _expose_inner_step_hooks(optimizer: Any) -> None:
+    """Let a wrapper without step hooks, as DeepSpeed's optimizers are, register them on the one inside."""
+    inner = optimizer
+    while not hasattr(inner, "_optimizer_step_pre_hooks") and hasattr(inner, "optimizer"):
+        inner = inner.optimizer
+    if inner is not optimizer:
+        for when in ("pre", "post"):
+            for name in (f"register_step_{when}_hook", f"_optimizer_step_{when}_hooks"):
+                setattr(optimizer, name, getattr(inner, name))
+
+
+def gather_from_all_ranks(value: Any) -> list[Any]:
+    """Gather a Python value from all ranks of the default group, without pickle. Collective."""
+    return messages.gather(value)
+
+
+def describe_workers(workers: int, processes: int) -> str:
+    """Return a phrase such as "4 workers of 2 processes"."""
+    shared = f" of {processes // workers} processes" if processes > workers else ""
+    return f"{workers} worker{'s' * (workers != 1)}{shared}"
+
+
+def make_loop_not_fault_tolerant_error() -> DecentralizedError:
+    """Return the error for a fault-tolerant run whose loop does not take its steps from the plugin."""
+    other = "a loop that counts its own steps"
+    return make_refusal(ELASTIC, other, f"a lighthouse was given to {other}")

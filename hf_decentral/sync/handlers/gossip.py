@@ -1,0 +1,120 @@
+"""Synchronization by gossip: every optimizer averages its parameters with neighbours."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from hf_decentral.sync.gossip import consensus, registry
+from hf_decentral.sync.gossip.attach import decentralize
+from hf_decentral.sync.gossip.averaging import rules
+from hf_decentral.sync.gossip.handle import Gossip
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.replicas.initial_weights import get_named_tensors, synchronize_over_transport
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+from hf_decentral.sync.replicas.parameters import find_trained_models
+
+# These may be prepared again; an optimizer that the script has decentralized itself is refused.
+_decentralized: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+
+
+class GossipHandler(SyncHandler):
+    """Synchronizes workers by gossip: every prepared optimizer averages its parameters with neighbouring
+    workers in each step.
+
+    Args:
+        options: returns the arguments of ``decentralize()`` beyond ``config``, such as the topology.
+
+    Attributes:
+        around_mean: returns the context of each mean of all workers, for ``topology="auto"``.
+    """
+
+    replicas_differ = True
+
+    def __init__(self, config: SyncConfig, options: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(config)
+        self._options = options
+        self.around_mean: Callable[[], AbstractContextManager[None]] = nullcontext
+
+    def prepare_optimizer(self, optimizer: Optimizer, models: Sequence[nn.Module]) -> None:
+        """Make an optimizer gossip with its neighbours; do nothing if it trains none of the prepared
+        ``models`` yet.
+        """
+        if optimizer not in _decentralized:
+            if not (trained := find_trained_models(optimizer, models)):
+                return
+            model = trained[0] if len(trained) == 1 else nn.ModuleList(trained)
+            options = vars(self.config) | self._options()
+            del options["workers"], options["look_ahead"]
+            options["averaging"] = rules.drop_rules_meant_for_other_models(
+                options["averaging"], model, models
+            )
+            self._decentralize_optimizer(optimizer, model, options)
+            _decentralized.add(optimizer)
+        super().prepare_optimizer(optimizer, models)
+
+    def _decentralize_optimizer(
+        self, optimizer: Optimizer, model: nn.Module, options: dict[str, Any]
+    ) -> None:
+        decentralize(optimizer, model=model, **options)
+
+    def prepare_model(self, model: nn.Module) -> None:
+        """Register a model for gossip training. If no decentralized optimizer trains it yet, broadcast worker
+        0's parameters and buffers, so that all workers start equal.
+        """
+        super().prepare_model(model)
+        if self.config.workers == 1 or self.exchanges_parameters(model):
+            return
+        # The model's optimizer may be prepared later.
+        rules.assign_averaging_rules_to_tensors(
+            model, (), rules.parse_per_parameter_rules(self.config.averaging)[1]
+        )
+        registry.notify_averaging_rules_changed()
+        tensors = {name: t for name, t in get_named_tensors(model).items() if not is_worker_local(t)}
+        synchronize_over_transport(tensors, self.transport, model)
+
+    def close(self) -> None:
+        """Stop gossip: finish the pending parameter exchanges, remove the gossip hooks from the optimizers,
+        and free the process groups.
+        """
+        self._accumulate_traffic_totals()
+        for handle in self.handles:
+            handle.remove()
+            handle.transport.release()
+            _decentralized.discard(handle.optimizer)
+        super().close()
+
+    def before_backward(self, loss: Tensor, scaler: GradScaler | None) -> None:
+        """Record the loss for the averaging methods that weight workers by it, such as AL-DSGD."""
+        super().before_backward(loss, scaler)
+        for handle in self.handles:
+            if handle.plan.method.informed:
+                handle.loss = loss.detach().mean().reshape(1)
+
+    def keeps_replicas_equal(self, optimizer: Optimizer) -> bool:
+        """Return whether the parameters are equal on all workers, which under gossip holds only for a single
+        worker.
+        """
+        return self.config.workers == 1
+
+    @contextmanager
+    def averaged(self, model: nn.Module) -> Iterator[nn.Module]:
+        """Return a context in which the model holds the mean of all workers. Collective."""
+        with self.around_mean(), consensus.averaged(model) if self.config.workers > 1 else nullcontext():
+            yield model
+
+    def average_parameters(self, model: nn.Module) -> None:
+        """Give every worker the mean of all workers' values of a model, permanently. Collective."""
+        with self.around_mean():
+            super().average_parameters(model)
+
+    @property
+    def handles(self) -> list[Gossip]:
+        """The :class:`Gossip` objects of this handler's optimizers, oldest first."""
+        return [handle for handle in registry.list_gossip_handles() if handle.optimizer in self.optimizers]

@@ -1,0 +1,183 @@
+"""Count the steps, bytes and seconds of one process for the report at the end of a run."""
+
+from __future__ import annotations
+
+import statistics
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import astuple, dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from hf_decentral.sync.handlers.token_totals import TokenTotals
+from hf_decentral.sync.replicas.parameters import get_trainable_shards
+from hf_decentral.sync.replicas.progress import transfer_totals
+from hf_decentral.sync.transport.script_totals import script_collectives
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.handlers.job_clock import JobClock
+
+_RECENT_STEPS = 256
+
+
+class TrafficCounters(NamedTuple):
+    """A process's cumulative bytes sent and seconds waited, read after each optimizer step.
+
+    Attributes:
+        sent_bytes: the bytes sent to remote workers so far.
+        waited_seconds: the time spent waiting for communication; None if it cannot be measured.
+        ddp_share: the bytes that plain DDP would send to remote workers, per byte of gradients.
+        averaged_bytes: the part of ``sent_bytes`` that served to take the mean of all replicas.
+    """
+
+    sent_bytes: float
+    waited_seconds: float | None
+    ddp_share: float
+    averaged_bytes: float = 0.0
+
+
+@dataclass
+class TrainingTotals:
+    """A process's step count, time and traffic for the report at the end of a run.
+
+    The sums leave out the first step, which warms up; ``compute_seconds`` is the median of the recent steps.
+    """
+
+    steps: int = 0
+    seconds: float = 0.0
+    waited_seconds: float | None = 0.0
+    sent_bytes: float = 0.0
+    ddp_bytes: float = 0.0
+    compute_seconds: float = 0.0
+    averaged_bytes: float = 0.0
+    transfer_bytes: int = 0
+    transfer_seconds: float = 0.0
+
+
+@dataclass
+class HostFaultCounts:
+    """How often hosts were lost, joined or reconnected in a fault-tolerant run, and how long training paused,
+    as one host saw it.
+    """
+
+    lost_hosts: int = 0
+    joined_hosts: int = 0
+    reconnections: int = 0
+    paused_seconds: float = 0.0
+
+
+class StepStatistics:
+    """Collects a process's step times and traffic after each optimizer step, for the report at the end of a
+    run. It never communicates, and outlives the handler that feeds it.
+
+    Attributes:
+        remote: the workers to which sent bytes are counted; None, which turns counting off, until a report
+            begins.
+        ring_leaves: whether the next worker in DDP's All-Reduce ring is one of ``remote``.
+        faults: the counts of lost and joined hosts; None outside fault-tolerant training.
+        others: the other live hosts' compute seconds per step by host index, in fault-tolerant training.
+        rows: each live worker's samples or tokens in the recent steps, if batches are balanced.
+        tokens: the padded tokens of the steps, if their samples differ in length.
+        clock: the times for the comparison with one machine; None unless this process prints that.
+        on_step: a function to call after each step.
+    """
+
+    def __init__(self) -> None:
+        self.clock: JobClock | None = None
+        self.on_step: Callable[[], None] = lambda: None
+        self.remote: frozenset[int] | None = None
+        self.ring_leaves = False
+        self.faults: HostFaultCounts | None = None
+        self.others: dict[int, float] = {}
+        self.reset()
+
+    def time_part(self, part: str) -> AbstractContextManager[None]:
+        """Return a context whose time counts as this part of the job, such as "checkpoints"."""
+        return nullcontext() if self.clock is None else self.clock.time_part(part)
+
+    def reset(self) -> None:
+        """Reset the step count, times and traffic to zero."""
+        self._totals, self._ddp_bytes, self._stepping = TrainingTotals(), 0.0, False
+        self._first_optimizer_id = 0
+        self._last: tuple[float, TrafficCounters] | None = None
+        self._computing: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self.tokens = TokenTotals()
+        self.rows: deque[dict[int, int]] = deque(maxlen=_RECENT_STEPS)
+
+    def watch_optimizer(
+        self, optimizer: Optimizer, read_counters: Callable[[], TrafficCounters]
+    ) -> list[RemovableHandle]:
+        """Register step hooks that record an optimizer's traffic and step times, and return their handles.
+        With several optimizers, only the first to step counts the steps of the run.
+
+        Args:
+            read_counters: a bound method that returns the traffic so far; it is held weakly.
+        """
+        reader = weakref.WeakMethod(read_counters)
+
+        @_disable_dynamo
+        def before_step(*_: Any) -> None:
+            self._stepping = self.remote is not None
+
+        @_disable_dynamo
+        def after_step(optimizer: Optimizer, *_: Any) -> None:
+            if self._stepping and (alive := reader()):  # only once if step() calls that of a base class
+                self._stepping, counters = False, alive()
+                if counters.waited_seconds is not None:
+                    waited = counters.waited_seconds + script_collectives.seconds
+                    counters = counters._replace(waited_seconds=waited)
+                sizes = [shard.nbytes for shard in get_trainable_shards(optimizer)]
+                self._ddp_bytes += counters.ddp_share * sum(sizes)
+                self._first_optimizer_id = self._first_optimizer_id or id(optimizer)
+                if self._first_optimizer_id == id(optimizer):
+                    self._record_step_statistics(time.perf_counter(), counters)
+                    self.on_step()
+
+        laps = self._time_optimizer(optimizer)
+        return [
+            *laps,
+            optimizer.register_step_pre_hook(before_step),
+            optimizer.register_step_post_hook(after_step),
+        ]
+
+    def _time_optimizer(self, optimizer: Any) -> list[RemovableHandle]:
+        """Time an optimizer's step apart from the hooks that it has so far, in which gossip averages."""
+
+        def end_lap(part: str) -> Callable[..., None]:
+            return _disable_dynamo(lambda *_: self.clock.end_lap(part) if self.clock else None)
+
+        before = [optimizer.register_step_pre_hook(end_lap(part)) for part in ("forward", "exchange")]
+        after = [optimizer.register_step_post_hook(end_lap(part)) for part in ("optimizer", "exchange")]
+        optimizer._optimizer_step_pre_hooks.move_to_end(before[0].id, last=False)
+        optimizer._optimizer_step_post_hooks.move_to_end(after[0].id, last=False)
+        return before + after
+
+    def _record_step_statistics(self, now: float, counters: TrafficCounters) -> None:
+        last, self._last = self._last, (now, counters)
+        ddp_bytes, self._ddp_bytes, totals = self._ddp_bytes, 0.0, self._totals
+        totals.steps += 1
+        if last is None:
+            return
+        seconds, before = now - last[0], last[1]
+        totals.seconds += seconds
+        totals.sent_bytes += counters.sent_bytes - before.sent_bytes
+        totals.averaged_bytes += counters.averaged_bytes - before.averaged_bytes
+        totals.ddp_bytes += ddp_bytes
+        if counters.waited_seconds is None or before.waited_seconds is None or totals.waited_seconds is None:
+            totals.waited_seconds = None
+        else:
+            waited = counters.waited_seconds - before.waited_seconds
+            totals.waited_seconds += waited
+            self._computing.append(max(0.0, seconds - waited))
+
+    def get_totals(self) -> TrainingTotals:
+        """Return the steps, seconds and bytes accumulated since the last :meth:`reset`."""
+        self._totals.compute_seconds = statistics.median(self._computing) if self._computing else 0.0
+        self._totals.transfer_bytes, self._totals.transfer_seconds = astuple(transfer_totals)
+        return self._totals

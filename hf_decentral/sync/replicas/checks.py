@@ -1,0 +1,159 @@
+"""Refuse parameters and sharded models that cannot be exchanged, before training starts."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import cache
+from itertools import pairwise
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from hf_decentral.errors import ParameterError
+from hf_decentral.sync.replicas.parameters import is_dtensor, to_local
+
+logger = logging.getLogger(__name__)
+
+Describe = Callable[[Tensor], str]
+"""Returns a parameter's name for error messages."""
+
+
+def check_parameters(
+    params: Sequence[Tensor], stacked_workers: int, get_name: Describe, shard_group: Sequence[int]
+) -> None:
+    """Check that every parameter is a dense, initialized tensor that can be sent to other workers.
+
+    Args:
+        stacked_workers: size of the parameters' leading worker axis; 0 if a process holds one worker.
+        get_name: returns a parameter's name for error messages.
+        shard_group: the ranks over which a parameter may be sharded.
+
+    Raises:
+        ParameterError: a parameter is uninitialized (a lazy module's), sparse, overlaps another, or is
+            sharded across workers.
+    """
+    for p in params:
+        if getattr(p, "_fsdp_flattened", False):
+            advice = "use fully_shard(module, mesh=...), which is FSDP2, and mesh= of decentralize()"
+            raise _make_unsupported_parameter_error(
+                get_name(p), "flattened by FullyShardedDataParallel", advice
+            )
+        _check_sharded_within_worker(p, get_name, shard_group)
+        if torch.nn.parameter.is_lazy(p) or p.device.type == "meta":
+            advice = "run one forward pass, or load the weights, before decentralize()"
+            raise _make_unsupported_parameter_error(get_name(p), "not initialized yet", advice)
+        own = to_local(p).data
+        if p.layout != torch.strided or type(own) is not Tensor:
+            kind = str(p.layout) if p.layout != torch.strided else f"a {type(own).__name__}"
+            raise _make_unsupported_parameter_error(get_name(p), kind, "decentralize plain parameters only")
+        if stacked_workers and (p.dim() == 0 or p.shape[0] != stacked_workers):
+            raise ParameterError(
+                f"{get_name(p)} has shape {list(p.shape)}",
+                f"with {stacked_workers} workers in one process the first axis of every parameter has "
+                f"{stacked_workers} entries",
+                "stack the workers' parameters with torch.stack",
+            )
+    _check_no_partial_overlap([(to_local(p), get_name(p)) for p in params])
+
+
+def _check_sharded_within_worker(p: Tensor, get_name: Describe, shard_group: Sequence[int]) -> None:
+    """Check that a DTensor parameter is sharded only within one model replica (``shard_group``), not across
+    replicas.
+    """
+    processes = sorted(p.device_mesh.mesh.flatten().tolist()) if is_dtensor(p) else []
+    if not set(processes) <= set(shard_group):
+        raise ParameterError(
+            f"{get_name(p)} is spread over the processes {', '.join(map(str, processes))}",
+            f"expected only those of its worker, which is {', '.join(map(str, shard_group))} here",
+            "make mesh = init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', "
+            "'shard')), shard with fully_shard(module, mesh=mesh['shard']), and pass mesh=mesh['replicate']",
+        )
+
+
+def _check_no_partial_overlap(params: Sequence[tuple[Tensor, str]]) -> None:
+    spans: dict[tuple[int, int], tuple[Tensor, str]] = {}
+    for p, name in params:
+        if p.numel():
+            first, other = spans.setdefault((p.data_ptr(), p.data_ptr() + _count_spanned_bytes(p)), (p, name))
+            if (first.shape, first.stride(), first.dtype) != (p.shape, p.stride(), p.dtype):
+                raise _make_memory_overlap_error(other, name)  # a transposed view of the other
+    ordered = sorted(spans)
+    for before, after in pairwise(ordered):
+        if after[0] < before[1]:
+            raise _make_memory_overlap_error(spans[before][1], spans[after][1])
+
+
+def _count_spanned_bytes(p: Tensor) -> int:
+    """Return the size in bytes of the memory range that a tensor spans, including gaps between strides."""
+    last = sum((n - 1) * stride for n, stride in zip(p.shape, p.stride(), strict=True))
+    return (last + 1) * p.element_size()
+
+
+def _make_unsupported_parameter_error(name: str, problem: str, advice: str) -> ParameterError:
+    """Return the error for a parameter that cannot be exchanged."""
+    return ParameterError(f"{name} is {problem}", "expected a dense tensor of its own", advice)
+
+
+def _make_memory_overlap_error(first_name: str, second_name: str) -> ParameterError:
+    """Return the error for two parameters whose memory partly overlaps."""
+    return ParameterError(
+        f"{first_name} and {second_name} share a part of their memory",
+        "parameters either share all of their memory (tied weights) or nothing",
+        "give one of them memory of its own (parameter.data = parameter.data.clone())",
+    )
+
+
+def check_sharded_model(
+    model: nn.Module | None, trained_params: Sequence[Tensor], shard_group: Sequence[int]
+) -> None:
+    """Check that a model whose replica spans several processes (FSDP2 or tensor parallelism) is set up
+    correctly for gossip; do nothing for a replica of one process.
+
+    Args:
+        model: the model, if it was given.
+        trained_params: the parameters of the optimizer.
+        shard_group: the processes of this worker.
+
+    Raises:
+        ParameterError: the model is missing, the optimizer was created before sharding, or a sharded layer
+            has sparse gradients.
+    """
+    if len(shard_group) < 2:
+        return
+    if model is None:
+        raise ParameterError(
+            "mesh= was given without model=",
+            "expected the model too: after an evaluation FSDP2 would otherwise keep stale gathered weights",
+            "call decentralize(optimizer, model=model, mesh=...)",
+        )
+    present = {id(p) for p in model.parameters()}
+    if not all(id(p) in present for p in trained_params):
+        raise ParameterError(
+            "the optimizer trains parameters that are not the model's",
+            "expected those that the model has now: fully_shard() and parallelize_module() give it new ones",
+            "shard the model first, then make the optimizer of model.parameters(), then call decentralize()",
+        )
+    for name, module in model.named_modules():
+        if getattr(module, "sparse", False) is True and any(
+            map(is_dtensor, module.parameters(recurse=False))
+        ):
+            raise ParameterError(
+                f"the layer {name!r} is sharded and has sparse gradients",
+                "expected dense ones, since FSDP2 cannot reduce others",
+                "make it with sparse=False, or leave it out with fully_shard(..., ignored_params=...)",
+            )
+    if dist.get_rank() == 0 and not any(map(is_dtensor, trained_params)):
+        _warn_not_sharded(len(shard_group))
+
+
+@cache
+def _warn_not_sharded(processes: int) -> None:
+    logger.warning(
+        "no parameter is sharded, so that each of the %d processes of a worker sends the whole model, and "
+        "DistributedDataParallel(model, process_group=mesh['shard'].get_group()) must average its gradients. "
+        "fully_shard(model, mesh=mesh['shard'], reshard_after_forward=False) trains the same, and each "
+        "process sends its part.",
+        processes,
+    )

@@ -1,0 +1,39 @@
+"""Compute checksums of tensors, so that machines can compare weights without sending them."""
+
+from __future__ import annotations
+
+import torch
+import xxhash
+from torch import Tensor
+
+from hf_decentral.sync.transport.link.chunks import split_into_views
+
+_PIECE_BYTES = 1 << 24  # the most that is copied from a GPU at once
+
+
+def compute_tensor_checksum(tensor: Tensor) -> int:
+    """Return a 63-bit checksum of a tensor's values, whatever its device and strides.
+
+    Of a DTensor it covers the local shard. It detects accidents, not forgery.
+    """
+    checksum = xxhash.xxh3_64()
+    for plain in list_plain_tensors(tensor):
+        for piece in split_into_views(plain, _PIECE_BYTES):
+            dense = piece.cpu().resolve_conj().resolve_neg().contiguous()
+            checksum.update(dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy().data)
+    return checksum.intdigest() >> 1
+
+
+def list_plain_tensors(tensor: Tensor) -> list[Tensor]:
+    """Return the dense tensors that hold the data of a tensor, which may be sharded, quantized or sparse."""
+    if hasattr(tensor, "__tensor_flatten__"):  # DTensor, and the weights of torchao and quanto
+        inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+        return [plain for part in inner if isinstance(part, Tensor) for plain in list_plain_tensors(part)]
+    with torch._C.DisableTorchFunctionSubclass():  # bitsandbytes would wrap every view again
+        tensor = Tensor.detach(tensor)
+    if tensor.layout != torch.strided:
+        sparse = tensor.to_sparse().coalesce()
+        return [sparse.indices(), sparse.values()]
+    if tensor.is_quantized:
+        return [tensor.dequantize()]
+    return [] if tensor.is_meta or not tensor.numel() else [tensor]

@@ -1,0 +1,146 @@
+"""Access the parameters and gradients of an optimizer, whether or not FSDP2 has sharded them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from math import isfinite, prod
+from typing import TYPE_CHECKING, Any, TypeGuard, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from hf_decentral.sync.replicas.local_tensors import is_worker_local
+
+if TYPE_CHECKING:
+    from torch.distributed.fsdp import FSDPModule
+    from torch.distributed.tensor import DTensor
+
+    from hf_decentral.sync.transport import Transport
+
+
+def is_dtensor(tensor: Any) -> TypeGuard[DTensor]:
+    """Return whether a tensor is a DTensor, of which this process may hold only a shard."""
+    return hasattr(tensor, "device_mesh")  # its class takes most of a second to import
+
+
+def to_local(tensor: Tensor) -> Tensor:
+    """Return the local shard of a DTensor without copying it, and any other tensor unchanged."""
+    if is_dtensor(tensor):
+        with torch.no_grad():
+            return tensor.to_local()
+    return tensor
+
+
+def count_ranks_holding_same_shard(p: Tensor, shard_count: int) -> int:
+    """Return how many processes of a sharded worker hold identical data of a parameter: 1 if it is fully
+    sharded, ``shard_count`` (the processes per worker) if it is replicated.
+    """
+    if not is_dtensor(p):
+        return shard_count
+    sharded_axes = [axis for axis, placement in enumerate(p.placements) if not placement.is_replicate()]
+    return shard_count // prod(map(p.device_mesh.size, sharded_axes))
+
+
+def is_non_overlapping_and_dense(p: Tensor) -> bool:
+    """Return whether a tensor fills its memory without gaps, in any order of axes."""
+    expected = 1
+    for stride, n in sorted((s, n) for s, n in zip(p.stride(), p.shape, strict=True) if n > 1):
+        if stride != expected:
+            return False
+        expected *= n
+    return True
+
+
+def find_fsdp_modules(model: nn.Module | None) -> list[FSDPModule]:
+    """Return the submodules that FSDP2 has sharded."""
+    modules = model.modules() if model is not None else ()
+    # Avoid importing FSDPModule, which takes most of a second.
+    return [cast("FSDPModule", module) for module in modules if hasattr(module, "set_reshard_after_forward")]
+
+
+def reshard_fsdp_modules(modules: Iterable[FSDPModule]) -> None:
+    """Free the parameters that FSDP2 left gathered after an evaluation; call it before writing to shards."""
+    for module in modules:
+        module.reshard()
+
+
+def get_params(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters of all groups of an optimizer."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def get_trainable_params(optimizer: Optimizer) -> list[Tensor]:
+    """Return the parameters that an optimizer trains and averages, in the same order on every worker."""
+    return [p for p in get_params(optimizer) if p.requires_grad and not is_worker_local(p)]
+
+
+def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
+    """Return this process's part of each of those parameters."""
+    # Every step counts them, so a plain parameter must cost no call.
+    return [p if type(p) is nn.Parameter else to_local(p) for p in get_trainable_params(optimizer)]
+
+
+def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
+    """Return the models that have parameters of this optimizer."""
+    own = {id(p) for p in get_params(optimizer)}
+    return [model for model in models if any(id(p) in own for p in model.parameters())]
+
+
+def count_trained_bytes(optimizer: Optimizer) -> int:
+    """Return the bytes of an optimizer's trainable parameters on this process."""
+    params = (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad)
+    return sum(to_local(p).numel() * p.element_size() for p in params)
+
+
+def get_gradients(optimizer: Optimizer) -> list[Tensor]:
+    """Return the local shards of all gradients that are not None."""
+    return [
+        to_local(p.grad) for group in optimizer.param_groups for p in group["params"] if p.grad is not None
+    ]
+
+
+@torch.no_grad()
+def unscale_gradients(optimizer: Optimizer) -> bool | None:
+    """Divide the gradients by GradScaler's scale, or drop them if it found an overflow.
+
+    Return whether it found one, or None if it has not looked. Only that makes the host wait for the device.
+    """
+    found_inf, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
+    overflowed = None if found_inf is None else bool(found_inf)
+    if overflowed:
+        drop_gradients(optimizer)
+    elif scale is not None:
+        gradients = get_gradients(optimizer)
+        for device in {gradient.device for gradient in gradients}:
+            factor = scale.reshape(()).reciprocal().to(device)
+            torch._foreach_mul_([gradient for gradient in gradients if gradient.device == device], factor)
+    if found_inf is not None or scale is not None:
+        # Otherwise a fused optimizer would unscale again.
+        optimizer.found_inf = optimizer.grad_scale = None  # type: ignore[attr-defined]
+    return overflowed
+
+
+def drop_gradients(optimizer: Optimizer) -> None:
+    """Set all gradients to None, so that the optimizer's step does nothing."""
+    for group in optimizer.param_groups:
+        for p in group["params"]:
+            p.grad = None
+
+
+@torch.no_grad()
+def all_finite(tensors: list[Tensor]) -> bool:
+    """Return whether all elements of these tensors are finite."""
+    dense = [t._values() if t.is_sparse else t for t in tensors if t.numel()]
+    # A sum is the fastest pass over a tensor, but may overflow on finite values.
+    totals = [t.sum() for t in dense]
+    finite = (isfinite(s.item()) if type(s) is Tensor else bool(s.isfinite()) for s in totals)
+    return all(ok or bool(t.isfinite().all()) for ok, t in zip(finite, dense, strict=True))
+
+
+def view_with_worker_axis(tensor: Tensor, transport: Transport) -> Tensor:
+    """Return a view of a tensor's local shard in the shape that transports expect, ``[local workers,
+    *shape]``; the leading axis is added if this process holds one worker.
+    """
+    tensor = to_local(tensor)
+    return tensor.detach() if len(transport.local) > 1 else tensor.detach().unsqueeze(0)

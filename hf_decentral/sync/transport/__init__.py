@@ -1,0 +1,29 @@
+"""Send the tensors of a round: between processes, or among the workers inside one process."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from hf_decentral.sync.transport.exchange import PendingExchange
+from hf_decentral.sync.transport.places import find_host_of_each_worker
+from hf_decentral.sync.transport.processes import ProcessTransport
+from hf_decentral.sync.transport.wire import Send, Transport
+from hf_decentral.utils.lazy import make_lazy_getattr
+
+if TYPE_CHECKING:
+    from hf_decentral.sync.transport.memory import InMemoryTransport
+
+__all__ = [
+    "InMemoryTransport",
+    "Memory",
+    "Pending",
+    "PendingExchange",
+    "ProcessTransport",
+    "Processes",
+    "Send",
+    "Transport",
+    "find_host_of_each_worker",
+]
+
+# Only the simulator and a single worker need it.
+__getattr__ = make_lazy_getattr(__name__, {"InMemoryTransport": "memory", "Memory": "memory"})

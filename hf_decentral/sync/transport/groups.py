@@ -1,0 +1,173 @@
+"""Create the process groups of gossip, and destroy the groups of trainings that are over.
+
+torch keeps every group, with its threads and sockets, until it is destroyed. A finalizer cannot do that:
+under NCCL it is collective, and each process collects garbage at another time.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakKeyDictionary, ref
+
+import torch
+import torch.distributed as dist
+
+from hf_decentral.sync.transport.layout import (
+    ShardLayout,
+    create_groups_and_get_own,
+    destroy_group,
+    get_staged_backend,
+)
+from hf_decentral.sync.transport.link.channel import Channel
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.lost import summarize_distributed_error
+from hf_decentral.sync.transport.messages import gather
+from hf_decentral.sync.transport.tunnel import is_tunnelled
+from hf_decentral.utils import network
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.nn.parallel import DistributedDataParallel
+
+logger = logging.getLogger(__name__)
+T = TypeVar("T")
+_CONNECT_TIMEOUT = timedelta(seconds=20)
+# Why gloo cannot connect, by default group and network setup. A failed trial takes five times its deadline.
+_gloo_problems: WeakKeyDictionary[Any, dict[tuple[Any, ...], str]] = WeakKeyDictionary()
+_owned: list[tuple[ref[Any], list[ref[Any]]]] = []  # owners and their groups, in the same order on every rank
+
+
+@dataclass(frozen=True)
+class TransportGroups:
+    """The process groups on which the multi-process transport (:class:`ProcessTransport`) communicates.
+    Releasing the transport destroys all but ``shared``.
+
+    To save GPU memory, only ``rounds`` gets an NCCL communicator. The others use gloo if it can connect.
+
+    Attributes:
+        layout: which rank belongs to which worker.
+        rounds: the group of all workers for gossip messages; None until a topology is prepared.
+        calls: a second group of all workers, which keeps blocking collectives apart from gossip messages.
+        shards: the group of the processes that share this worker's sharded model; None if it is unsharded.
+        new_group: a collective function that creates a group of the given workers; non-members get None.
+        shared: the script's own group of all workers, for the GPU tensors of blocking collectives; None if
+            ``calls`` sends them.
+        gathers: the channel for small gathers on ``calls``, if that has gloo.
+    """
+
+    layout: ShardLayout
+    rounds: Any
+    calls: Any
+    shards: Any
+    new_group: Callable[[Sequence[int]], Any]
+    shared: Any = None
+    gathers: Channel | None = None
+
+    @classmethod
+    def open(
+        cls, layout: ShardLayout, timeout: timedelta, mesh: DeviceMesh | None = None, *, rounds: bool = True
+    ) -> TransportGroups:
+        """Create a transport's process groups over all ranks, and return them. Collective.
+
+        Args:
+            mesh: the device mesh axis that runs across the workers, from which ``layout`` was made.
+            rounds: whether to create the group for gossip messages too.
+        """
+        backend = get_staged_backend() or get_backend_string_with_gloo()
+        all_workers = range(len(layout.ranks_by_worker))
+        config, sharded = backend or dist.get_backend_config(), len(layout.ranks) > 1
+        shared = None
+        if "cpu:gloo" in config and "nccl" in config:
+            shared = dist.group.WORLD if not sharded else None if mesh is None else mesh.get_group()
+        small = backend if shared is None else "gloo"
+
+        def new_group(workers: Sequence[int]) -> Any:
+            return layout.new_group([workers], timeout, backend)
+
+        shards = create_groups_and_get_own(layout.ranks_by_worker, timeout, small) if sharded else None
+        for_rounds = new_group(all_workers) if rounds else None
+        calls = layout.new_group([all_workers], timeout, small)
+        link = Link.open(calls, is_striped=False)
+        return cls(layout, for_rounds, calls, shards, new_group, shared, Channel(link) if link else None)
+
+
+def get_backend_string_with_gloo() -> str | None:
+    """Return a backend string such as ``"cpu:gloo,cuda:nccl"``, which adds gloo to the default backend.
+    Collective.
+
+    Return None if the default backend already handles CPU tensors, or if gloo cannot connect.
+
+    Over gloo, small messages neither stall the GPU nor need an NCCL communicator. It also sends parameters
+    that are offloaded to the CPU.
+    """
+    config = dist.get_backend_config()
+    if "cpu:" in config or not dist.is_gloo_available():
+        return None
+    if is_tunnelled():  # ssh joins the hosts' loopbacks
+        return f"cpu:gloo,{config}"
+    # Also a barrier: the trial's short deadline starts when all are here.
+    own = os.environ.get("GLOO_SOCKET_IFNAME"), network.gloo_binds_loopback(), tuple(network.list_addresses())
+    setups = tuple(gather(own))
+    known = _gloo_problems.setdefault(dist.group.WORLD, {})
+    if setups not in known:
+        isolated = {addresses for _, loopback, addresses in setups if loopback}
+        known[setups] = (
+            "several hosts listen on loopback" if len(isolated) > 1 else _find_gloo_connection_error()
+        )
+        if known[setups] and dist.get_rank() == 0:
+            logger.warning(
+                "gloo cannot connect the workers (%s), so small messages go over %s and stall the GPU. Set "
+                "GLOO_SOCKET_IFNAME to the network interface on every host.",
+                known[setups],
+                config,
+            )
+    return None if known[setups] else f"cpu:gloo,{config}"
+
+
+def _find_gloo_connection_error() -> str:
+    """Return why gloo cannot connect all processes, or an empty string if it can. Collective."""
+    trial, problem = None, ""
+    try:
+        trial = dist.new_group(backend="gloo", timeout=_CONNECT_TIMEOUT)
+    except RuntimeError as error:  # NCCL finds an interface by itself, gloo often does not
+        problem = summarize_distributed_error(error)
+    problems = gather(problem)
+    destroy_group(trial)
+    return next(filter(None, problems), "")
+
+
+def create_and_track_process_groups(create_groups: Callable[[], T], owner: object = None) -> T:
+    """Call ``create_groups`` and return its result, recording the process groups that it creates so that they
+    can be destroyed once ``owner`` (by default the result) is garbage collected. Collective.
+    """
+    before = set(dist.distributed_c10d._world.pg_map)
+    result = create_groups()
+    groups = [ref(group) for group in dist.distributed_c10d._world.pg_map if group not in before]
+    _owned.append((ref(result if owner is None else owner), groups))
+    return result
+
+
+def create_ring_group(model: DistributedDataParallel, comm_timeout: float) -> Any:
+    """Return a group of all workers that, unlike the default one, has ``comm_timeout``. Collective."""
+    timeout = timedelta(seconds=comm_timeout)
+    create = partial(dist.new_group, timeout=timeout, backend=get_staged_backend())
+    group = create_and_track_process_groups(create, owner=model)
+    if model.device_type == "cuda":  # or NCCL would allocate its buffers during backward
+        dist.all_reduce(torch.zeros(1, device=model.device), group=group)
+    return group
+
+
+def destroy_unused_groups(gather: Callable[[Any], list[Any]]) -> None:
+    """Destroy the tracked process groups whose owning object was garbage collected on every process.
+    Collective.
+    """
+    unused = {index for index, (owner, _) in enumerate(_owned) if owner() is None}
+    for index in sorted(set.intersection(*gather(unused)), reverse=True):
+        for group in _owned.pop(index)[1]:
+            destroy_group(group())

@@ -1,0 +1,73 @@
+"""See each call of torch.distributed's collectives, under whichever name a script has imported them."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial, wraps
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch.distributed as dist
+from torch._compile import _disable_dynamo
+
+from hf_decentral.sync.transport.staged import StagedGroup
+
+# The functions of torch.distributed end in these methods.
+_METHOD_PREFIXES = (
+    "allgather", "all_gather", "allreduce", "alltoall", "all_to_all", "barrier", "broadcast", "gather",
+    "monitored_barrier", "recv", "reduce", "scatter", "send",
+)  # fmt: skip
+_thread = threading.local()
+
+observers: list[Callable[[str, dist.ProcessGroup], None]] = []
+"""Each gets a call's name and group before anything is sent, and may raise."""
+runners: WeakKeyDictionary[Any, Callable[[str, partial[Any]], Any]] = WeakKeyDictionary()
+"""By group, a function that runs its calls, given their name and torch's own call."""
+
+
+@contextmanager
+def leave_collectives_to_torch() -> Iterator[None]:
+    """Hide this thread's collectives inside the context. All ranks must hide the same ones."""
+    before, _thread.is_hidden = getattr(_thread, "is_hidden", False), True
+    try:
+        yield
+    finally:
+        _thread.is_hidden = before
+
+
+def is_blocking(call: partial[Any]) -> bool:
+    """Return whether the options of a call to a group's method say that the caller waits at once."""
+    return not getattr(call.keywords.get("opts", call.args[-1]), "asyncOp", True)
+
+
+def intercept(name: str, group: Any, call: partial[Any]) -> Any:
+    """Show a call to the observers, and run it."""
+    if getattr(_thread, "is_hidden", False):
+        return call()
+    # A staged group also gets the calls of C++, such as DDP's broadcasts in a forward pass.
+    if not (isinstance(group, StagedGroup) and name == "broadcast" and not is_blocking(call)):
+        for observe in observers:
+            observe(name, group)
+    with leave_collectives_to_torch():  # one collective may call others
+        return runners[group](name, call) if group in runners else call()
+
+
+@cache
+def wrap_process_group_methods() -> None:
+    """Pass the collectives of all groups through :func:`intercept`."""
+
+    def wrap(name: str, method: Callable[..., object]) -> Callable[..., object]:
+        @wraps(method)
+        @_disable_dynamo
+        def call(group: dist.ProcessGroup, /, *args: object, **kwargs: object) -> object:
+            return intercept(name, group, partial(method, group, *args, **kwargs))
+
+        return call
+
+    for owner in (dist.ProcessGroup, StagedGroup):
+        for name in list(vars(owner)):
+            is_collective = name.lstrip("_").startswith(_METHOD_PREFIXES) and not name.startswith("__")
+            if is_collective and hasattr(dist.ProcessGroup, name):
+                setattr(owner, name, wrap(name, getattr(owner, name)))

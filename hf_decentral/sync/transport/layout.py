@@ -1,0 +1,117 @@
+"""Map ranks to workers and shards, and create process groups among the ranks that hold the same shard."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from hf_decentral.errors import ParameterError
+from hf_decentral.sync.transport.messages import gather
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+
+logger = logging.getLogger(__name__)
+STAGED_BACKEND = "staged_gloo"
+
+
+@dataclass(frozen=True)
+class ShardLayout:
+    """Maps ranks to workers (model replicas) and model shards, where FSDP2 or tensor parallelism spreads each
+    worker over several processes.
+
+    Attributes:
+        ranks: for each shard, the ranks that hold it, in the order of their workers.
+        shard: the index of this process's shard.
+    """
+
+    ranks: tuple[tuple[int, ...], ...]
+    shard: int
+
+    @classmethod
+    def from_mesh(cls, mesh: DeviceMesh | None) -> ShardLayout:
+        """Return the layout of ranks for the device mesh axis that runs across the workers; with None, each
+        process is a worker. Collective.
+
+        Raises:
+            ParameterError: the mesh has several axes, or its workers have different numbers of processes.
+        """
+        if mesh is None:
+            return cls((tuple(range(dist.get_world_size())),), 0)
+        if mesh.ndim != 1:
+            axes: tuple[Any, ...] = mesh.mesh_dim_names or tuple(range(mesh.ndim))
+            raise ParameterError(
+                f"mesh= has the axes {', '.join(map(repr, axes))}",
+                "expected one axis, which runs across the workers",
+                "name it, as in decentralize(optimizer, mesh=mesh['replicate'])",
+            )
+        own: tuple[int, ...] = tuple(sorted(mesh.mesh.tolist()))
+        gathered = [own] * dist.get_world_size()
+        if _covers_all_ranks(mesh):  # ranks outside the mesh would never join this gather
+            gathered = gather(own)
+        ranks = tuple(sorted(set(gathered)))
+        covered = sorted(rank for shard in ranks for rank in shard)
+        if len(set(map(len, ranks))) > 1 or covered != list(range(dist.get_world_size())):
+            shown = "; ".join(", ".join(map(str, shard)) for shard in ranks)
+            raise ParameterError(
+                f"the processes that would average with each other are {shown}",
+                f"expected workers with equally many of the {dist.get_world_size()} processes",
+                "make one mesh of all processes, as init_device_mesh(device, (workers, devices), "
+                "mesh_dim_names=('replicate', 'shard')), and pass mesh['replicate']",
+            )
+        if len(own) == 1 < len(ranks):
+            logger.warning(
+                "mesh= has one worker, of %d processes, which trains alone. For several workers, make it as "
+                "init_device_mesh(device, (workers, devices), mesh_dim_names=('replicate', 'shard')).",
+                len(ranks),
+            )
+        return cls(ranks, ranks.index(own))
+
+    @property
+    def ranks_by_worker(self) -> tuple[tuple[int, ...], ...]:
+        """For each worker (model replica), the ranks of the processes that hold its shards."""
+        return tuple(zip(*self.ranks, strict=True))
+
+    def new_group(
+        self, members: Iterable[Iterable[int]], timeout: timedelta | None, backend: str | None = None
+    ) -> Any:
+        """Create a process group for each set of workers in ``members``, separately for each model shard;
+        return the group that contains this rank, or None. Collective.
+        """
+        groups = [[shard[worker] for worker in workers] for workers in members for shard in self.ranks]
+        return create_groups_and_get_own(groups, timeout, backend)
+
+
+def _covers_all_ranks(mesh: DeviceMesh) -> bool:
+    """Return whether the device mesh that ``mesh`` was sliced from contains all ranks; a mesh of one axis is
+    assumed to.
+    """
+    whole = getattr(mesh, "_get_root_mesh", lambda: mesh)()
+    return whole.ndim == 1 or whole.size() == dist.get_world_size()
+
+
+def create_groups_and_get_own(
+    members: Sequence[Sequence[int]], timeout: timedelta | None, backend: str | None = None
+) -> Any:
+    """Create a process group for each list of ranks; return this rank's, or None. Collective."""
+    groups = [dist.new_group(list(ranks), timeout=timeout, backend=backend) for ranks in members]
+    return next((group for group in groups if isinstance(group, dist.ProcessGroup)), None)
+
+
+def get_staged_backend() -> str | None:
+    """Return the backend of staged groups (see staged.py) if the default group is one, else None."""
+    return STAGED_BACKEND if STAGED_BACKEND in dist.get_backend_config() else None
+
+
+def destroy_group(group: Any) -> None:
+    """Destroy a process group, unless it is None or gone. Gloo's threads end with its last reference."""
+    if group is not None and dist.is_initialized():
+        with suppress(ValueError):  # destroyed before, alone or with an earlier default group
+            dist.destroy_process_group(group)

@@ -1,0 +1,127 @@
+"""Exchange messages that recur in every step in half a round trip, by posting their receives early.
+
+Gloo sends a message only once the receiver's notice has arrived, so each of its collectives takes a whole
+round trip, and a group runs only two at a time. Here the notices are sent a step ahead, and any number of
+messages can be in flight. A posted receive has no deadline until it is waited for, and nothing waits for it
+at exit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import torch
+from torch import Tensor
+from torch._C._autograd import _enable_record_function
+
+from hf_decentral.sync.transport.link.core import Handle, Link, Transfer
+from hf_decentral.sync.transport.link.staging import Stager
+from hf_decentral.sync.transport.link.tags import CHANNEL_TAGS, ONLY_TAG
+from hf_decentral.sync.transport.lost import is_connection_error
+
+Messages = Iterable[tuple[int, Tensor]]
+"""Pairs of a peer and the tensor to send to it or to receive from it."""
+_MAX_EARLY_BYTES = 1 << 25  # beyond that, half a round trip is little beside the transfer
+_Slot = tuple[int, int]  # the sender, and the message's bytes
+
+
+class Channel:
+    """One kind of message on a link. A message's tag is its size, and messages of one size arrive in order,
+    so ranks need not agree on which receives are early. One thread uses it at a time.
+
+    Args:
+        first_tag: added to the tags, which keeps a link's channels apart; see ``tags.py``.
+        compresses: whether large messages are compressed without loss, which takes a copy on each side.
+    """
+
+    def __init__(self, link: Link, first_tag: int = ONLY_TAG, compresses: bool = False) -> None:
+        self.link, self._first_tag, self._compresses = link, first_tag, compresses
+        self._posted: defaultdict[_Slot, deque[tuple[Tensor, Handle]]] = defaultdict(deque)
+        self._used: Counter[_Slot] = Counter()
+        self._stager = Stager()  # its own, so that no result waits behind another channel's
+        self.sent_bytes = 0
+
+    def start(self, receives: Messages = (), sends: Messages = (), recurs: bool = False) -> Transfer:
+        """Start to receive and to send CPU tensors.
+
+        Args:
+            recurs: also post the receives of the next such exchange.
+        """
+        incoming = [(target, *self.receive(peer, target, recurs)) for peer, target in receives]
+        outgoing = [self.send(peer, tensor) for peer, tensor in sends]
+
+        def copy_early_messages() -> None:
+            for target, buffer, _ in incoming:
+                if buffer is not target:
+                    target.view(-1).view(torch.uint8).copy_(buffer)
+
+        return Transfer([*(work for _, _, work in incoming), *outgoing], copy_early_messages)
+
+    def start_all_to_all(self, output: Tensor, input: Tensor, recurs: bool = False) -> Handle:
+        """Start sending part ``k`` of ``input`` to rank ``k``, and receiving its part of ``output``."""
+        if not input.is_cuda:
+            return self._start_parts(output, input, recurs)
+
+        def start(own: list[Tensor], got: list[Tensor]) -> Callable[[], None]:
+            # Gloo's own deadline may be the shorter one for connecting.
+            return partial(self._start_parts(got[0], own[0], recurs).wait, self.link.timeout)
+
+        return self._stager.submit(start, [input], [output])
+
+    def _start_parts(self, output: Tensor, input: Tensor, recurs: bool) -> Transfer:
+        link = self.link
+        received, sent = (x.view(-1).tensor_split(link.size) for x in (output, input))
+        received[link.rank].copy_(sent[link.rank])
+        return self.start([(k, received[k]) for k in link.peers], [(k, sent[k]) for k in link.peers], recurs)
+
+    def send(self, peer: int, tensor: Tensor, capacity: int | None = None) -> Handle:
+        """Start to send a tensor. Unless striped, it may be shorter than the receiver's ``capacity``."""
+        self.sent_bytes += tensor.nbytes
+        return self.link.send(tensor, peer, self._get_tag(capacity or tensor.nbytes), self._compresses)
+
+    def receive(self, peer: int, target: Tensor, recurs: bool = False) -> tuple[Tensor, Handle]:
+        """Return the buffer and the handle of the next message: an early receive's, or else ``target``."""
+        slot = peer, target.nbytes
+        if recurs:  # before sending: a notice that reaches a rank after its exit resets the connection
+            self._post_early(slot, 2 * (target.nbytes <= _MAX_EARLY_BYTES))
+        self._used[slot] += 1
+        if posted := self._posted[slot]:
+            return posted.popleft()
+        return target, self.link.receive(target, peer, self._get_tag(target.nbytes), self._compresses)
+
+    def expect_again(self) -> None:
+        """Post receives for messages like those since the last call, the latest first."""
+        used, self._used, room = self._used, Counter(), _MAX_EARLY_BYTES
+        for (peer, size), count in reversed(used.items()):
+            fitting = min(count, room // size) if size else 0
+            self._post_early((peer, size), fitting)
+            room -= fitting * size
+
+    def _get_tag(self, size: int) -> int:
+        return self._first_tag + min(size, CHANNEL_TAGS - 1)
+
+    def _post_early(self, slot: _Slot, count: int) -> None:
+        (peer, size), posted = slot, self._posted[slot]
+        try:
+            with hide_from_profiler():
+                while len(posted) < count:
+                    buffer = torch.empty(size, dtype=torch.uint8, device="cpu")
+                    posted.append(
+                        (buffer, self.link.receive(buffer, peer, self._get_tag(size), self._compresses))
+                    )
+        except RuntimeError as error:
+            if not is_connection_error(error):  # the peer may have finished; if not, the next message raises
+                raise
+
+
+@contextmanager
+def hide_from_profiler() -> Iterator[None]:
+    """Record no event for the messages started in this context, since it could outlive the profile."""
+    _enable_record_function(False)
+    try:
+        yield
+    finally:
+        _enable_record_function(True)

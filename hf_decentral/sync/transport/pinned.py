@@ -1,0 +1,56 @@
+"""Keep a GPU's tensors in the host's memory between their uses."""
+
+from __future__ import annotations
+
+import math
+import os
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import torch
+from torch import Tensor
+
+from hf_decentral.sync.transport.link.staging import allocate_on_host
+
+_PAGE = 1 << 21  # elements
+_CGROUP = Path("/sys/fs/cgroup")
+# The file with a container's limit, and the entry of memory.stat that counts its use without cached files.
+_CGROUP_VERSIONS = ("memory.max", "anon"), ("memory/memory.limit_in_bytes", "total_rss")
+
+
+class PinnedTensor:
+    """Pinned memory for a contiguous tensor of the dtype and GPU of ``like``, undefined at first."""
+
+    def __init__(self, shape: tuple[int, ...], like: Tensor) -> None:
+        self._shape, self._device = shape, like.device
+        # torch rounds each pinned allocation up to a power of two, so all parts but the last are one.
+        pages, rest = divmod(math.prod(shape), _PAGE)
+        self._sizes = [_PAGE << bit for bit in range(pages.bit_length()) if pages >> bit & 1] + [rest]
+        self._parts = [allocate_on_host([size], like.dtype, for_gpu=True) for size in self._sizes]
+
+    def read_into(self, out: Tensor) -> Tensor:
+        """Queue a copy to the GPU on the current stream, and return ``out``."""
+        for target, part in zip(torch.split(out.view(-1), self._sizes), self._parts, strict=True):
+            target.copy_(part, non_blocking=True)
+        return out
+
+    def write(self, values: Tensor) -> None:
+        """Queue a copy from the GPU on the current stream."""
+        for source, part in zip(torch.split(values.view(-1), self._sizes), self._parts, strict=True):
+            part.copy_(source, non_blocking=True)
+
+    def copy_to_cpu(self) -> Tensor:
+        """Wait for the current stream's writes, and return the values as an ordinary tensor."""
+        torch.cuda.current_stream(self._device).synchronize()
+        return torch.cat(self._parts).view(self._shape)
+
+
+def has_free_host_memory(nbytes: float) -> bool:
+    """Return whether this machine, and its container, have so many bytes free for each of its processes."""
+    free: int = psutil.virtual_memory().available
+    for limit, entry in _CGROUP_VERSIONS:
+        with suppress(OSError, ValueError):  # there is no limit
+            words = (_CGROUP / limit).with_name("memory.stat").read_text().split()
+            free = min(free, int((_CGROUP / limit).read_text()) - int(words[words.index(entry) + 1]))
+    return int(os.environ.get("LOCAL_WORLD_SIZE", 1)) * nbytes <= free

@@ -1,0 +1,492 @@
+"""The transport between processes, over torch.distributed (gloo or NCCL)."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import cache, partial
+from itertools import count
+from threading import Lock
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from hf_decentral.errors import LaunchError, MismatchError, PeerLost, join_worker_messages
+from hf_decentral.rounds import Round
+from hf_decentral.sync.transport.background import BackgroundThread, is_on_gossip_stream, run_on_side_stream
+from hf_decentral.sync.transport.combine import (
+    HALF_DTYPES,
+    WeightedSumCalculator,
+    divide_sum_by_workers,
+    get_own_decoded_payload,
+    sum_received_payloads,
+    sum_without_scaling,
+)
+from hf_decentral.sync.transport.exchange import DeadlineWaiter, PendingExchange, UnscaledSum, Waits
+from hf_decentral.sync.transport.groups import (
+    TransportGroups,
+    create_and_track_process_groups,
+    destroy_unused_groups,
+)
+from hf_decentral.sync.transport.layout import ShardLayout, destroy_group
+from hf_decentral.sync.transport.link import rings, tags
+from hf_decentral.sync.transport.link.core import Link
+from hf_decentral.sync.transport.lost import WorkerStatusStore, summarize_distributed_error
+from hf_decentral.sync.transport.messages import gather
+from hf_decentral.sync.transport.sharded import Messages, compute_shard_length, run_sharded_two_host_average
+from hf_decentral.sync.transport.wire import Send, T, Transport
+from hf_decentral.topology.base import Topology
+from hf_decentral.topology.shards import ShardAssignment, find_sharded_rounds
+from hf_decentral.utils.network import COMM_TIMEOUT
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+_CPU_BACKEND = "gloo"
+_serial = count()
+
+
+class _RoundPeers(NamedTuple):
+    """This worker's peers in one gossip round: whom it receives from and sends to, and the group with which
+    it takes an unweighted mean, if any.
+    """
+
+    senders: tuple[int, ...]
+    receivers: tuple[int, ...]
+    group: tuple[int, ...]
+
+
+def get_backend(device: torch.device, group: Any = None) -> str:
+    """Return the backend that sends a device's tensors, such as ``"nccl"``, or an empty string.
+
+    A group may have one for each device type (``"cpu:gloo,cuda:nccl"``), and ``dist.get_backend()`` only
+    says ``"undefined"`` where ``init_process_group()`` has chosen by itself.
+
+    Args:
+        group: the process group; None: the default one.
+    """
+    pairs = (pair.partition(":") for pair in dist.get_backend_config(group).split(","))
+    return next((name for kind, _, name in pairs if kind == device.type), "")
+
+
+def get_comm_device(device: torch.device) -> torch.device:
+    """Return the device for small tensors in collectives of the default group: ``device`` itself under a
+    backend such as NCCL, and the CPU under gloo.
+    """
+    return torch.device("cpu") if get_backend(device) in ("", _CPU_BACKEND) else device
+
+
+def compute_ring_traffic_factor(group_size: int) -> float:
+    """Return the multiple of a tensor's bytes that each member of a ring All-Reduce sends."""
+    return 2 * (group_size - 1) / group_size
+
+
+class ProcessTransport:
+    """The transport for workers that a launcher has started as separate processes.
+
+    It has its own process groups, so that its messages cannot be confused with the user's collectives, and
+    its own deadline.
+
+    Args:
+        deadline_seconds: longest wait for an exchange.
+        mesh: the device mesh axis that runs across the workers; by default each process is a worker.
+        groups: process groups to use instead of ``mesh``; by default new ones.
+        rounds: whether to create the process group for gossip now, rather than in :meth:`prepare`.
+
+    Attributes:
+        sent_to: the gossip bytes sent to each worker; they add up to ``sent_bytes``.
+        averaged_to: the bytes that :meth:`average_` sent to each worker; not included in ``sent_bytes``.
+
+    Raises:
+        ParameterError: a mesh that does not divide the processes into workers.
+    """
+
+    def __init__(
+        self,
+        deadline_seconds: float = COMM_TIMEOUT,
+        mesh: DeviceMesh | None = None,
+        *,
+        groups: TransportGroups | None = None,
+        rounds: bool = True,
+    ) -> None:
+        timeout = timedelta(seconds=deadline_seconds)
+        groups = groups or TransportGroups.open(ShardLayout.from_mesh(mesh), timeout, mesh, rounds=rounds)
+        self._owned_groups: TransportGroups | None = groups
+        self._layout = groups.layout
+        same = self._layout.ranks[self._layout.shard]
+        self.workers = len(same)
+        self.local: tuple[int, ...] = (same.index(dist.get_rank()),)
+        self.shard_group = self._layout.ranks_by_worker[self.local[0]]
+        self._groups: dict[tuple[int, ...], Any] = {}
+        self._shards: dict[str, ShardAssignment] = {}
+        self._peers: dict[str, _RoundPeers] = {}  # of the prepared rounds, by their key
+        self._nccl = torch.cuda.is_available() and get_backend(torch.device("cuda"), groups.rounds) == "nccl"
+        self._link: Link | None = None  # for the messages of gossip's rounds, unless NCCL sends them
+        if groups.rounds is not None:
+            self._set_gossip_process_group(groups.rounds)
+        self._notes = WorkerStatusStore(self.local[0], f"{next(_serial)}.{self._layout.shard}")
+        self._waiter = DeadlineWaiter(self._notes, deadline_seconds, timed=True)
+        self._combine = WeightedSumCalculator()
+        self._background = BackgroundThread()
+        self._buffers: dict[tuple[int, int, torch.dtype], Tensor] = {}
+        self._counter_lock = Lock()
+        self.sent_bytes = 0.0
+        self.sent_to, self.averaged_to = [0.0] * self.workers, [0.0] * self.workers
+
+    @property
+    def waited_seconds(self) -> float:
+        """Seconds that this process has waited for exchanges."""
+        return self._waiter.seconds
+
+    @property
+    def _process_groups(self) -> TransportGroups:
+        if self._owned_groups is None:
+            raise LaunchError(
+                "an exchange was asked of a transport that was released",
+                "a transport is used until release() destroys its process groups",
+                "decentralize a new optimizer to continue training",
+            )
+        return self._owned_groups
+
+    def _set_gossip_process_group(self, group: Any) -> None:
+        self._owned_groups = replace(self._process_groups, rounds=group)
+        self._groups[tuple(range(self.workers))] = group
+        self._link = Link.open(group)
+        if self._nccl:
+            # NCCL connects a group in its first call, which could hang if only some pairs took part.
+            joined = torch.zeros(1, device=torch.device("cuda", torch.cuda.current_device()))
+            dist.all_reduce(joined, group=group)
+
+    def prepare(self, topology: Topology) -> None:
+        """Create the process groups that a topology's gossip rounds need. Collective.
+
+        Three or more workers that average among themselves get a group for an All-Reduce. Hierarchical rounds
+        need none, since they send point to point.
+        """
+        if self._process_groups.rounds is None:
+            self._set_gossip_process_group(self._process_groups.new_group(range(self.workers)))
+        for phase in topology.phases:
+            self.prepare(phase)
+        if topology.period is None:
+            return  # rounds that never repeat are sent point to point
+        shards = find_sharded_rounds(topology)
+        self._shards.update({key: who[self.local[0]] for key, who in shards.items() if self.local[0] in who})
+        for round in topology.rounds():
+            self._peers[round.fingerprint] = self._find_round_peers(round)
+            for group in round.groups or ():
+                if (
+                    len(group) > 2
+                    and group not in self._groups
+                    and group[0] not in shards.get(round.fingerprint, ())
+                ):
+                    self._groups[group] = self._process_groups.new_group(group)
+
+    def _find_round_peers(self, round: Round) -> _RoundPeers:
+        me = self.local[0]
+        return _RoundPeers(
+            round.get_in_neighbours(me),
+            round.get_out_neighbours(me),
+            next((g for g in round.groups or () if me in g), ()),
+        )
+
+    def start(self, request: Send, step: int, bucket: int = 0, *, lane: int | None = None) -> PendingExchange:
+        """Start sending a payload to this worker's neighbours, and return a handle to wait for; ``lane`` is
+        the former name of ``bucket``.
+        """
+        round, bucket = request.round, bucket if lane is None else lane
+        peers = (self._peers and self._peers.get(round.fingerprint)) or self._find_round_peers(round)
+        if request.gathers:
+            return self._start_gather(request, peers, step, bucket)
+        if not peers.senders and not peers.receivers:
+            return PendingExchange(round, lambda: None, partial(get_own_decoded_payload, request))
+        if self._shards and round.fingerprint in self._shards and request.codec is None:
+            return self._start_hierarchical_average(request, self._shards[round.fingerprint], step, bucket)
+        if peers.group in self._groups and request.codec is None:  # a collective cannot sum encoded payloads
+            if self._link and self._link.is_striped:  # torch's All-Reduce would take one connection
+                return self._start_in_shards(request, peers, step, bucket)
+            return self._start_all_reduce(request, peers.group, step, bucket)
+        return self._start_point_to_point(request, peers, step, bucket)
+
+    def _start_gather(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
+        """Start point-to-point messages that arrive side by side in ``request.into``."""
+        me, payload, into = self.local[0], request.payload, cast(Tensor, request.into)
+        inbox = {j: slot for (j, _), slot in zip(request.round.rows[me], into[0], strict=False)}
+        if me in inbox:
+            inbox.pop(me).copy_(payload[0])
+        self._add_sent_bytes(len(peers.receivers) * payload.nbytes)
+        outbox = [(j, payload[0]) for j in peers.receivers]
+        waits = self._start_sends_and_receives(step, bucket, 0, list(inbox.items()), outbox)
+        arrive = cache(partial(self._wait_for_work, waits, step, payload))
+        return PendingExchange(request.round, arrive, lambda: into)
+
+    def _start_in_shards(self, request: Send, peers: _RoundPeers, step: int, bucket: int) -> PendingExchange:
+        if len(peers.group) == 2:  # as many bytes, in one message
+            return self._start_point_to_point(request, peers, step, bucket)
+        return self._start_hierarchical_average(request, ShardAssignment(peers.group, (), 0.0), step, bucket)
+
+    def _start_all_reduce(
+        self, request: Send, group: tuple[int, ...], step: int, bucket: int
+    ) -> PendingExchange:
+        """Start averaging a payload over a group of workers with one All-Reduce; half precision is summed in
+        float32.
+        """
+        payload = request.payload
+        dtype = torch.float32 if payload.dtype in HALF_DTYPES else payload.dtype
+        buffer = self._get_receive_buffer(bucket, 0, payload, dtype)
+        if request.copied_to is None or request.copied_to.data_ptr() != buffer.data_ptr():
+            buffer.copy_(payload)
+        others = tuple(j for j in group if j != self.local[0])
+        with self._waiter.translate_errors(others, step):
+            work = dist.all_reduce(buffer, group=self._groups[group], async_op=True)
+        self._add_sent_bytes(compute_ring_traffic_factor(len(group)) * buffer.nbytes)
+        self._add_ring_all_reduce_bytes(self.sent_to, group, buffer)
+        answer = partial(divide_sum_by_workers, request, buffer, len(group))
+        arrive = cache(partial(self._wait_for_work, [(others, work)], step, payload))
+        unscaled = partial(UnscaledSum, buffer, 1.0 / len(group), is_summed_in_place=True)
+        return PendingExchange(request.round, arrive, answer, unscaled)
+
+    def _start_point_to_point(
+        self, request: Send, peers: _RoundPeers, step: int, bucket: int
+    ) -> PendingExchange:
+        """Start point-to-point messages to and from the neighbours."""
+        me, round, payload = self.local[0], request.round, request.payload
+        senders, receivers, _ = peers
+        inbox = [self._get_receive_buffer(bucket, k, payload, payload.dtype) for k in range(len(senders))]
+        self._add_sent_bytes(len(receivers) * payload.numel() * payload.element_size())
+        outbox = [(j, payload) for j in receivers]
+        waits = self._start_sends_and_receives(
+            step, bucket, 0, list(zip(senders, inbox, strict=True)), outbox
+        )
+        received = iter(inbox)
+        terms = [  # in the order of their senders
+            ((payload if j == me else next(received))[0], weight) for j, weight in round.rows[me]
+        ]
+        answer = partial(sum_received_payloads, request, terms, self._combine)
+        arrive = cache(partial(self._wait_for_work, waits, step, payload))
+        return PendingExchange(
+            round, arrive, answer, partial(sum_without_scaling, payload, terms, self._combine)
+        )
+
+    def _start_hierarchical_average(
+        self, request: Send, shards: ShardAssignment, step: int, bucket: int
+    ) -> PendingExchange:
+        """Start a hierarchical average over two hosts, in which each worker sends only its own slice of the
+        payload to the other host.
+        """
+        payload, count = request.payload, len(shards.inside)
+        size, place = compute_shard_length(payload.numel(), count), shards.inside.index(self.local[0])
+        mine = min(size, max(0, payload.numel() - place * size))
+        sent = payload.numel() - mine + (count - 1 + bool(shards.across)) * mine
+        self._add_sent_bytes(sent * payload.element_size())
+        space = self._get_receive_buffer(bucket, -1, payload, payload.dtype, (count + 1) * size)[0]
+
+        def swap(phase: int, inbox: Messages, outbox: Messages) -> None:
+            self._wait_for_work(
+                self._start_sends_and_receives(step, bucket, phase, inbox, outbox), step, payload
+            )
+
+        work = partial(run_sharded_two_host_average, payload[0], shards, place, space, swap, self._combine)
+        arrive = self.run_in_background(work, payload)
+        average = space[: payload.numel()].unsqueeze(0)
+        into = request.into
+        return PendingExchange(
+            request.round,
+            arrive,
+            lambda: average if into is None else into.copy_(average),
+            partial(UnscaledSum, average, 1.0),
+        )
+
+    def _add_sent_bytes(self, sent: float) -> None:
+        with self._counter_lock:  # two threads begin exchanges
+            self.sent_bytes += sent
+
+    def _add_ring_all_reduce_bytes(
+        self, byte_counts: list[float], group: Sequence[int], tensor: Tensor
+    ) -> None:
+        following = group[(group.index(self.local[0]) + 1) % len(group)]
+        with self._counter_lock:
+            byte_counts[following] += compute_ring_traffic_factor(len(group)) * tensor.nbytes
+
+    def _start_sends_and_receives(
+        self, step: int, bucket: int, phase: int, inbox: Messages, outbox: Messages
+    ) -> Waits:
+        """Start the point-to-point receives of ``inbox`` and then the sends of ``outbox``, both ``(worker,
+        tensor)`` pairs, and return their work handles. Empty tensors are skipped.
+        """
+        tag = tags.compute_round_tag(step, bucket, phase)
+        # Receives first: otherwise the two directions of a link take turns instead of running at once.
+        calls: list[tuple[Any, Tensor, int]] = [(dist.irecv, box, j) for j, box in inbox if box.numel()]
+        calls += [(dist.isend, box, j) for j, box in outbox if box.numel()]
+        peers = tuple(dict.fromkeys(j for _, _, j in calls))
+        if not calls:
+            return ()
+        with self._counter_lock:
+            for j, box in outbox:
+                self.sent_to[j] += box.nbytes
+        group, on_gpu = self._process_groups.rounds, calls[0][1].is_cuda
+        if on_gpu and get_backend(torch.device("cuda"), group) == _CPU_BACKEND:
+            raise LaunchError(
+                "the parameters are on a GPU, and the backend is gloo",
+                "gloo sends only CPU tensors from one worker to another",
+                "use NCCL: leave out --ddp_backend gloo, or call init_process_group('nccl')",
+            )
+        with self._waiter.translate_errors(peers, step):
+            if self._link is None or (on_gpu and self._nccl):
+                ops = [dist.P2POp(call, box, group=group, group_peer=j) for call, box, j in calls]
+                return [(peers, work) for work in dist.batch_isend_irecv(ops)]
+            start = {dist.irecv: self._link.receive, dist.isend: self._link.send}
+            return [((j,), start[call](box, j, tag)) for call, box, j in calls]
+
+    def _wait_for_work(self, waits: Waits, step: int, like: Tensor) -> None:
+        if like.is_cuda:
+            self._run_and_time_stream_wait(partial(self._waiter.wait, waits, step, nccl=self._nccl))
+        else:
+            self._waiter.wait(waits, step)
+
+    def _run_and_time_stream_wait(self, wait: Callable[[], T]) -> T:
+        """Call ``wait``, which makes the current CUDA stream wait for communication, and count that as
+        waiting time unless the current stream is gossip's own side stream.
+        """
+        return wait() if is_on_gossip_stream() else self._waiter.time_stream_wait(wait)
+
+    def _get_receive_buffer(
+        self, bucket: int, buffer_index: int, like: Tensor, dtype: torch.dtype, length: int | None = None
+    ) -> Tensor:
+        """Return a bucket's reusable receive buffer number ``buffer_index``, allocating it on first use."""
+        shape = like.shape if length is None else torch.Size((1, length))
+        buffer = self._buffers.get((bucket, buffer_index, dtype))
+        if buffer is None or buffer.shape != shape or buffer.device != like.device:
+            buffer = like.new_empty(shape, dtype=dtype)
+            self._buffers[bucket, buffer_index, dtype] = buffer
+        return buffer
+
+    def run_in_background(self, work: Callable[[], T], like: Tensor | None = None) -> Callable[[], T]:
+        """Start ``work`` in the background, and return a function that waits for its result. It runs on a
+        CUDA side stream if NCCL sends tensors on the device of ``like``, and otherwise on a thread.
+        """
+        if self._nccl and (like is None or like.is_cuda):
+            return partial(self._run_and_time_stream_wait, run_on_side_stream(work))
+        job = self._background.submit_for(like, work)
+        wait = partial(self._waiter.wait_for_job, job, self._list_other_workers())
+        return partial(self._run_and_time_stream_wait, wait) if like is not None and like.is_cuda else wait
+
+    def average_(self, tensor: Tensor) -> Tensor:
+        """Replace a tensor by its mean over the workers, summing half precision in float32. Collective."""
+        total = tensor.to(torch.float32) if tensor.dtype in HALF_DTYPES else tensor
+        self._run_collective(rings.sum_, total)
+        self._add_ring_all_reduce_bytes(self.averaged_to, range(self.workers), total)
+        return tensor.copy_(total.div_(self.workers))
+
+    def broadcast_(self, tensor: Tensor) -> Tensor:
+        """Replace a tensor by worker 0's. Collective."""
+        self._run_collective(rings.broadcast_, tensor)
+        return tensor
+
+    def _run_collective(self, collective: Callable[..., object], tensor: Tensor) -> None:
+        group = self._process_groups.calls
+        if tensor.is_cpu and not get_backend(tensor.device, group):
+            raise LaunchError(
+                f"a parameter or buffer is on the CPU, and the backend is {dist.get_backend_config(group)}",
+                "CPU tensors need gloo, which could not connect the workers",
+                "set GLOO_SOCKET_IFNAME to the network interface on every host, or keep the model on the GPU",
+            )
+        if tensor.is_cuda and self._process_groups.shared is not None:
+            group = self._get_user_process_group(tensor)
+        with self._waiter.translate_errors(self._list_other_workers(), -1):
+            collective(tensor, group=group)
+            if tensor.is_cuda:  # NCCL's deadline counts from queueing, so a whole model must not queue up
+                torch.cuda.current_stream(tensor.device).synchronize()
+
+    def _get_user_process_group(self, tensor: Tensor) -> Any:
+        """Return the training script's own process group, for a blocking collective on a GPU tensor.
+
+        The script may be using that group too. So this first checks that all workers have arrived here, with
+        tensors of the same size and dtype.
+        """
+        own = f"{tensor.numel()} elements of {tensor.dtype}"
+        if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
+            shown = join_worker_messages({worker: f"{sent!s:.80}" for worker, sent in others.items()})
+            raise MismatchError(
+                f"this worker averages or broadcasts {own}, and others do not ({shown})",
+                "all workers make the same collective calls in the same order",
+                "evaluate, save and average on every worker, not only on the main one",
+            )
+        return self._process_groups.shared
+
+    def gather(self, value: Any) -> list[Any]:
+        """Gather a Python value from all the workers; with sharded models, among the processes that hold the
+        same shard. Collective.
+        """
+        groups = self._process_groups
+        with self._waiter.translate_errors(self._list_other_workers(), -1):
+            return gather(value, groups.calls, mailbox=groups.gathers)
+
+    def gather_in_shard_group(self, value: T) -> list[T]:
+        """Gather a Python value from all the processes that share this worker's sharded model. Collective
+        among them.
+        """
+        if (group := self._process_groups.shards) is None:
+            return [value]
+        with self._waiter.translate_errors(self.local, -1):
+            return gather(value, group)
+
+    def translate_error(self, error: Exception) -> PeerLost:
+        """Return an error that names the lost worker, for a failed collective of torch or the script."""
+        self._notes.post_waiting_status(-1, self._list_other_workers())
+        return self._notes.make_peer_lost_error(
+            self._list_other_workers(), -1, summarize_distributed_error(error)
+        )
+
+    def shorten_deadline(self, seconds: float) -> None:
+        """Make waits for other workers time out ``seconds`` from now. NCCL waits are unaffected, since they
+        never block the CPU.
+        """
+        self._waiter.shorten_deadline(seconds)
+
+    def abort_gossip_exchanges(self) -> None:
+        """Abort all gossip exchanges over gloo, on this worker and its neighbours; blocking collectives such
+        as :meth:`gather` keep working.
+        Any thread may call it.
+        """
+        self.shorten_deadline(0.0)  # a wait for a message that is half sent does not notice the closing
+        groups = [group for members, group in list(self._groups.items()) if self.local[0] in members]
+        for link in filter(None, (self._link, *(Link.open(group, is_striped=False) for group in groups))):
+            # Never free them: at exit their destructors would wait for such a message.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object([groups, link.abort()]))
+
+    def close(self, step: int) -> None:
+        """Tell the other workers that this process ends normally after ``step`` steps."""
+        self._notes.post_ended_status(step)
+
+    def release(self) -> None:
+        """Free threads, process groups and buffers permanently, once nothing is in flight. Collective."""
+        groups, self._owned_groups = self._owned_groups, None
+        if groups is not None:
+            self._background.close()
+            self._waiter.close()
+            for group in (*self._groups.values(), groups.calls, groups.shards):
+                destroy_group(group)
+            self._groups, self._buffers, self._combine, self._link = {}, {}, WeightedSumCalculator(), None
+
+    def _list_other_workers(self) -> tuple[int, ...]:
+        return tuple(j for j in range(self.workers) if j != self.local[0])
+
+
+def open_transport(comm_timeout: float, mesh: DeviceMesh | None) -> ProcessTransport:
+    """Open a torch.distributed transport, and destroy the unused process groups of earlier training runs in
+    this process. Collective.
+
+    The process group for gossip messages is created later, by the transport's ``prepare(topology)``.
+    """
+    transport = create_and_track_process_groups(partial(ProcessTransport, comm_timeout, mesh, rounds=False))
+    destroy_unused_groups(partial(gather_from_all_processes, transport))
+    return transport
+
+
+def gather_from_all_processes(transport: Transport, value: Any) -> list[Any]:
+    """Gather a Python value from every process, including each shard of a sharded worker. Collective."""
+    return [item for worker in transport.gather(transport.gather_in_shard_group(value)) for item in worker]

@@ -1,0 +1,75 @@
+"""Copy the scripts, recipes and launch files that ship with the package into a folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hf_decentral.errors import LaunchError, SettingsError, not_writable_error
+from hf_decentral.utils.files import write_text
+
+_PACKAGE = Path(__file__).resolve().parents[2]
+_FOLDERS = ("accelerate_configs", "scripts")
+_MAINTENANCE = "maintenance"
+_ESSENTIAL = (
+    "accelerate_configs/",
+    "scripts/pretrain_gpt2.py",
+    "scripts/finetune_translation.py",
+    "scripts/benchmark.py",
+    "scripts/examples/train.py",
+    "scripts/examples/lora.py",
+    "scripts/recipes/",
+    "scripts/slurm/",
+)
+
+
+def copy_bundled_files(folder: Path, include_research: bool, force: bool) -> dict[str, list[str]]:
+    """Copy the scripts, recipes and launch files that ship with the package into ``folder``, and return their
+    names under the keys ``copied``, ``unchanged`` and ``kept``.
+
+    Args:
+        include_research: also copy the research scripts and the other examples.
+        force: overwrite files that differ, instead of keeping them.
+    """
+    if folder.exists() and not folder.is_dir():
+        raise SettingsError(f"{str(folder)!r} is a file", "expected a folder", "name another path")
+    result: dict[str, list[str]] = {"copied": [], "unchanged": [], "kept": []}
+    for name, source in _find_bundled_files().items():
+        # A research script from an earlier init is still compared, and updated by --force.
+        if include_research or name.startswith(_ESSENTIAL) or (folder / name).exists():
+            result[_copy_file(source, folder / name, force)].append(name)
+    return result
+
+
+def _copy_file(source: Path, target: Path, force: bool) -> str:
+    content = source.read_bytes()
+    try:
+        existing = target.read_bytes() if target.exists() else None
+    except OSError as error:
+        raise not_writable_error(target, str(error)) from error
+    if existing == content:
+        return "unchanged"
+    if existing is not None and not force:
+        return "kept"
+    write_text(target, content.decode())
+    return "copied"
+
+
+def _find_bundled_files() -> dict[str, Path]:
+    """Return the paths of the bundled scripts, recipes and launch files, by relative name.
+
+    A wheel has them inside the package, a clone beside it.
+    """
+    files = {}
+    for name in _FOLDERS:
+        root = next((path for path in (_PACKAGE / f"_{name}", _PACKAGE.parent / name) if path.is_dir()), None)
+        if root is None:
+            raise LaunchError(
+                f"this installation has no {name} folder", f"expected it in {_PACKAGE}", "install it again"
+            )
+        for path in sorted(root.rglob("*")):
+            relative = path.relative_to(root)
+            hidden = any(part.startswith((".", "__pycache__", _MAINTENANCE)) for part in relative.parts)
+            # Maintenance scripts are also linked from the top folder; in a wheel those links are copies.
+            if path.is_file() and not hidden and not (root / _MAINTENANCE / relative).exists():
+                files[f"{name}/{relative.as_posix()}"] = path
+    return files

@@ -1,0 +1,184 @@
+"""The tasks, sizes and training variants that ``reproduce`` and ``demo`` offer."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.job.checkpoint.directory import (
+    RUN_FOLDER_PREFIX,
+    TRAINER_PREFIX,
+)
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, get_gradient_format_title
+from hf_decentral.tools.experiments import paper_steps
+
+PACKAGE = Path(__file__).resolve().parents[2]
+Flags = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class TrainingVariant:
+    """One training method to compare in an experiment, such as All-Reduce or gossip.
+
+    The default optimizer is Adam for All-Reduce and AccumAdam for gossip.
+
+    Attributes:
+        label: the name in tables; ``{optim}`` is replaced by the optimizer that the run used.
+        flags: the training script's flags that select this method.
+    """
+
+    label: str
+    topology: str
+    averaging: str = "plain"
+    flags: Flags = field(default_factory=dict)
+
+    @property
+    def requires_training(self) -> bool:
+        """Whether this variant trains the model; if not, it only evaluates it, and one seed is enough."""
+        return not self.flags.get("eval_only")
+
+
+ALONE = "alone"
+"""The variant in which one worker takes the whole global batch."""
+
+VARIANTS = {
+    "allreduce": TrainingVariant("All-Reduce", "allreduce"),
+    "allreduce+bf16": TrainingVariant("DDP bf16 hook", "allreduce", "bf16"),
+    **{
+        f"allreduce+{name}": TrainingVariant(get_gradient_format_title(name), "allreduce", name)
+        for name in QUANTIZED
+    },
+    "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
+    "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
+    "dadam_complete": TrainingVariant("{optim} on complete", "complete", flags={"optim": "adamw"}),
+    "sgp": TrainingVariant("SGP", "one_peer_exponential", "push_sum", {"order": "atc", "optim": "adamw"}),
+    ALONE: TrainingVariant("one machine", "allreduce"),
+    "untouched": TrainingVariant("untouched", "allreduce", flags={"eval_only": True}),
+}
+_USUAL_VARIANTS = ("allreduce", "aer", "allreduce+int4")
+_TABLE_2 = ("allreduce", "aer", "complete", "dadam", "dadam_complete")  # the paper's rows for translation
+
+
+def get_variant(name: str) -> TrainingVariant:
+    """Return the training variant with this name: an entry of ``VARIANTS``, or else one parsed from
+    ``TOPOLOGY[+AVERAGING]``.
+    """
+    topology, _, averaging = name.partition("+")
+    label = f"All-Reduce, {averaging}" if topology == "allreduce" else f"{{optim}} on {name}"
+    return VARIANTS.get(name) or TrainingVariant(label, topology, averaging or "plain")
+
+
+def get_folder_name(variant: str) -> str:
+    """Return the name of a variant's run folder, without the seed."""
+    return re.sub(r"[^\w.]", "_", variant)
+
+
+def get_optimizer_family(optim: str) -> str:
+    """Return an optimizer's base name, such as ``adam`` for adam, dadamw and adamw_torch."""
+    family = optim.partition("_")[0].removesuffix("w")
+    return "adam" if family == "dadam" else family
+
+
+@dataclass(frozen=True)
+class ModelSizePreset:
+    """An experiment's defaults for one model size: its recipe, the methods to compare and the worker count.
+
+    Attributes:
+        recipe: the name of a hyperparameter file in scripts/recipes.
+        flags: the training script's flags that override the recipe for all methods.
+        gossip_flags: further overrides for the methods that gossip with the AccumAdam optimizer.
+        needs_data: whether the user must give a dataset, because the bundled sample is too small.
+        former_variants: earlier releases' default methods, for the folders that they began.
+    """
+
+    recipe: str
+    variants: tuple[str, ...] = _USUAL_VARIANTS
+    workers: int = 4
+    hosts: int = 1
+    flags: Flags = field(default_factory=dict)
+    gossip_flags: Flags = field(default_factory=dict)
+    needs_data: bool = False
+    former_variants: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class TaskDefinition:
+    """A task that experiments can run: its training script, the name of that script's validation-interval
+    flag, the prefix of its checkpoint folders, and its model size presets.
+    """
+
+    script: str
+    eval_flag: str
+    checkpoint_prefix: str
+    sizes: Mapping[str, ModelSizePreset]
+
+
+TASKS = {
+    "gpt2": TaskDefinition(
+        "pretrain_gpt2.py",
+        "eval_every",
+        RUN_FOLDER_PREFIX,
+        {
+            "tiny": ModelSizePreset(
+                "gpt2_tiny.yaml",
+                ("allreduce", "allreduce+bf16", "allreduce+int4", "aer"),
+                flags={"max_steps": 200, "eval_every": 20, "eval_contexts": 256, "embedding_scale": 4},
+                gossip_flags={"horizon": "steps"},  # the published horizon suits long runs
+            ),
+            "small": ModelSizePreset("gpt2_10m.yaml", needs_data=True),
+            "medium": ModelSizePreset(
+                "gpt2_medium.yaml", ("allreduce", "allreduce+bf16", "aer", ALONE), workers=2, needs_data=True
+            ),
+            "long": ModelSizePreset(
+                "gpt2_long.yaml", ("allreduce", "allreduce+bf16", "aer", ALONE), needs_data=True
+            ),
+            "paper": ModelSizePreset(
+                "gpt2_small_paper.yaml",
+                ("allreduce", "aer"),
+                workers=16,
+                hosts=4,
+                former_variants=_USUAL_VARIANTS,
+            ),
+        },
+    ),
+    "translation": TaskDefinition(
+        "finetune_translation.py",
+        "eval_steps",
+        TRAINER_PREFIX,
+        {
+            "tiny": ModelSizePreset("transformer_tiny.yaml"),
+            "small": ModelSizePreset(
+                "t5_small.yaml",
+                ("allreduce", "aer", "allreduce+int4", "untouched"),
+                workers=2,
+                needs_data=True,
+            ),
+            "paper": ModelSizePreset(
+                "transformer_base_paper.yaml", _TABLE_2, workers=16, hosts=4, former_variants=_USUAL_VARIANTS
+            ),
+            "paper-en-fr": ModelSizePreset("transformer_big_paper.yaml", _TABLE_2, workers=16, hosts=4),
+            "times": ModelSizePreset("transformer_base_times.yaml", tuple(paper_steps.METHODS)),
+        },
+    ),
+}
+
+
+def find_bundled_file(folder: str, name: str) -> Path:
+    """Return the path of a bundled script, recipe or launch file, in the wheel or in the repository.
+
+    Raises:
+        LaunchError: it is in neither place.
+    """
+    installed, cloned = PACKAGE / f"_{folder}" / name, PACKAGE.parent / folder / name
+    for path in (installed, cloned):
+        if path.is_file():
+            return path
+    raise LaunchError(
+        f"{str(installed)!r} does not exist",
+        f"{folder}/{name} comes with the wheel and with the repository",
+        "install the wheel again, or run from a clone of the repository",
+    )

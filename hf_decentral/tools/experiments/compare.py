@@ -1,0 +1,224 @@
+"""Compare the final losses and times of runs with a baseline's, and check that they are comparable."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from hf_decentral.job.planner.units import MODELS
+from hf_decentral.tools.experiments.results import (
+    FinishedRun,
+    MethodRuns,
+    find_one_machine,
+    pair_by_seed,
+    wrap_as_method_runs,
+)
+
+TIME_TO_LOSS = "seconds_to_baseline_loss"
+TIME_TO_ONE_MACHINE_LOSS = "seconds_to_one_machine_loss"
+LEVEL = 0.005
+"""Losses this close to the baseline's are level: equally good methods differ by up to 0.4 % between seeds."""
+_SAME_TIME = 0.05  # repeated runs differ by this much
+# The paper's GPT-2: its parameters, and a step of gossip on its A100s, which is almost all computing.
+_GPT2_PARAMETERS, _GPT2_STEP_SECONDS = MODELS["gpt2"], 0.18
+
+# Compared instead of `identity`, which the summaries of earlier releases lack.
+_IDENTIFYING_SETTINGS = {
+    "model": ("model", "parameters", "n_layer", "n_head", "n_embd", "block_size"),
+    "tokenizer": ("tokenizer", "vocabulary_size"),
+    "data": (
+        *("dataset", "text_column", "validation_fraction", "dataset_name", "dataset_config_name"),
+        *("train_file", "validation_file", "test_file", "source_lang", "target_lang", "max_samples"),
+    ),
+}
+
+
+def time_to_loss(times: Sequence[float], losses: Sequence[float], loss: float) -> float | None:
+    """Return when a run first reached a validation loss, or None if it never did.
+
+    Args:
+        times: seconds of training, or steps, at each validation.
+        losses: the validation losses, which are interpolated linearly.
+        loss: the target.
+    """
+    before: tuple[float, float] | None = None
+    for time, reached in zip(times, losses, strict=True):
+        if reached <= loss:
+            if before is None:
+                return time
+            return before[0] + (time - before[0]) * (before[1] - loss) / (before[1] - reached)
+        before = time, reached
+    return None
+
+
+def get_final_validation_loss(baseline: FinishedRun) -> float | None:
+    """Return the last validation loss of a run's training; None if it diverged or was not validated."""
+    losses = [line["val_loss"] for line in baseline.metrics if "val_loss" in line]
+    loss: float | None = losses[-1] if losses else baseline.get("val_loss")
+    return loss
+
+
+def add_time_to_baseline_loss(runs: Sequence[FinishedRun | MethodRuns]) -> None:
+    """Add to each run's summary the time it took to reach the baseline's final loss
+    (``seconds_to_baseline_loss``), and that of one machine if it is among them
+    (``seconds_to_one_machine_loss``).
+
+    The first entry is the baseline; runs are paired by seed.
+    """
+    methods = wrap_as_method_runs(runs)
+    for method in methods:
+        _add_time_to_loss(method, methods[0], TIME_TO_LOSS)
+        if one_machine := find_one_machine(methods):
+            _add_time_to_loss(method, one_machine, TIME_TO_ONE_MACHINE_LOSS)
+
+
+def _add_time_to_loss(method: MethodRuns, reference: MethodRuns, key: str) -> None:
+    for run, other in pair_by_seed(method, reference):
+        target, curve = get_final_validation_loss(other), run.get_metric_curve("seconds", "val_loss")
+        run.summary[key] = None if target is None else time_to_loss(*curve, target)
+
+
+def compute_loss_gap(method_runs: MethodRuns, baseline: MethodRuns) -> float | None:
+    """Return ``method's final loss / baseline's final loss - 1``; None if a loss is missing or not finite."""
+    loss, target = method_runs.mean("val_loss"), baseline.mean("val_loss")
+    return None if loss is None or not target else loss / target - 1
+
+
+def is_loss_tied_with_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> bool:
+    """Return whether a method's final loss matches the baseline's: the two differ by at most 0.5 % (`LEVEL`),
+    or the method wins with some seeds and loses with others.
+    """
+    gap, gaps = compute_loss_gap(method_runs, baseline), _compute_loss_gaps_by_seed(method_runs, baseline)
+    return gap is not None and (abs(gap) <= LEVEL or min(gaps) < 0 < max(gaps))
+
+
+def _compute_loss_gaps_by_seed(method_runs: MethodRuns, baseline: MethodRuns) -> list[float]:
+    losses = [[run.get("val_loss") for run in pair] for pair in pair_by_seed(method_runs, baseline)]
+    return [loss / target - 1 for loss, target in losses if loss is not None and target]
+
+
+def describe_methods_vs_baseline(runs: Sequence[FinishedRun | MethodRuns]) -> list[str]:
+    """Return one sentence per method that compares its loss and time with the baseline's, best first.
+
+    Only final losses are compared. Comparing losses in mid-run would favour runs with a longer learning rate
+    schedule, which reach a shorter run's final loss early.
+    """
+    baseline, *others = wrap_as_method_runs(runs)
+
+    def sort_key(method_runs: MethodRuns) -> tuple[float, float]:
+        gap = (
+            0
+            if is_loss_tied_with_baseline(method_runs, baseline)
+            else compute_loss_gap(method_runs, baseline)
+        )
+        return math.inf if gap is None else gap, method_runs.mean("seconds") or 0
+
+    trained = [method for method in others if method.runs[0].was_trained]
+    return [
+        f"{method.label} {_describe_result_vs_baseline(method, baseline)}"
+        for method in sorted(trained, key=sort_key)
+    ]
+
+
+def format_duration(seconds: float) -> str:
+    """Format a training time in seconds, or in hours from two hours on."""
+    if seconds >= 7200:
+        return f"{seconds / 3600:,.1f} h"
+    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:,.0f} s"
+
+
+def _describe_result_vs_baseline(method_runs: MethodRuns, baseline: MethodRuns) -> str:
+    """Describe a method's final loss and time relative to the baseline's."""
+    name, gap = baseline.label, compute_loss_gap(method_runs, baseline)
+    if gap is None:
+        return f"cannot be compared with {name}: a loss is not finite, or was not measured"
+    if not is_loss_tied_with_baseline(method_runs, baseline):
+        quality = f"{100 * abs(gap):.1f} % {'above' if gap > 0 else 'below'} {name}'s loss"
+    elif abs(gap) <= LEVEL:
+        quality = f"level with {name} ({100 * gap:+.2f} % in loss)"
+    else:
+        gaps = _compute_loss_gaps_by_seed(method_runs, baseline)
+        spread = f"{100 * min(gaps):+.1f} to {100 * max(gaps):+.1f} % in loss"
+        quality = f"level with {name} within the scatter of {len(gaps)} seeds ({spread})"
+    return f"ends {quality}{_describe_time_and_steps(method_runs, baseline)}"
+
+
+def _describe_time_and_steps(method_runs: MethodRuns, baseline: MethodRuns) -> str:
+    """Return a phrase that compares a method's training time with the baseline's, and its number of steps if
+    that differs.
+    """
+    seconds, base_seconds = method_runs.mean("seconds"), baseline.mean("seconds")
+    steps, base_steps = method_runs.mean("steps"), baseline.mean("steps")
+    text = ""
+    if seconds and base_seconds:
+        same = math.isclose(seconds, base_seconds, rel_tol=_SAME_TIME)
+        text = (
+            " in the same time"
+            if same
+            else f" in {format_duration(seconds)} instead of {format_duration(base_seconds)}"
+        )
+    if steps and base_steps and steps != base_steps:
+        text += f", with {steps:,.0f} steps instead of {base_steps:,.0f}"
+    return text
+
+
+def describe_equivalent_gpu_cluster(baseline: MethodRuns, bits_per_second: float) -> str | None:
+    """Return a sentence that puts a small run into scale: the bandwidth at which GPT-2 124M on A100s would
+    spend the same share of a step communicating as this baseline does.
+
+    Returns:
+        The sentence, if the baseline is plain All-Reduce and spends 5 to 95 % of its time communicating;
+        otherwise None.
+    """
+    sent, seconds = baseline.mean("sent_bytes"), baseline.mean("seconds")
+    workers = baseline.runs[0].get("workers")
+    if baseline.runs[0].topology_and_averaging != "allreduce" or not (sent and seconds and workers):
+        return None
+    share = 8 * sent / bits_per_second / seconds
+    if not 0.05 < share < 0.95:
+        return None
+    bits = 2 * (workers - 1) / workers * 32 * _GPT2_PARAMETERS  # a ring All-Reduce in float32
+    gigabits = float(f"{bits / (_GPT2_STEP_SECONDS * share / (1 - share)) / 1e9:.2g}")
+    return (
+        f"All-Reduce's transfer takes {100 * share:.0f} % of its time here, about as for GPT-2 124M "
+        f"on {workers} machines with one A100 each at {gigabits:g} Gbit/s"
+    )
+
+
+def list_setup_mismatches(baseline: FinishedRun, run: FinishedRun) -> list[str]:
+    """Return a warning for each of task, model, tokenizer and data in which two runs differ."""
+    start = f"{run.label} and {baseline.label} differ in"
+    if run.task != baseline.task:
+        return [f"{start} task ({run.task} against {baseline.task})"]
+    warnings = []
+    for part, keys in _IDENTIFYING_SETTINGS.items():
+        ours, theirs = ((each.get("identity") or {}).get(part) for each in (run, baseline))
+        if ours is None or theirs is None:
+            changed = [key for key in keys if run.get(key) != baseline.get(key)]
+            ours, theirs = (
+                ", ".join(f"{key}={each.get(key)}" for key in changed) for each in (run, baseline)
+            )
+        if ours != theirs:
+            warnings.append(f"{start} {part} ({ours} against {theirs})")
+    for flag in ("paper_protocol", "mixed_lengths"):
+        if bool(run.get(flag)) != bool(baseline.get(flag)):
+            warnings.append(f"{start} data (only one has --{flag})")
+    if run.get("fused") and not baseline.get("fused"):
+        warnings.append(f"{start} tuning: the baseline ran without --fused, so run it again to compare times")
+    return warnings
+
+
+def add_estimated_transfer_time(run: FinishedRun, bits_per_second: float) -> None:
+    """Estimate a loopback run's times on a slow link, by adding the transfer time of its bytes."""
+
+    def transfer_seconds(line: dict[str, Any]) -> float:
+        return 8 * float(line["sent_bytes"]) / bits_per_second
+
+    if not run.was_trained:
+        return
+    run.summary["measured_seconds"] = run.summary["seconds"]
+    for line in (run.summary, *run.metrics):
+        line["seconds"] += transfer_seconds(line)
+    run.summary["step_seconds"] += transfer_seconds(run.summary) / run.summary["steps"]
+    run.summary.update(waited_seconds=None, tokens_per_second=None)  # they describe loopback

@@ -1,0 +1,91 @@
+"""Find what a dry run can tell about an experiment's data, without downloading or caching anything."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from hf_decentral.errors import DecentralizedError
+from hf_decentral.tools.experiments.experiment import DATA_FLAGS, GPT2_BATCH_SIZE, Experiment, is_flag_on
+from hf_decentral.tools.text import corpus, hub, pairs
+from hf_decentral.utils.log import format_with_unit
+
+Values = Mapping[str, object]
+_MANY_EPOCHS = 10
+_MOST_BYTES = 20_000_000  # to read, so that a dry run stays quick
+
+
+def list_data_notes(experiment: Experiment) -> list[str]:
+    """Return a sentence for each problem of the data: missing, unreadable, too small, or not validated."""
+    values = experiment.merge_with_recipe(experiment.list_jobs()[0].flags)
+    flag = next((name for name in DATA_FLAGS if values.get(name)), None)
+    if flag is None or (name := str(values[flag])) == "tiny":
+        return []
+    path = Path(name).expanduser()
+    if flag != "train_file" and not path.exists() and not hub.looks_like_path(name):
+        is_given = flag in experiment.flags or experiment.recipe is not None
+        return [f"There is no file or folder {name!r} here, so the runs look for it on the Hub."] * is_given
+    if hub.is_save_to_disk_folder(path):
+        return []
+    try:
+        return list(_check_local_data(experiment, values, name))
+    except DecentralizedError as error:
+        return [f"The runs would fail here: {' '.join(str(error).split())}"]
+
+
+def _check_local_data(experiment: Experiment, values: Values, name: str) -> Iterator[str]:
+    if experiment.task == "gpt2":
+        texts = corpus.open_corpus(name, str(values.get("text_column") or "text")).documents(0)
+        contexts = _get_count(values, "batch_size", GPT2_BATCH_SIZE) * experiment.workers
+        contexts *= _get_count(values, "gradient_accumulation_steps", 1)
+        step_tokens = _get_count(values, "global_batch_size", contexts) * _get_count(values, "block_size")
+    else:
+        splits = _open_pairs(values)
+        needs_validation = not (is_flag_on(values, "paper_protocol") or is_flag_on(values, "time_only"))
+        if splits and "validation" not in splits and needs_validation:
+            yield (
+                f"{name!r} has no validation pairs, so the runs get no validation loss to compare. "
+                "Add a file with `valid` in its name."
+            )
+        if "train" not in splits:
+            yield from [f"{name!r} has no training pairs."] * bool(splits)
+            return
+        texts, step_tokens = (
+            (max(pair, key=len) for pair in splits["train"]),
+            _get_count(values, "max_tokens"),
+        )
+    steps = 1 if experiment.seconds else _get_count(values, "max_steps", 1)
+    yield from _check_size(name, texts, steps * step_tokens)
+
+
+def _open_pairs(values: Values) -> dict[str, Iterator[list[str]]]:
+    text = {name: str(value) for name, value in values.items() if value is not None}
+    return pairs.open_local_pairs(
+        (text.get("source_lang", "en"), text.get("target_lang", "de")),
+        (text.get("source_column"), text.get("target_column")),
+        text.get("dataset_name"),
+        text.get("dataset_config_name"),
+        **{split: text.get(f"{split}_file") for split in ("train", "validation", "test")},
+    )
+
+
+def _get_count(values: Values, name: str, default: int = 0) -> int:
+    """Return a flag's whole number. The script refuses any other value, with its own message."""
+    return int(text) if (text := str(values.get(name))).isdecimal() and int(text) else default
+
+
+def _check_size(name: str, texts: Iterable[str], tokens: int) -> Iterator[str]:
+    """Say if a run would repeat the text many times. A token has at least one byte."""
+    size = 0
+    for text in texts:
+        size += len(text.encode(errors="replace"))
+        if size > min(_MOST_BYTES, tokens / _MANY_EPOCHS):
+            return
+    if not size:
+        yield f"{name!r} holds no text to train on."
+        return
+    yield (
+        f"{name!r} is far too small: a run trains on {tokens:,} tokens, and would read its "
+        f"{format_with_unit(size, 'B')} of text at least {tokens // size:,} times. "
+        "Give more data, or fewer --steps."
+    )

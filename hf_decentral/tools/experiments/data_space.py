@@ -1,0 +1,88 @@
+"""Estimate the disk space of the paper's datasets, and compare an experiment's needs with the free space."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from hf_decentral.tools.experiments.experiment import get_hub_dataset, is_flag_on
+from hf_decentral.tools.text import packing, pair_cache
+from hf_decentral.utils.log import format_with_unit
+
+# The sizes in Arrow's format, from the datasets' cards. WMT14's depend on the configuration.
+_TEXT_BYTES = {
+    "Skylion007/openwebtext": 39.8e9,
+    "wmt/wmt14:de-en": 1.36e9,
+    "wmt/wmt14:fr-en": 14.8e9,
+}
+# Multiples of that size. A token of GPT-2 has 4.4 bytes of text, and is stored in 2. Pairs are assumed to
+# have 4.5 a token, half in each language; a token of the source is stored in 5, and one of the target in 8.
+_DOWNLOAD, _TOKENS, _PAIR_TOKENS = 0.6, 2 / 4.4, (5 + 8) / 2 / 4.5
+
+
+class DiskUse(NamedTuple):
+    """The bytes that a folder will hold, and what they are."""
+
+    content: str
+    folder: Path
+    size: float
+
+
+def estimate_data_caches(values: Mapping[str, object]) -> list[DiskUse]:
+    """Return the copies of a run's data, given its flags; nothing unless it stores one of the paper's."""
+    name = get_hub_dataset(values)
+    config = str(values.get("dataset_name")).partition(":")[2] or values.get("dataset_config_name")
+    text = _TEXT_BYTES.get(f"{name}:{config}") or _TEXT_BYTES.get(str(name))
+    if name is None or text is None or is_flag_on(values, "streaming"):
+        return []
+    import datasets  # slow to import
+    from huggingface_hub import constants
+
+    downloads = Path(constants.HF_HUB_CACHE, f"datasets--{name.replace('/', '--')}")
+    copies = [
+        DiskUse("the download", downloads, _DOWNLOAD * text),
+        DiskUse("its Arrow copy", Path(datasets.config.HF_DATASETS_CACHE, name.replace("/", "___")), text),
+    ]
+    if values.get("dataset_name"):
+        pairs = pair_cache.get_entry_folder().parent
+        return [*copies, DiskUse("the pairs and their tokens", pairs, (1 + _PAIR_TOKENS) * text)]
+    tokens = packing.get_cache_root(str(values.get("cache_dir") or "")) / "tokens"
+    return [*copies, DiskUse("the tokens", tokens, _TOKENS * text)]
+
+
+def check_free_space(uses: Iterable[DiskUse]) -> list[str]:
+    """Return a line for each file system, on whether it has room for what the folders do not hold yet."""
+    missing: dict[int, float] = defaultdict(float)
+    places: dict[int, Path] = {}
+    for use in uses:
+        folder = use.folder.absolute()
+        existing = next(path for path in (folder, *folder.parents) if os.path.exists(path))
+        device = existing.stat().st_dev
+        places.setdefault(device, existing)
+        missing[device] += max(0, use.size - _count_bytes(folder))
+    return [_describe_room(places[device], size) for device, size in missing.items() if size]
+
+
+def _describe_room(place: Path, size: float) -> str:
+    free = shutil.disk_usage(place).free
+    figures = (
+        f"the disk of {str(place)!r} has {format_with_unit(free, 'B')} free, and about "
+        f"{format_with_unit(size, 'B')} are still to be written"
+    )
+    if size <= free:
+        return f"Enough space, unless you have a quota: {figures}."
+    return f"NOT ENOUGH SPACE: {figures}. Put --output-dir or HF_HOME on a larger disk."
+
+
+def _count_bytes(folder: Path) -> int:
+    size = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(OSError):  # a running job deletes old checkpoints
+                size += Path(parent, name).lstat().st_size
+    return size

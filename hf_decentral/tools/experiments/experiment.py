@@ -1,0 +1,314 @@
+"""An experiment's settings, and the command line of each of its runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.errors import DataError, SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.job.planner.units import parse_bit_rate
+from hf_decentral.tools.experiments import catalog
+from hf_decentral.tools.experiments.catalog import Flags
+from hf_decentral.tools.experiments.former_defaults import choose_size_preset
+from hf_decentral.tools.experiments.records import choose_run_folder
+from hf_decentral.tools.experiments.revisions import read_pinned_commits
+from hf_decentral.tools.text.hub import get_hub_id
+
+EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
+GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
+DATA_FLAGS = ("dataset", "dataset_name", "train_file")
+_OFF = ("false", "f", "no", "n", "0", "none")
+# Flags of the scripts that the experiment sets, and what to use instead.
+_RESERVED = {
+    "topology": "--variants",
+    "averaging": "--variants",
+    "seed": "--seed and --seeds",
+    "output_dir": "--output-dir",
+    "max_seconds": "--seconds",
+    "assumed_link": "--link",
+    "recipe": "--recipe",
+    "resume": "the same --output-dir",
+    "resume_from_checkpoint": "the same --output-dir",
+}
+
+
+@dataclass(frozen=True)
+class TrainingJob:
+    """One training run of an experiment: a training method (variant) with one seed.
+
+    ``flags`` are the script's flags, which override the recipe file. A flag with several values is a tuple.
+    """
+
+    variant: str
+    folder: Path
+    flags: Flags
+
+
+@dataclass(frozen=True)
+class Experiment:
+    """A comparison of training methods (variants) on one task with the same seeds; the first is the baseline.
+
+    Attributes:
+        workers: the number of workers over all hosts. On a single host each worker is treated as a host of
+            its own.
+        link: the bandwidth of each worker's emulated link, or ``"none"``.
+        recipe: a hyperparameter file to use instead of the model size's default one.
+        flags: script flags for all runs.
+        variant_flags: script flags for the runs of one variant, by its name.
+        seconds: the training time of every run; None gives all the same steps instead.
+        file_hashes: the hashes of input files that have been computed so far, since all runs share them.
+    """
+
+    task: str
+    size: str
+    output_dir: Path
+    variants: Sequence[str]
+    workers: int
+    hosts: int = 1
+    link: str = "none"
+    seeds: Sequence[int] = (0,)
+    recipe: Path | None = None
+    flags: Flags = field(default_factory=dict)
+    variant_flags: Mapping[str, Flags] = field(default_factory=dict)
+    seconds: float | None = None
+    file_hashes: dict[tuple[Path, bool], str] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+
+    def __post_init__(self) -> None:
+        self._check_time_limit()
+        if parse_bit_rate(self.link) and self.hosts > 1:
+            raise out_of_range_error(
+                "--link", self.link, "no emulated link between real hosts", "add --hosts 1"
+            )
+        if catalog.ALONE in self.variants and self.hosts > 1:
+            raise out_of_range_error(
+                "--hosts", self.hosts, "1 for the variant 'alone'", "leave that variant out"
+            )
+        if self.workers % self.hosts:
+            expected = f"a multiple of --hosts {self.hosts}"
+            raise out_of_range_error("--workers", self.workers, expected, "count the workers of all hosts")
+        for name in self.variant_flags:
+            if name not in self.variants:
+                raise unknown_name_error("variant in --set:", name, self.variants)
+        for name, instead in _RESERVED.items():
+            if any(name in flags for flags in (self.flags, *self.variant_flags.values())):
+                raise SettingsError(
+                    f"--{name} was passed to the script",
+                    "the comparison sets this flag for each run",
+                    f"use {instead}, before the `--`",
+                )
+        trains = [catalog.get_variant(name).requires_training for name in self.variants]
+        if not trains[0] or (self.task != "translation" and not all(trains)):
+            expected = "'untouched' only for translation, and after the baseline"
+            raise out_of_range_error(
+                "--variants", ",".join(self.variants), expected, "move it or leave it out"
+            )
+        self._check_data_flags(self.merge_with_recipe(self.flags))
+
+    def _check_time_limit(self) -> None:
+        if self.seconds is None:
+            return
+        if not 0 < self.seconds < math.inf:
+            raise out_of_range_error(
+                "--seconds", self.seconds, "a number above 0", "give the time of each run"
+            )
+        if self.task != "gpt2":
+            raise out_of_range_error("--seconds", self.seconds, "it only for gpt2", "give --steps instead")
+        if any("max_steps" in flags for flags in (self.flags, *self.variant_flags.values())):
+            raise SettingsError(
+                "both --seconds and a number of steps were given",
+                "the runs get either the same time or the same steps",
+                "leave one of them out",
+            )
+
+    def _check_data_flags(self, values: Flags) -> None:
+        if values.get("train_file") and not values.get("validation_file"):
+            raise DataError(
+                f"only training pairs were given ({values['train_file']!r})",
+                "runs are compared on validation and test pairs",
+                "give --data a folder with these splits, or add: -- --validation_file FILE",
+            )
+        if self.size_preset.needs_data and not any(map(values.get, DATA_FLAGS)):
+            raise DataError(
+                f"--size {self.size} was given without data",
+                "the bundled sample is only large enough for --size tiny",
+                "add --data with a file, a folder or a dataset of the hub",
+            )
+
+    @cached_property
+    def size_preset(self) -> catalog.ModelSizePreset:
+        """The default recipe, training methods and worker count for this task and model size."""
+        return choose_size_preset(self.task, self.size, self.output_dir, self.recipe)
+
+    @property
+    def script_file(self) -> Path:
+        """The task's training script."""
+        return catalog.find_bundled_file("scripts", catalog.TASKS[self.task].script)
+
+    @property
+    def recipe_file(self) -> Path:
+        """The recipe file that all runs use."""
+        keeps_former = self.size_preset.recipe != catalog.TASKS[self.task].sizes[self.size].recipe
+        if self.recipe and not keeps_former:
+            return self.recipe
+        return catalog.find_bundled_file("scripts", f"recipes/{self.size_preset.recipe}")
+
+    @property
+    def has_bundled_recipe(self) -> bool:
+        """Whether the recipe comes with the package, even if ``--recipe`` names it."""
+        return self.recipe_file.resolve().is_relative_to(self.script_file.parent / "recipes")
+
+    @cached_property
+    def recipe_values(self) -> dict[str, Any]:
+        """The settings in the recipe file."""
+        from hf_decentral.job.config.launch_file import read_launch_file  # imports torch
+
+        return read_launch_file(self.recipe_file, "--recipe")
+
+    def merge_with_recipe(self, flags: Flags) -> dict[str, Any]:
+        """Return the recipe's settings, overridden by the script's ``flags``."""
+        return {**self.recipe_values, **flags}
+
+    def is_only_timed(self, job: TrainingJob) -> bool:
+        """Return whether a run only times its steps, and so neither scores nor saves a model."""
+        return is_flag_on(self.merge_with_recipe(job.flags), "time_only")
+
+    def count_workers(self, job: TrainingJob) -> int:
+        """Return the number of workers that train a run."""
+        return 1 if job.variant == catalog.ALONE else self.workers
+
+    def list_jobs(self, estimated_times: bool = False, by_seed: bool = True) -> list[TrainingJob]:
+        """Return the experiment's training runs in order: all methods with the first seed, then with the
+        next.
+
+        Args:
+            estimated_times: whether the slow link is estimated rather than emulated. If so, a run's time
+                limit also counts the time that its sent bytes would take on that link.
+            by_seed: whether the first seed's folders are named by it too, so that jobs can share the folder.
+        """
+        jobs = []
+        limit: Flags = {}
+        if self.seconds is not None:
+            limit = {"max_seconds": self.seconds, **({"assumed_link": self.link} if estimated_times else {})}
+        for number, seed in enumerate(self.seeds):
+            for name in self.variants:
+                plain = self.output_dir / catalog.get_folder_name(name)
+                folder = choose_run_folder(plain, seed) if by_seed or number else plain
+                if number == 0 or catalog.get_variant(name).requires_training:
+                    flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
+                    jobs.append(TrainingJob(name, folder, flags))
+        return jobs
+
+    def _merge_variant_flags(self, name: str) -> dict[str, Any]:
+        """Return the training script's flags for one variant: the model size's defaults, overridden by the
+        user's flags and then by the variant's own.
+        """
+        variant = catalog.get_variant(name)
+        flags = {**self.flags, **variant.flags, **self.variant_flags.get(name, {})}
+        if self.recipe is None:
+            accumulates = variant.topology != "allreduce" and uses_accumadam(flags)
+            flags = {
+                **self.size_preset.flags,
+                **(self.size_preset.gossip_flags if accumulates else {}),
+                **flags,
+            }
+        if name == catalog.ALONE and self.task == "gpt2":  # translation's max_tokens is global already
+            flags |= self._scale_batch_for_one_worker(flags)
+        return {**flags, "topology": variant.topology, "averaging": variant.averaging}
+
+    def _scale_batch_for_one_worker(self, flags: Flags) -> Flags:
+        """Return the flag with which one worker of GPT-2 takes the contexts of all, if it needs one."""
+        values = {**self.recipe_values, **(self.recipe_values.get("allreduce") or {}), **flags}
+        if values.get("global_batch_size") and not values.get("gradient_accumulation_steps"):
+            return {}
+        size = str(values.get("batch_size") or GPT2_BATCH_SIZE)
+        if not size.isdecimal():
+            raise out_of_range_error("--batch_size", size, "a whole number", "correct the flag or the recipe")
+        return {"batch_size": int(size) * self.workers}
+
+    def get_dataset_to_pin(self, job: TrainingJob) -> str | None:
+        """Return the id of a run's dataset on the Hub, unless the user has chosen its revision."""
+        values = self.merge_with_recipe(job.flags)
+        return None if values.get("dataset_revision") else get_hub_dataset(values)
+
+    def find_pinned_commit(self, job: TrainingJob) -> str | None:
+        """Return the commit at which the experiment has pinned a run's dataset, if it has."""
+        name = self.get_dataset_to_pin(job)
+        return read_pinned_commits(self.output_dir).get(name) if name else None
+
+    def build_script_command(self, job: TrainingJob) -> list[str]:
+        """Return the script and its arguments, to be appended to a launcher's command."""
+        command = [str(self.script_file)]
+        flags = {"recipe": self.recipe_file, **job.flags}
+        if commit := self.find_pinned_commit(job):
+            flags["dataset_revision"] = commit
+        for name, value in {**flags, "output_dir": job.folder}.items():
+            command += [f"--{name}", *value] if isinstance(value, tuple) else [f"--{name}={value}"]
+        return command
+
+
+def get_hub_dataset(values: Flags) -> str | None:
+    """Return the id of the dataset on the Hub that a script's flags name, if any."""
+    return get_hub_id(str(values.get("dataset") or values.get("dataset_name") or ""))
+
+
+def is_flag_on(values: Flags, name: str) -> bool:
+    """Return whether a boolean flag of the script is true, as it is when given without a value."""
+    return str(values.get(name)).lower() not in _OFF
+
+
+def uses_accumadam(flags: Flags) -> bool:
+    """Return whether a gossip run with these flags trains with AccumAdam, which is its default."""
+    return catalog.get_optimizer_family(str(flags.get("optim", "accumadam"))) == "accumadam"
+
+
+def build_steps_flags(task: str, steps: int | None) -> dict[str, Any]:
+    """Return the training script's flags for a run of ``steps`` steps that validates often enough to draw a
+    loss curve.
+    """
+    if steps is None:
+        return {}
+    return {"max_steps": steps, catalog.TASKS[task].eval_flag: max(1, steps // EVALUATIONS)}
+
+
+def build_data_flags(task: str, data: str | None) -> dict[str, Any]:
+    """Return the training script's flags that select ``data``: a file, a folder, or a Hub dataset as
+    ``NAME[:CONFIG]``.
+    """
+    if data is None:
+        return {}
+    if task == "gpt2":
+        return {"dataset": data}
+    if Path(data).is_file():
+        return {"train_file": data}
+    name, colon, config = data.partition(":")
+    if colon and not Path(data).exists():
+        return {"dataset_name": name, "dataset_config_name": config}
+    return {"dataset_name": data}
+
+
+def parse_flags(arguments: Sequence[str]) -> dict[str, Any]:
+    """Parse ``--name value``, ``--name=value`` and ``--name`` into a dict; the training script validates them
+    later.
+    """
+    flags: dict[str, tuple[str, ...]] = {}
+    name = ""
+    for argument in arguments:
+        if argument.startswith("--"):
+            name, equals, value = argument[2:].partition("=")
+            name = name.replace("-", "_")
+            flags[name] = (value,) if equals else ()
+        elif name:
+            flags[name] += (argument,)
+        else:
+            raise SettingsError(
+                f"{argument!r} belongs to no flag",
+                "expected flags of the training script after `--`",
+                "write, for example: --size tiny -- --warmup_steps 50",
+            )
+    return {name: values[0] if len(values) == 1 else values for name, values in flags.items()}

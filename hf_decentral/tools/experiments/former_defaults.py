@@ -1,0 +1,68 @@
+"""Continue a comparison that an earlier release began, with the defaults that it had then.
+
+A recipe whose settings have changed names its predecessor as ``former_recipe``. So a run's record, which
+holds the recipe's settings, lacks that name if the run is older.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from hf_decentral.job.checkpoint.directory import CheckpointDir
+from hf_decentral.tools.experiments import catalog
+from hf_decentral.tools.experiments.records import FORMER_RECIPE, RECORD, read_record, strip_seed
+from hf_decentral.utils.files import read_config_dict
+from hf_decentral.utils.log import warn_once
+
+
+def choose_size_preset(
+    task: str, size: str, output_dir: Path, recipe: Path | None
+) -> catalog.ModelSizePreset:
+    """Return a size's defaults for this output folder.
+
+    If the folder has runs of the former recipe, all its runs take that recipe, so that they still compare.
+    A method that is no longer a default stays one in a folder that has its run.
+
+    Args:
+        recipe: the user's recipe, which replaces the size's. It may name a former recipe too.
+    """
+    preset = catalog.TASKS[task].sizes[size]
+    runs = list_begun_runs(output_dir, catalog.TASKS[task].checkpoint_prefix)
+    if not runs:
+        return preset
+    try:
+        settings = read_config_dict(recipe or _locate_recipe(preset.recipe), lambda _: None)
+    except ValueError:
+        return preset  # the experiment reports an unusable recipe
+    former = settings.get(FORMER_RECIPE)
+    if former and _has_run_of_former_recipe(runs, former):
+        warn_once(
+            f"{str(output_dir)!r} holds runs that began with an earlier recipe, so all its runs keep the "
+            f"settings of recipes/{former}. For the paper's settings, give another --output-dir."
+        )
+        return replace(preset, recipe=former, variants=preset.former_variants or preset.variants)
+    begun = {strip_seed(run.name) for run in runs}
+    kept = [name for name in preset.former_variants if catalog.get_folder_name(name) in begun]
+    return replace(preset, variants=tuple(dict.fromkeys((*preset.variants, *kept))))
+
+
+def list_begun_runs(output_dir: Path, checkpoint_prefix: str) -> list[Path]:
+    """Return the run folders that have results or a checkpoint."""
+    return [
+        folder
+        for folder in (record.parent for record in output_dir.glob(f"*/{RECORD}"))
+        if (folder / "summary.json").exists()
+        or CheckpointDir(folder, checkpoint_prefix).list_all_checkpoints()
+    ]
+
+
+def _locate_recipe(name: str) -> Path:
+    return catalog.find_bundled_file("scripts", f"recipes/{name}")
+
+
+def _has_run_of_former_recipe(folders: list[Path], former: str) -> bool:
+    """Return whether a run has the former recipe's settings, rather than the present or another recipe's."""
+    records = filter(None, map(read_record, folders))  # checking a run's settings reports a damaged record
+    expected = set(read_config_dict(_locate_recipe(former))) - {"paper_protocol"}  # older runs lack that one
+    return any(FORMER_RECIPE not in record and expected <= record.keys() for record in records)

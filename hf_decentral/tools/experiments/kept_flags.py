@@ -1,0 +1,118 @@
+"""The scripts' flags that a resumed run takes from its start. Runs older than a flag had it off."""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from transformers.trainer_callback import ExportableState, TrainerCallback
+
+from hf_decentral.sync.transport import messages
+from hf_decentral.tools.experiments.catalog import find_bundled_file
+from hf_decentral.tools.experiments.records import FORMER_RECIPE
+from hf_decentral.tools.text import hub
+
+logger = logging.getLogger(__name__)
+
+# A checkpoint restores an optimizer's `fused`, but not how a gradient scaler must call that optimizer.
+_NAMES = ("paper_protocol", "mixed_lengths", "fused")
+_DATA_NAMES = ("dataset_name", "dataset_revision")
+_STATE_KEY = "KeptFlags"
+
+
+def _get_flags(settings: object) -> dict[str, bool]:
+    return {name: getattr(settings, name) for name in _NAMES if hasattr(settings, name)}
+
+
+class KeptFlags(TrainerCallback, ExportableState):
+    """A callback that records the flags in trainer_state.json, which every kind of checkpoint has."""
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Add the flags to the Trainer's state."""
+        vars(self).update(_get_flags(args), former_recipe=getattr(args, FORMER_RECIPE, None))
+        vars(self).update({name: getattr(args, name, None) for name in _DATA_NAMES})
+        state.stateful_callbacks[_STATE_KEY] = self.state()  # an older checkpoint's state has no such entry
+
+    def state(self) -> dict[str, Any]:
+        """Return the flags in the form in which the Trainer saves a callback."""
+        return {"args": {}, "attributes": dict(vars(self))}
+
+
+def _read_flags(record: Path) -> Mapping[str, Any] | None:
+    try:
+        saved = dict(json.loads(record.read_text(encoding="utf-8")))
+    except (OSError, ValueError, TypeError):
+        return None  # resuming reports a missing or damaged file
+    return dict((saved.get("stateful_callbacks") or {}).get(_STATE_KEY, {}).get("attributes", saved))
+
+
+def _gather(value: Any) -> list[Any]:
+    return messages.gather(value) if dist.is_initialized() else [value]
+
+
+def _gather_saved_flags(record: Path | None) -> Mapping[str, Any] | None:
+    """Return the flags of the first worker that can read its record. Collective."""
+    gathered = _gather(_read_flags(record) if record else None)
+    return next((flags for flags in gathered if flags is not None), None)
+
+
+def _warn(message: str) -> None:
+    if not dist.is_initialized() or dist.get_rank() == 0:
+        logger.warning(message)
+
+
+def find_former_recipe(settings: Any, record: Path | None) -> Path | None:
+    """Return the recipe that a resumed run keeps, if it began before its ``--recipe`` changed. Collective.
+
+    Args:
+        record: as for :func:`restore_kept_flags`.
+    """
+    saved = _gather_saved_flags(record)
+    if saved is None or saved.get(FORMER_RECIPE) or not settings.former_recipe:
+        return None
+    recipe = find_bundled_file("scripts", f"recipes/{settings.former_recipe}")
+    _warn(f"The run began before {settings.recipe} changed, and resumes with the settings of {recipe}.")
+    return recipe
+
+
+def pin_dataset_revision(settings: Any, dataset_flag: str, record: Path | None) -> None:
+    """Set ``dataset_revision`` to a commit: the given one, else a resumed run's, else the Hub's. Collective.
+
+    It stays as it is unless all workers get the same answer from the Hub.
+
+    Args:
+        dataset_flag: the name of the flag that holds the dataset.
+        record: as for :func:`restore_kept_flags`.
+    """
+    saved = _gather_saved_flags(record) or {}
+    name, asked = hub.get_hub_id(getattr(settings, dataset_flag)), settings.dataset_revision
+    kept = saved.get("dataset_revision") if name and name == hub.get_hub_id(saved.get(dataset_flag)) else None
+    if hub.is_commit(kept) and not hub.is_commit(asked):
+        if asked:
+            _warn(f"The run resumes with --dataset_revision {kept}, as it began.")
+        asked = kept
+    elif hub.is_commit(kept) and kept != asked:
+        _warn(f"dataset_revision is {asked} from here on; the run began with {kept}")
+    commits = set(_gather(hub.find_commit(name, asked) if name else None))
+    if len(commits) == 1:
+        settings.dataset_revision = commits.pop() or asked
+
+
+def restore_kept_flags(settings: object, record: Path | None) -> None:
+    """Set the flags as a run's settings.json or trainer_state.json has them. Collective.
+
+    Args:
+        record: that file; None for a new run, or on a machine that has no checkpoint yet.
+    """
+    flags = _gather_saved_flags(record)
+    if flags is None:
+        return
+    for name, asked in _get_flags(settings).items():
+        saved = bool(flags.get(name))
+        setattr(settings, name, saved)
+        if saved != asked:
+            _warn(f"The run resumes with --{name} {str(saved).lower()}, as it began.")

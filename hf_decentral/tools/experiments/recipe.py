@@ -1,0 +1,251 @@
+"""Parse a script's flags, with defaults from a YAML recipe.
+
+``name: value`` means what ``--name value`` means. The flag's type decides, not YAML's guess: ``no`` stays
+text for ``--save_strategy``, and so does ``007`` for ``--output_dir``. Values in the section ``allreduce:``
+replace the others when the run uses All-Reduce, and those in ``dadam:`` when it gossips with plain Adam or
+AdamW. So one recipe holds all sides of a comparison.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+import sys
+from argparse import Action, ArgumentDefaultsHelpFormatter, ArgumentTypeError, Namespace
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar, get_type_hints
+
+import yaml
+
+from hf_decentral.errors import SettingsError, out_of_range_error, unknown_name_error
+from hf_decentral.job.config.options import option
+from hf_decentral.job.config.settings import get_settings_from_flags
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.config.strategy import ALLREDUCE
+from hf_decentral.tools.experiments.catalog import get_optimizer_family
+from hf_decentral.utils.files import ConfigYamlLoader, read_config_as_yaml_nodes, read_text
+
+__all__ = ["check_minimums", "option", "parse_flags_and_recipe"]
+
+logger = logging.getLogger(__name__)
+
+S = TypeVar("S")
+_TAG = "tag:yaml.org,2002:"
+_DADAM = "dadam"
+_SECTIONS = (ALLREDUCE, _DADAM)
+_COMMA_SEPARATED = ("hosts", "report_to")
+# The Trainer's name and pretrain_gpt2.py's for one setting. Their spellings are too far apart to be guessed.
+_SYNONYMS = (
+    ("learning_rate", "lr"),
+    ("max_grad_norm", "clip"),
+    ("per_device_train_batch_size", "batch_size"),
+    ("adam_beta1", "beta1"),
+    ("adam_beta2", "beta2"),
+    ("eval_steps", "eval_every"),
+    ("save_steps", "save_every"),
+    ("logging_steps", "log_every"),
+)
+
+
+class _FlagDefinition(NamedTuple):
+    action: Action
+    annotation: str  # of the field; the action does not tell whether it also takes a list or a dict
+
+
+class _HelpFormatter(ArgumentDefaultsHelpFormatter):
+    """An argparse help formatter that shows each flag's default, unless that is None."""
+
+    def _get_help_string(self, action: Action) -> str | None:
+        return action.help if action.default is None else super()._get_help_string(action)
+
+
+def parse_flags_and_recipe(kind: type[S], arguments: Sequence[str], description: str = "") -> S:
+    """Parse the command line into a dataclass with one field per flag; flags override ``--recipe``.
+
+    Raises:
+        SettingsError: an unknown flag, an unreadable recipe, or a recipe value that its flag would refuse.
+    """
+    return kind(**vars(parse_flag_values(kind, arguments, description)))
+
+
+def parse_flag_values(kind: type, arguments: Sequence[str], description: str = "") -> Namespace:
+    """Return the values from which :func:`parse_flags_and_recipe` builds the dataclass."""
+    from transformers import HfArgumentParser  # heavy
+
+    parser: Any = HfArgumentParser(
+        kind,  # type: ignore[arg-type]
+        description=description, allow_abbrev=False, formatter_class=_HelpFormatter,
+    )  # fmt: skip
+    arguments = [*_read_args_file(), *arguments]
+    given, unknown = parser.parse_known_args(arguments)
+    if unknown:
+        flag = next((word for word in unknown if word.startswith("-")), unknown[0])
+        flags = [name for name in parser._option_string_actions if name.startswith("--")]
+        raise _make_unknown_name_error("flag", flag.split("=")[0], flags)
+    if given.recipe is not None:
+        types = get_type_hints(kind)
+        known = {
+            field.name: _FlagDefinition(
+                parser._option_string_actions[f"--{field.name}"], str(types[field.name]).lower()
+            )
+            for field in fields(kind)
+            if field.init
+        }
+        common, sections = _read_recipe(Path(given.recipe).expanduser(), known)
+        given = parser.parse_args(arguments, Namespace(**common))
+        if sections and (overrides := sections.get(_choose_section(kind, given))):
+            given = parser.parse_args(arguments, Namespace(**common | overrides))
+    return Namespace(**vars(given))
+
+
+def _make_unknown_name_error(kind: str, given: str, known: Sequence[str]) -> SettingsError:
+    """Return the error for an unknown flag or recipe entry; suggest this script's name for the setting."""
+    dashes = "--" if given.startswith("--") else ""
+    name = given.removeprefix(dashes).replace("-", "_")
+    for synonym in (dashes + other for names in _SYNONYMS if name in names for other in names):
+        if synonym in known:
+            return SettingsError(
+                f"unknown {kind} {given!r}",
+                "this script has another name for it",
+                f"did you mean {synonym!r}?",
+            )
+    return unknown_name_error(kind, given, known)
+
+
+def check_minimums(settings: object, smallest: int, names: Sequence[str]) -> None:
+    """Raise if one of the named settings is below ``smallest``; None is accepted."""
+    for name in names:
+        value = getattr(settings, name)
+        if value is not None and not value >= smallest:
+            expected = f"a {'whole ' * isinstance(value, int)}number, {smallest} or more"
+            raise out_of_range_error(f"--{name}", value, expected, "correct the flag or the recipe")
+
+
+def _read_args_file() -> list[str]:
+    """Return the flags in the ``.args`` file beside the running script, if any, as HfArgumentParser reads
+    them.
+    """
+    path = Path(f"{sys.argv[0].removesuffix('.py')}.args")
+    try:
+        return read_text(path).split() if path.is_file() else []
+    except ValueError as error:
+        raise SettingsError(
+            f"{path} cannot be used: {error}", "expected the script's flags as text", "correct or remove it"
+        ) from error
+
+
+def _choose_section(settings_class: type, parsed_flags: Any) -> str:
+    """Return the name of the recipe's section for the run's method; empty if the method has none."""
+    if _uses_allreduce(settings_class, parsed_flags):
+        return ALLREDUCE
+    optim = getattr(parsed_flags, "optim", None)
+    return _DADAM if get_optimizer_family(str(getattr(optim, "value", optim)).lower()) == "adam" else ""
+
+
+def _uses_allreduce(settings_class: type, parsed_flags: Any) -> bool:
+    """Return whether flags, recipe, environment and launch file together select All-Reduce."""
+    if hasattr(settings_class, "set_optimizer"):  # a Trainer's default topology depends on its optimizer
+        from hf_decentral.trainer.arguments import resolve_training_settings  # heavy
+
+        return resolve_training_settings(parsed_flags).topology == ALLREDUCE
+    return resolve_settings(get_settings_from_flags(parsed_flags)).topology == ALLREDUCE
+
+
+def _read_recipe(path: Path, flags: Mapping[str, _FlagDefinition]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Read a recipe file; return its common settings, and each section's overrides by its name."""
+    try:
+        root = read_config_as_yaml_nodes(path)
+    except ValueError as error:
+        raise _make_recipe_error(path, str(error)) from error
+    try:
+        common = _get_yaml_mapping_entries(root, path)
+        sections = {
+            name: _convert_recipe_values(_get_yaml_mapping_entries(common.pop(name), path), flags, path)
+            for name in _SECTIONS
+            if name in common
+        }
+        return _convert_recipe_values(common, flags, path), sections
+    except yaml.YAMLError as error:  # an unknown tag, or a merge of something other than mappings
+        raise _make_recipe_error(path, f"no valid YAML: {error}") from error
+
+
+def _make_recipe_error(path: Path, problem: str) -> SettingsError:
+    return SettingsError(
+        f"{path} (named by --recipe) cannot be used: {problem}",
+        "expected a YAML or JSON file in UTF-8 with one `name: value` for each flag that it sets",
+        "correct the file or name another one",
+    )
+
+
+def _get_yaml_mapping_entries(node: yaml.Node, path: Path) -> dict[str, yaml.Node]:
+    """Return the value nodes of a YAML mapping by setting name, not yet converted to Python values."""
+    if node.tag == f"{_TAG}null":
+        return {}
+    if not isinstance(node, yaml.MappingNode):
+        raise _make_recipe_error(path, f"line {node.start_mark.line + 1} is not of the form `name: value`")
+    ConfigYamlLoader("").flatten_mapping(node)
+    return {str(key.value).lstrip("-").replace("-", "_"): value for key, value in node.value}
+
+
+def _convert_recipe_values(
+    nodes: Mapping[str, yaml.Node], flags: Mapping[str, _FlagDefinition], path: Path
+) -> dict[str, Any]:
+    """Convert a recipe's entries to the types of their flags; raise on an unknown name or a bad value."""
+    values = {}
+    for name, node in nodes.items():
+        if name not in flags:
+            raise _make_unknown_name_error(f"setting in {path}:", name, [*flags, *_SECTIONS])
+        if node.tag == f"{_TAG}null" and not node.value:
+            logger.warning("%s gives no value for %s; the default is used", path, name)
+        try:
+            values[name] = _convert_yaml_value(node, flags[name])
+        except (ValueError, TypeError, ArgumentTypeError) as error:
+            shown = repr(node.value) if isinstance(node, yaml.ScalarNode) else "a list or a mapping"
+            raise SettingsError(
+                f"{path}, line {node.start_mark.line + 1}: {name} is {shown}",
+                f"expected {_describe_accepted_values(flags[name].action)}, as for --{name}",
+                "correct the value, or delete the line for the default",
+            ) from error
+    return values
+
+
+def _convert_yaml_value(node: yaml.Node, flag: _FlagDefinition) -> Any:
+    """Convert a recipe's YAML node to the value that its flag would parse from the same text."""
+    action = flag.action
+    if node.tag == f"{_TAG}null":
+        return action.default
+    if isinstance(node, yaml.ScalarNode):
+        # The Trainer's resume_from_checkpoint is declared as text, but takes true and false too.
+        if node.tag == f"{_TAG}bool" and (action.const is True or action.dest == "resume_from_checkpoint"):
+            return ConfigYamlLoader("").construct_document(node)
+        value = _parse_flag_value(node.value, action)
+        return [value] if action.nargs == "+" else value
+    is_list = isinstance(node, yaml.SequenceNode)
+    if is_list and all(isinstance(item, yaml.ScalarNode) for item in node.value):
+        if "list" in flag.annotation:
+            return [_parse_flag_value(item.value, action) for item in node.value]
+        if action.dest in _COMMA_SEPARATED:
+            return ",".join(item.value for item in node.value)
+    if not is_list and "dict" in flag.annotation:
+        return ConfigYamlLoader("").construct_document(node)
+    raise TypeError("the flag takes a single value")
+
+
+def _parse_flag_value(text: str, action: Action) -> Any:
+    if action.type is int and re.search(r"[eE]|\.0$", text) and float(text).is_integer():
+        return int(float(text))  # 6e5 or 10.0, but not 10.000, which may mean ten thousand
+    value = action.type(text) if callable(action.type) else text
+    if (action.choices and value not in action.choices) or (isinstance(value, float) and math.isnan(value)):
+        raise ValueError(text)
+    return value
+
+
+def _describe_accepted_values(action: Action) -> str:
+    """Describe the values that a flag accepts, such as "a whole number", for an error message."""
+    if action.choices:
+        return f"one of {', '.join(map(str, action.choices))}"
+    kinds: dict[Any, str] = {int: "a whole number", float: "a number"}
+    return "true or false" if action.const is True else kinds.get(action.type, "text")

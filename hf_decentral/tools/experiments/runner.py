@@ -1,0 +1,417 @@
+"""Run an experiment job by job and report its results; this implements ``reproduce`` and ``demo``."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from pathlib import Path
+
+from rich.console import Console
+
+from hf_decentral.errors import LaunchError, unknown_name_error
+from hf_decentral.tools.bench.launch import exit_on_signals
+from hf_decentral.tools.experiments import catalog, launchers, report
+from hf_decentral.tools.experiments.brief import get_plain_name
+from hf_decentral.tools.experiments.experiment import Experiment, TrainingJob
+from hf_decentral.tools.experiments.former_defaults import list_begun_runs
+from hf_decentral.tools.experiments.launchers import LocalLauncher
+from hf_decentral.tools.experiments.locks import lock_folder
+from hf_decentral.tools.experiments.preflight import RunCheck, find_flag_problem
+from hf_decentral.tools.experiments.progress import show_progress
+from hf_decentral.tools.experiments.results import read_run
+from hf_decentral.tools.experiments.resume import LOG, RunFolderState
+from hf_decentral.tools.experiments.revisions import REVISIONS, pin_datasets
+from hf_decentral.tools.experiments.slurm import SBATCH_FILE, SlurmTrainer, Submission
+from hf_decentral.tools.text.metrics import get_meteor_unavailable_warning
+from hf_decentral.utils import files
+from hf_decentral.utils.files import advise_installing_extra
+
+COMMANDS = "commands.sh"
+PREPARATION_LOG = "preparation.txt"
+_OPTIMIZERS = {name.lower(): name for name in ("Adam", "AdamW", "AccumAdam", "AccumAdamW")}
+
+
+@dataclass(frozen=True)
+class ExperimentRunner:
+    """Trains the unfinished runs of an experiment, and writes its table, plot and JSON.
+
+    Attributes:
+        reuse: keep finished runs that have the same settings. If False, every run is trained again.
+        overwrite: replace runs that have other settings, instead of refusing them.
+        with_paper: show the paper's published results too.
+        brief: print a short table and one sentence, and leave the details to the JSON.
+        only: the folder name of the one run to train. Other jobs train the rest, and the last one reports.
+        drops_checkpoints: delete the checkpoints of finished runs.
+        slurm: trains the runs as steps of the Slurm job that has started this process.
+    """
+
+    experiment: Experiment
+    console: Console
+    png: Path
+    json: Path | None
+    reuse: bool = True
+    overwrite: bool = False
+    with_paper: bool = True
+    brief: bool = False
+    only: str | None = None
+    drops_checkpoints: bool = False
+    slurm: SlurmTrainer | None = None
+
+    def run(self) -> None:
+        """Train the unfinished runs and report. For several hosts, write a script that runs them instead."""
+        for path in filter(None, (self.png, self.json)):
+            files.check_writable(path)
+        self._warn_about_edited_scripts()
+        if self.experiment.hosts > 1 and self.slurm is None:
+            self._write_cluster_script()
+            return
+        with exit_on_signals(), ExitStack() as stack:
+            if self.slurm is not None:
+                stack.enter_context(self.slurm.job.catch_notice())
+            launcher = self._create_launcher(stack)
+            platform, computed = (
+                self._describe_platform(launcher),
+                self._must_estimate_transfer_times(launcher),
+            )
+            about = self._describe_setup(platform) + f", times computed for {self.experiment.link}" * computed
+            self._print(about)
+            pending = self._claim_pending_runs(stack, platform, computed)
+            self._warn_if_wordnet_missing(pending)
+            self._pin_datasets(pending)
+            self._check_before_training(pending, is_offline=launcher.emulated is not None)
+            for state in pending:
+                self._launch_training_run(state, launcher)
+                if self.drops_checkpoints and state.finished:
+                    state.delete_checkpoints()
+        self._report_if_finished(platform, about, computed)
+
+    def prepare(self) -> None:
+        """Check the flags of the unfinished runs and prepare their data, without a GPU."""
+        pending = self._list_pending_runs(None)
+        self._warn_if_wordnet_missing(pending)
+        self._pin_datasets(pending)
+        self._check_flags(pending, prepared_runs=pending)
+        self._print("# The flags are valid, and the data is prepared.")
+
+    def submit(self, submission: Submission, dry_run: bool) -> None:
+        """Check the unfinished runs, and submit their Slurm jobs. A dry run prints the commands instead."""
+        self._warn_about_edited_scripts({SBATCH_FILE: "give its options to --sbatch, or submit it yourself"})
+        pending = self._list_pending_runs(None)
+        names = [state.job.folder.name for state in pending]
+        if not dry_run:
+            self._drop_finished_checkpoints(None)
+        if not pending:
+            self._print(f"# Nothing to submit. Compare: hf-decentral report {self.experiment.output_dir}")
+            return
+        self._print_notes(pending)
+        if dry_run:
+            self._print("\n".join(map(shlex.join, submission.list_commands(names))))
+            self._print_flag_problem(pending)
+            return
+        for state in pending:
+            with lock_folder(state.job.folder):  # refuses a run that is training
+                pass
+        self._warn_if_wordnet_missing(pending)
+        self._check_flags(pending)
+        for line in submission.submit(names):
+            self._print(line)
+        self._print(f"The last one writes the report. Logs: {self.experiment.output_dir}/slurm-*.out")
+
+    def dry_run(self) -> None:
+        """Print the unfinished runs' commands, cost, and problems of data and flags; write nothing."""
+        self._warn_about_edited_scripts()
+        with ExitStack() as stack:
+            launcher = self._create_launcher(stack)
+            platform = self._describe_platform(launcher)
+            self._print(f"# {self._describe_setup(platform)}")
+            pending = self._list_pending_runs(platform, self._must_estimate_transfer_times(launcher))
+            if self.experiment.hosts > 1:
+                self._print_notes(pending)
+                self._print(self._build_cluster_script(pending))
+            else:
+                self._print_notes(pending, on_cpus=not launcher.gpus)
+                self._print_local_commands(pending, launcher)
+        self._print_flag_problem(pending)
+
+    def _print_local_commands(self, pending_runs: Sequence[RunFolderState], launcher: LocalLauncher) -> None:
+        if launcher.emulated is not None:
+            self._print("# Each command is started once per emulated host, with torchrun's variables.")
+        for state in pending_runs:
+            adapted = launcher.adapt_to_variant(state.job.variant)
+            self._print(shlex.join(adapted.build_command(self._build_script_command(state))))
+
+    def _print_flag_problem(self, pending_runs: Sequence[RunFolderState]) -> None:
+        checks = [self._build_run_check(state) for state in pending_runs]
+        if checks and (problem := find_flag_problem(self.experiment.script_file, checks)):
+            self._print(f"# {problem}")
+
+    def _print_notes(self, pending_runs: Sequence[RunFolderState], on_cpus: bool = False) -> None:
+        from hf_decentral.tools.experiments.data_notes import list_data_notes  # these would slow --help
+        from hf_decentral.tools.experiments.estimates import list_estimates
+
+        estimates = list_estimates(self.experiment, pending_runs, on_cpus)
+        for note in (*list_data_notes(self.experiment), *self._describe_pins(pending_runs), *estimates):
+            self._print(f"# {note}")
+
+    def _list_unpinned_datasets(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
+        """Return the datasets to pin now. Runs that began without a pin may have read any commit."""
+        experiment = self.experiment
+        jobs = [state.job for state in pending_runs if not experiment.find_pinned_commit(state.job)]
+        names = list(dict.fromkeys(filter(None, map(experiment.get_dataset_to_pin, jobs))))
+        prefix = catalog.TASKS[experiment.task].checkpoint_prefix
+        return [] if list_begun_runs(experiment.output_dir, prefix) else names
+
+    def _describe_pins(self, pending_runs: Sequence[RunFolderState]) -> list[str]:
+        return [
+            f"All runs will read one commit of {name}: the latest at their start, or at --prepare-only."
+            for name in self._list_unpinned_datasets(pending_runs)
+        ]
+
+    def _pin_datasets(self, pending_runs: Sequence[RunFolderState]) -> None:
+        if not (names := self._list_unpinned_datasets(pending_runs)):
+            return
+        output = self.experiment.output_dir
+        commits = pin_datasets(output, names)
+        for name in names:
+            if name in commits:
+                self._print(f"# All runs read {name} at commit {commits[name]}; see {output / REVISIONS}")
+            else:
+                self._print(f"# The Hub has named no commit of {name}, so its revision is not pinned.")
+
+    def _print(self, text: str) -> None:
+        self.console.out(text, highlight=False)
+
+    def _warn_about_edited_scripts(self, more_advice: dict[str, str] | None = None) -> None:
+        """Tell the user if ``./scripts`` holds an edited copy of the training script or recipe, because the
+        installed one is used instead.
+        """
+        experiment = self.experiment
+        advice = {catalog.TASKS[experiment.task].script: "launch it yourself and use `hf-decentral report`"}
+        if experiment.recipe is None:
+            advice[f"recipes/{experiment.size_preset.recipe}"] = "pass it to `reproduce` as --recipe"
+        for name, instead in (advice | (more_advice or {})).items():
+            copy = Path("scripts", name)
+            if (
+                copy.is_file()
+                and copy.read_bytes() != catalog.find_bundled_file("scripts", name).read_bytes()
+            ):
+                self._print(f"# Your {copy} differs from the installed one and is not used; {instead}.")
+
+    def _warn_if_wordnet_missing(self, pending_runs: Sequence[RunFolderState]) -> None:
+        if pending_runs and self.experiment.task == "translation" and not self._is_only_timed:
+            warning = get_meteor_unavailable_warning(pending_runs[0].settings.get("wordnet"))
+            if warning:
+                self._print(f"# {warning}")
+
+    @property
+    def _is_only_timed(self) -> bool:
+        """Whether the runs neither score nor save a model."""
+        return all(map(self.experiment.is_only_timed, self._list_jobs()))
+
+    def _must_estimate_transfer_times(self, launcher: LocalLauncher) -> bool:
+        """Return whether transfer times must be estimated from the bytes sent, because the requested slow
+        link cannot be emulated.
+        """
+        return self.experiment.link != "none" and launcher.emulated is None
+
+    def _describe_platform(self, launcher: LocalLauncher) -> str:
+        return self._cluster_description if self.experiment.hosts > 1 else launcher.hardware_description
+
+    def _describe_setup(self, platform: str) -> str:
+        return f"{self.experiment.recipe_file.stem}, {self.experiment.workers} workers on {platform}"
+
+    def _build_script_command(self, run_state: RunFolderState) -> list[str]:
+        return [*self.experiment.build_script_command(run_state.job), *run_state.get_resume_flags()]
+
+    def _create_launcher(self, stack: ExitStack) -> LocalLauncher:
+        """Return a launcher on GPUs, on CPUs or on emulated hosts, whichever the link and machine allow."""
+        workers, link = self.experiment.workers, self.experiment.link
+        if self.experiment.hosts > 1:
+            return LocalLauncher(workers)  # unused: the hosts have launchers of their own
+        if link == "none":
+            import torch
+
+            gpus = torch.cuda.device_count()
+            if 0 < gpus < workers:
+                self._print(
+                    f"# {workers} workers need a GPU each and there are {gpus}, so they train on CPUs."
+                )
+            self._print("# There is no slow network, so the times show no gain; --link 200mbit emulates one.")
+            return LocalLauncher(workers, gpus=gpus >= workers)
+        try:
+            return LocalLauncher(workers, emulated=launchers.emulate_hosts(stack, link, workers))
+        except LaunchError as error:
+            self._print(f"# No network can be emulated here. {str(error).splitlines()[0]}")
+            return LocalLauncher(workers)
+
+    def _list_jobs(self, estimated_times: bool = False) -> list[TrainingJob]:
+        return self.experiment.list_jobs(estimated_times, by_seed=self.reuse)
+
+    def _list_runs(self, platform: str | None, estimated_times: bool) -> list[RunFolderState]:
+        """Return the runs that this process is responsible for."""
+        jobs = {job.folder.name: job for job in self._list_jobs(estimated_times)}
+        if self.only is not None and self.only not in jobs:
+            raise unknown_name_error("run in --only:", self.only, jobs)
+        chosen = jobs.values() if self.only is None else [jobs[self.only]]
+        return [RunFolderState(self.experiment, job, platform) for job in chosen]
+
+    def _is_pending(self, state: RunFolderState) -> bool:
+        if self.reuse and not self.overwrite:
+            state.check_settings()
+        return not (self.reuse and state.finished and not state.list_changed_settings())
+
+    def _list_pending_runs(self, platform: str | None, estimated_times: bool = False) -> list[RunFolderState]:
+        """Check the folders of all runs, and return those that still need training."""
+        pending = []
+        for state in self._list_runs(platform, estimated_times):
+            if self._is_pending(state):
+                pending.append(state)
+            else:
+                self._print(f"# {state.job.folder.name} is finished already")
+        return pending
+
+    def _claim_pending_runs(
+        self, stack: ExitStack, platform: str, estimated_times: bool = False
+    ) -> list[RunFolderState]:
+        """Return the runs that still need training, with their folders locked until ``stack`` closes."""
+        pending = self._list_pending_runs(platform, estimated_times)
+        for state in pending:
+            stack.enter_context(lock_folder(state.job.folder))
+        self._drop_finished_checkpoints(platform, estimated_times)
+        return [state for state in pending if self._is_pending(state)]  # another job may just have ended
+
+    def _drop_finished_checkpoints(self, platform: str | None, estimated_times: bool = False) -> None:
+        for state in self._list_runs(platform, estimated_times) if self.drops_checkpoints else ():
+            if not self._is_pending(state):
+                state.delete_checkpoints()
+
+    def _prepare_run_folder(self, run_state: RunFolderState) -> None:
+        # The index must never describe a mix of old and new runs.
+        with lock_folder(self.experiment.output_dir, wait=True):
+            (self.experiment.output_dir / report.INDEX).unlink(missing_ok=True)
+        run_state.prepare_folder(self.overwrite)
+
+    def _check_before_training(self, pending_runs: Sequence[RunFolderState], is_offline: bool) -> None:
+        """Check flags and prepare data, unless the first run would meet any problem as soon."""
+        prepared = [
+            state
+            for state in pending_runs
+            if self.slurm is not None
+            or state.job.variant in self.experiment.variant_flags
+            or (is_offline and _may_download_from_hub(state))
+        ]
+        if prepared:
+            self._check_flags(pending_runs, prepared)
+
+    def _check_flags(
+        self, runs: Sequence[RunFolderState], prepared_runs: Sequence[RunFolderState] = ()
+    ) -> None:
+        """Have the training script check the flags of ``runs``, and prepare the data of ``prepared_runs``."""
+        if not runs:
+            return
+        experiment = self.experiment
+        # Only a variant's --set can give it other data.
+        distinct = {str(experiment.variant_flags.get(state.job.variant)): state for state in prepared_runs}
+        checks = [self._build_run_check(state, prepares=state in distinct.values()) for state in runs]
+        log = runs[0].job.folder / PREPARATION_LOG
+        files.check_writable(log)
+        self._print(f"# Checking flags{' and preparing data' * bool(distinct)}; see {log}")
+        launchers.run_preflight(str(experiment.script_file), checks, log)
+
+    def _build_run_check(self, run_state: RunFolderState, prepares: bool = False) -> RunCheck:
+        job = run_state.job
+        _, *arguments = self.experiment.build_script_command(job)
+        return RunCheck(job.folder.name, arguments, self.experiment.count_workers(job), prepares)
+
+    def _launch_training_run(self, run_state: RunFolderState, launcher: LocalLauncher) -> None:
+        self._prepare_run_folder(run_state)
+        launcher, script = (
+            launcher.adapt_to_variant(run_state.job.variant),
+            self._build_script_command(run_state),
+        )
+        if self.slurm is not None:
+            self._print(f"# Training {run_state.job.folder}")
+            self.slurm.train(run_state, script, launcher)
+            return
+        launcher = replace(launcher, save_on_signal=self.reuse)  # a demo always starts from step 0
+        with show_progress(self.console, run_state, self._get_progress_title(run_state.job)):
+            launcher.run(script, run_state.job.folder / LOG)
+
+    def _get_progress_title(self, job: TrainingJob) -> str:
+        """Return the run's name in the brief table, or else its folder's name."""
+        if not self.brief:
+            return job.folder.name
+        return get_plain_name(_get_label(job.variant, str(job.flags.get("optim", "accumadamw"))))
+
+    @property
+    def _cluster_description(self) -> str:
+        return f"{self.experiment.hosts} hosts"
+
+    def _build_cluster_script(self, pending_runs: Sequence[RunFolderState]) -> str:
+        commands = [self._build_script_command(state) for state in pending_runs]
+        folders = [state.job.folder for state in pending_runs]
+        return launchers.build_cluster_script(
+            commands, self.experiment.workers, self.experiment.hosts, folders
+        )
+
+    def _write_cluster_script(self) -> None:
+        platform, path = self._cluster_description, self.experiment.output_dir / COMMANDS
+        with exit_on_signals(), ExitStack() as stack:
+            pending = self._claim_pending_runs(stack, platform)
+            self._check_flags(pending)
+            self._pin_datasets(pending)
+            for state in pending:
+                self._prepare_run_folder(state)
+            script = self._build_cluster_script(pending)
+            files.write_text(path, script)
+        if pending:
+            self._print(
+                f"{script}\n# Saved as {path}. Afterwards repeat this command to continue or to report."
+            )
+            self._print("# To prepare the data before you reserve GPUs, repeat it with --prepare-only.")
+        else:
+            self._report_if_finished(platform, self._describe_setup(platform), estimated_times=False)
+
+    def _report_if_finished(self, platform: str, setup_text: str, estimated_times: bool) -> None:
+        """Write the report, unless other jobs have runs left."""
+        with lock_folder(self.experiment.output_dir, wait=True):  # jobs may end at the same time
+            others = replace(self, only=None)._list_runs(platform, estimated_times) if self.only else []
+            left = [run.job.folder.name for run in others if not run.finished or run.list_changed_settings()]
+            if left:
+                self._print(f"# The report follows when these are finished too: {', '.join(left)}")
+            else:
+                self._write_report(setup_text, estimated_times)
+
+    def _write_report(self, setup_text: str, estimated_times: bool) -> None:
+        """Print the comparison of the finished runs, and write its index, JSON and plot."""
+        output, jobs, link = self.experiment.output_dir, self._list_jobs(), self.experiment.link
+        groups = []
+        for name in self.experiment.variants:
+            folders = [job.folder for job in jobs if job.variant == name]
+            groups.append((_get_label(name, read_run(folders[0]).get("optim")), folders))
+        report.write_experiment_index(
+            output, groups, about=setup_text, link=link, computed=estimated_times, with_paper=self.with_paper
+        )
+        comparison = report.load_comparison([output])
+        files.write_json(self.json, comparison.as_dict())
+        comparison.print_tables(self.console, self.brief)
+        if find_spec("matplotlib"):
+            comparison.plot(self.png, self.brief)
+            self._print(f"plot: {self.png}")
+        else:
+            self._print(f"no plot, since matplotlib is missing: {advise_installing_extra('report')}")
+        if self.json is not None:
+            self._print(f"JSON: {self.json}")
+        self._print(f"logs{'' if self._is_only_timed else ' and models'}: {output}")
+
+
+def _get_label(variant: str, optim: str) -> str:
+    return catalog.get_variant(variant).label.replace("{optim}", _OPTIMIZERS.get(optim, optim))
+
+
+def _may_download_from_hub(run_state: RunFolderState) -> bool:
+    named = any(name in run_state.settings for name in ("model", "dataset", "dataset_name"))
+    return named or not run_state.settings.get("tokenizer", "bpe:").startswith("bpe:")

@@ -1,0 +1,69 @@
+"""A Trainer callback that writes ``metrics.jsonl``, which ``hf-decentral report`` reads."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from hf_decentral.plugin.plugin import DecentralizedPlugin
+from hf_decentral.tools.experiments.run_folder import append_metrics, mark_unfinished, truncate_metrics
+from hf_decentral.tools.experiments.translation_scores import SCORES
+from hf_decentral.trainer.consensus import StepTimer
+
+_COLUMNS = {
+    "loss": "train_loss",
+    "eval_loss": "val_loss",
+    "learning_rate": "learning_rate",
+    "consensus_distance": "consensus_distance",
+    **{f"test_{name}": name for name in SCORES},
+}
+
+
+class MetricsLogCallback(StepTimer):
+    """A Trainer callback that times steps and appends a line to metrics.jsonl for every log entry, validation
+    and checkpoint.
+
+    Args:
+        counts_network_bytes: add up ``network_bytes`` over the workers. All of them must then log together.
+    """
+
+    def __init__(self, plugin: DecentralizedPlugin, counts_network_bytes: bool = False) -> None:
+        super().__init__(plugin)
+        self._counts_network_bytes = counts_network_bytes
+        self._gathered_step = 0
+
+    def begin(self, args: Any, state: Any) -> None:
+        """Start metrics.jsonl; a resumed run keeps the lines and totals up to its checkpoint."""
+        if state.is_world_process_zero:
+            mark_unfinished(Path(args.output_dir))
+            self.meter.restore_totals(truncate_metrics(Path(args.output_dir), state.global_step))
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Create metrics.jsonl, or truncate it to the checkpoint from which the run resumes."""
+        self.begin(args, state)
+
+    def on_log(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Append the logged losses or scores to metrics.jsonl."""
+        values = {_COLUMNS[name]: value for name, value in kwargs["logs"].items() if name in _COLUMNS}
+        if values:
+            self._append_metrics_line(args, state, values)
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Append the elapsed time and sent bytes to metrics.jsonl, so that a resumed run continues counting
+        from them.
+        """
+        self._append_metrics_line(args, state, {})
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        """Add up the bytes between machines, for a summary of the run."""
+        if self._counts_network_bytes:
+            self.meter.gather()
+
+    def _append_metrics_line(self, args: Any, state: Any, values: Mapping[str, Any]) -> None:
+        if self._counts_network_bytes and self._gathered_step != state.global_step:
+            self._gathered_step = state.global_step
+            self.meter.gather()
+        if state.is_world_process_zero:
+            totals = self.meter.get_time_and_byte_totals()
+            append_metrics(Path(args.output_dir), {"step": state.global_step, **totals, **values})

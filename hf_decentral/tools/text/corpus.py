@@ -1,0 +1,261 @@
+"""Resolve a dataset's name or path to its documents, split into training and validation.
+
+no --dataset           the small text that ships with the package (not under copyright)
+--dataset my/file.txt  a local file: plain text, or a format of `readers`
+--dataset my/folder    the files below it; those named valid (or val, dev; else test) are held out
+--dataset NAME:CONFIG  a dataset of the hub, through `datasets`, downloaded whole or streamed; also a folder
+                       that `save_to_disk` wrote
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hf_decentral.errors import DataError
+from hf_decentral.tools.text import decoding, folders, hub, readers
+from hf_decentral.tools.text.columns import ColumnSelection, get_cell_text
+from hf_decentral.tools.text.hub import ALIASES, load_splits
+
+__all__ = ["ALIASES", "Corpus", "load_splits", "make_empty_dataset_error", "open_corpus"]
+
+TINY = Path(__file__).parent / "tiny" / "text.txt"
+# Beside files like these, CSV and JSON files are usually metadata, and are not read.
+SUFFIXES = (".txt", ".jsonl", ".parquet")
+# Read beside .txt files, or alone. Beside tables, Markdown is usually their documentation.
+MARKDOWN = (".md", ".markdown")
+# Splits to validate on, the best first; test data serves where there is no other.
+HELD_OUT = ("validation", "valid", "val", "dev", "test")
+# Part of the fingerprint of local files. Increase it when the same files would give other documents.
+READER_VERSION = " reader 2"
+
+_FORMATS = "a .txt, .md, .jsonl, .json, .csv, .tsv (also .gz, .bz2, .xz) or .parquet file"
+
+# Plain text has no document boundaries. It is split at the first blank line after this many characters, so
+# that some of it can be held out for validation.
+DOCUMENT_CHARACTERS = 8_000
+# Longer lines are read in chunks, so that a file without line ends is not loaded into memory at once.
+LINE_BYTES = 1_000_000
+# Files up to this size are checked for text before the splits are chosen; larger ones when they are read.
+_SMALL_BYTES = 1_024
+_SPLIT_SEED = 2357  # with which the authors of arXiv 2410.11998 split OpenWebText
+
+
+@dataclass(frozen=True)
+class Corpus:
+    """A dataset of text documents that can be iterated repeatedly, always in the same order."""
+
+    name: str  # as the user gave it
+    fingerprint: str  # changes with the text; part of the cache keys
+    documents: Callable[[int], Iterator[str]]  # documents(n) yields the training split from index n
+    held_out: Callable[[], Iterator[str]] | None = None  # yields the validation split, if there is one
+    size: int | None = None  # number of `documents`, if known without reading them
+
+    def iter_train_documents(self, fraction: float, skip: int = 0) -> Iterator[tuple[int, str]]:
+        """Yield the index and text of each training document, starting at index ``skip``."""
+        period = self._get_validation_stride(fraction)
+        for number, text in enumerate(self.documents(skip), start=skip):
+            if period == 0 or number % period != period // 2:
+                yield number, text
+
+    def iter_valid_documents(self, fraction: float) -> Iterator[str]:
+        """Return the validation documents: the dataset's validation split if it has one, else an evenly
+        spaced ``fraction`` of its documents.
+
+        They are chosen by position, so that runs with different seeds are evaluated on the same text.
+        """
+        if self.held_out is not None:
+            return self.held_out()
+        period = self._get_validation_stride(fraction)
+        return itertools.islice(self.documents(0), period // 2, None, period)
+
+    def hold_out_random_documents(self, fraction: float) -> Corpus:
+        """Return a corpus that validates on what ``datasets.train_test_split`` draws, if it has no split."""
+        if self.held_out is not None or (size := self.size or sum(1 for _ in self.documents(0))) < 2:
+            return self
+        held = np.zeros(size, dtype=bool)
+        held[np.random.default_rng(_SPLIT_SEED).permutation(size)[: math.ceil(fraction * size)]] = True
+        return Corpus(
+            self.name,
+            f"{self.fingerprint} random {fraction}",
+            lambda skip: itertools.islice(itertools.compress(self.documents(0), ~held), skip, None),
+            lambda: itertools.compress(self.documents(0), held),
+            size - int(held.sum()),
+        )
+
+    def _get_validation_stride(self, validation_fraction: float) -> int:
+        return 0 if self.held_out is not None else max(2, round(1 / validation_fraction))
+
+
+def open_corpus(
+    dataset: str | None, text_column: str = "text", *, streaming: bool = False, revision: str | None = None
+) -> Corpus:
+    """Return the `Corpus` for a dataset's name or path.
+
+    Args:
+        dataset: a file, a folder or ``NAME[:CONFIG]`` on the Hub; None is the text bundled with the package.
+        text_column: the column, or JSON key, that holds the text.
+        streaming: read a hub dataset over the network instead of downloading it first.
+        revision: a commit, branch or tag of a hub dataset.
+
+    Raises:
+        DataError: it is missing, unreadable, or has no such column.
+        SettingsError: a revision was given for local data.
+    """
+    hub.check_revision_applies(dataset, revision)
+    if dataset is None or dataset == "tiny":
+        return _open_local_corpus("tiny", TINY, text_column)
+    path = Path(dataset).expanduser()
+    if hub.is_save_to_disk_folder(path):
+        return _open_hub_corpus(dataset, dataset, None, text_column, streaming)
+    if path.exists():
+        return _open_local_corpus(dataset, path, text_column)
+    if hub.looks_like_path(dataset):
+        raise DataError(
+            f"there is no file or folder {dataset!r}",
+            f"--dataset is {_FORMATS}, a folder of them, or the id of a dataset on the Hub",
+            "check the path",
+        )
+    name, _, config = dataset.partition(":")
+    return _open_hub_corpus(
+        dataset, hub.resolve_dataset_id(name), config or None, text_column, streaming, revision
+    )
+
+
+def _open_local_corpus(name: str, path: Path, column: str) -> Corpus:
+    files = _list_data_files(path)
+    train, valid = _split_train_validation_files(path, files, column) if path.is_dir() else (files, [])
+    reported: set[Path] = set()
+
+    def read(files: list[Path]) -> Iterator[str]:
+        found = False
+        for file in files:
+            texts = _iter_nonblank_documents(file, column)
+            if first := next(texts, ""):
+                found = True
+                yield first
+                yield from texts
+            elif len(files) > 1 and file not in reported:
+                reported.add(file)
+                folders.warn_about_files(path, [file], "no text, skipped")
+        if not found:
+            raise make_empty_dataset_error(str(files[0] if len(files) == 1 else path))
+
+    return Corpus(
+        name,
+        f"{path.resolve()} {column} {folders.stat_files(path, files)}{READER_VERSION}",
+        lambda skip: itertools.islice(read(train), skip, None),
+        (lambda: read(valid)) if valid else None,
+    )
+
+
+def _split_train_validation_files(
+    folder: Path, files: list[Path], column: str
+) -> tuple[list[Path], list[Path]]:
+    """Split a folder's text files into training and validation files by their names, skipping blank ones."""
+    blank = {file for file in files if _is_blank_file(file, column)}
+    train, valid = folders.assign_text_splits(folder, files, blank)
+    if not train:
+        raise DataError(
+            f"{str(folder)!r} holds no text to train on",
+            "expected at least one document outside the validation and test files",
+            "check whether its files were written or copied completely",
+        )
+    folders.warn_about_files(folder, sorted(blank), "no text, skipped")
+    return train, valid
+
+
+def _is_blank_file(file: Path, column: str) -> bool:
+    try:
+        return file.stat().st_size <= _SMALL_BYTES and not any(_iter_nonblank_documents(file, column))
+    except (OSError, DataError):  # reported if the file is used
+        return False
+
+
+def _select_document_files(folder: Path) -> list[Path]:
+    """Return the files in a dataset folder to read documents from, and warn about the skipped files."""
+    visible = [
+        file
+        for file in folders.list_files(folder)
+        if not (folders.is_readme_or_license(file) and decoding.get_extension(file) in MARKDOWN)
+    ]
+    preferred = (*SUFFIXES, *MARKDOWN) if folders.select_files_by_extension(visible, (".txt",)) else SUFFIXES
+    if files := folders.select_files_by_extension(visible, preferred, readers.EXTENSIONS, MARKDOWN):
+        folders.warn_about_skipped_files(folder, visible, files)
+    return files
+
+
+def _list_data_files(path: Path) -> list[Path]:
+    """Return the sorted files to read: ``path`` itself, or the supported files below it if it is a folder."""
+    if path.is_dir():
+        files = _select_document_files(path)
+    else:
+        files = [path] if decoding.get_extension(path) in (*SUFFIXES, *MARKDOWN, *readers.EXTENSIONS) else []
+    if not files:
+        raise DataError(
+            f"{str(path)!r} holds no text, or has an unsupported extension",
+            f"expected {_FORMATS}, or a folder of them",
+            "rename or convert the file; plain text is .txt",
+        )
+    return files
+
+
+def _iter_nonblank_documents(path: Path, column: str) -> Iterator[str]:
+    if decoding.get_extension(path) in readers.EXTENSIONS:
+        texts: Iterator[str] = (text for (text,) in readers.read_rows(path, ColumnSelection((column,))))
+    else:
+        texts = _split_text_file_into_documents(path)
+    for text in texts:
+        if text.strip():
+            # JSON can contain lone surrogates, which tokenizers reject.
+            yield text if decoding.is_utf8_encodable(text) else decoding.SURROGATES.sub("\ufffd", text)
+
+
+def _split_text_file_into_documents(path: Path) -> Iterator[str]:
+    lines: list[str] = []
+    length = 0
+    for _, line in decoding.read_lines(path, LINE_BYTES, universal_newlines=True):
+        lines.append(line)
+        length += len(line)
+        if length >= DOCUMENT_CHARACTERS and (not line.strip() or length >= 8 * DOCUMENT_CHARACTERS):
+            yield "".join(lines).strip("\n")
+            lines, length = [], 0
+    yield "".join(lines).strip("\n")
+
+
+def _open_hub_corpus(
+    label: str, name: str, config: str | None, column: str, streaming: bool, revision: str | None = None
+) -> Corpus:
+    splits = load_splits(name, config, streaming=streaming, revision=revision)
+    part = "train" if "train" in splits else next(iter(splits))
+    train = splits[part]
+    held = next((splits[split] for split in HELD_OUT if split in splits), None)
+    # The columns of some streams are only known once they are read.
+    columns: Sequence[str] = train.column_names or list(next(iter(train), {}))
+    column = ColumnSelection((column,)).find_matching_key(column, columns)
+    get_cell_text(dict.fromkeys(columns), column, repr(label))
+    fingerprints = [getattr(split, "_fingerprint", "") for split in (train, held)]
+
+    def read(rows: Any) -> Iterator[str]:
+        # Keep blank documents: `skip` relies on document indices being row indices.
+        for batch in rows.select_columns([column]).iter(batch_size=256):
+            yield from (get_cell_text({column: text}, column, repr(label)) for text in batch[column])
+
+    return Corpus(
+        label,
+        f"{name} {config} {part} {column} {fingerprints}",
+        lambda skip: read(train.skip(skip) if skip else train),
+        None if held is None or held is train else lambda: read(held),
+        getattr(train, "num_rows", None),
+    )
+
+
+def make_empty_dataset_error(name: str) -> DataError:
+    """Return the error for a file or dataset that contains no text."""
+    return DataError(f"{name!r} holds no text", "expected at least one document", "give another dataset")

@@ -1,0 +1,113 @@
+"""Load a pretraining dataset, tokenize it once, and give each worker its own batches."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Any
+
+from hf_decentral.errors import out_of_range_error
+from hf_decentral.tools.text import packing
+from hf_decentral.tools.text import tokenizer as tokenizers
+from hf_decentral.tools.text.batches import (
+    PackedSequenceBatches,
+    RandomOffsetBatches,
+    StreamBatches,
+    make_validation_batches,
+    read_validation_tokens,
+)
+from hf_decentral.tools.text.corpus import Corpus, open_corpus
+
+__all__ = ["TextData", "load_text", "open_corpus"]
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class TextData:
+    """A pretraining corpus with its tokenizer, from which workers draw batches."""
+
+    corpus: Corpus
+    tokenizer: Any
+    fraction: float  # of the documents held out for validation, where the dataset has no split for it
+    packed: packing.PackedTokens | None  # all tokens, mapped from the cache; None: the text is streamed
+    random_offsets: bool = False
+
+    def make_train_batches(
+        self, block_size: int, batch_size: int | Fraction, *, worker: int = 0, workers: int = 1, seed: int = 0
+    ) -> PackedSequenceBatches | StreamBatches:
+        """Return an endless iterator of this worker's training batches. With a fractional ``batch_size``,
+        batches vary in size and have that mean.
+
+        Raises:
+            DataError: there is too little text for one global batch.
+        """
+        if self.packed is not None:
+            kind = RandomOffsetBatches if self.random_offsets else PackedSequenceBatches
+            return kind(self.packed.train, block_size, batch_size, worker=worker, workers=workers, seed=seed)
+        return StreamBatches(
+            self.corpus, self.tokenizer, self.fraction, (batch_size, block_size), worker, workers
+        )
+
+    def make_validation_batches(
+        self, block_size: int, batch_size: int, *, worker: int = 0, workers: int = 1, limit: int = 0
+    ) -> list[Any]:
+        """Return this worker's share of the validation batches.
+
+        ``limit`` caps the number of sequences over all workers. A limit of 0 takes all sequences, or 1,024 if
+        the dataset is streamed.
+        """
+        if self.packed is not None:
+            tokens = self.packed.valid
+        else:
+            limit = limit or 1024
+            tokens = read_validation_tokens(self.corpus, self.tokenizer, self.fraction, limit * block_size)
+        return make_validation_batches(
+            tokens, block_size, batch_size, worker=worker, workers=workers, limit=limit
+        )
+
+
+def load_text(
+    dataset: str | None = None,
+    tokenizer: str = "bpe:2048",
+    *,
+    text_column: str = "text",
+    validation_fraction: float = 0.05,
+    streaming: bool = False,
+    cache_dir: str | None = None,
+    paper_protocol: bool = False,
+    revision: str | None = None,
+) -> TextData:
+    """Find a dataset, load or train its tokenizer, and tokenize it (once: the result is cached).
+
+    Args:
+        dataset: a file, a folder, a name on the hub, or None for the small text of the package.
+        tokenizer: a name on the hub, a folder, or ``bpe:SIZE``.
+        text_column: the column, or JSON key, that holds the text.
+        validation_fraction: share of the documents to hold out where the dataset has no split for it.
+        streaming: tokenize while training, and keep nothing on disk.
+        cache_dir: where to keep tokenizers and tokens; the default is in the Hugging Face cache.
+        paper_protocol: hold out random documents, and start contexts at random offsets.
+        revision: a commit, branch or tag of a dataset on the hub; None: the latest.
+
+    Raises:
+        DataError: the text or the tokenizer cannot be loaded.
+        SettingsError: ``validation_fraction`` is out of range.
+    """
+    if not 0.0 < validation_fraction <= 0.5:
+        raise out_of_range_error(
+            "--validation_fraction", validation_fraction, "more than 0 and at most 0.5", "0.05 is usual"
+        )
+    corpus = open_corpus(dataset, text_column, streaming=streaming, revision=revision)
+    if paper_protocol and streaming:
+        logger.warning("a stream is read in order, so --paper_protocol has no effect with --streaming")
+    elif paper_protocol:
+        corpus = corpus.hold_out_random_documents(validation_fraction)
+    loaded = tokenizers.load_tokenizer(tokenizer, corpus, validation_fraction, cache_dir)
+    packed = (
+        None
+        if streaming
+        else packing.tokenize_and_cache_corpus(corpus, loaded, validation_fraction, cache_dir)
+    )
+    return TextData(corpus, loaded, validation_fraction, packed, paper_protocol)
