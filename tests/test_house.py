@@ -174,6 +174,14 @@ def test_imports_point_down():
     assert not wrong
 
 
+def test_the_core_imports_no_tool():
+    """Only the commands, the package's lazy names and the aliases of released names may."""
+    outside = ("tools", "cli", "__init__.py", "_former")
+    core = [path for path in INSIDE if path.relative_to(PACKAGE).parts[0] not in outside]
+    tools = ("hf_decentral.tools", "hf_decentral.simulate")
+    assert core and not [name(path) for path in core for module in imported(path) if module.startswith(tools)]
+
+
 def test_all_reduce_does_not_import_gossip():
     """The order of the rooms rules out the reverse."""
     needed = list_rooms_imported_by("sync/allreduce")

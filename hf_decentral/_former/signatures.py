@@ -6,6 +6,7 @@ bypass it.
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -144,6 +145,16 @@ def _add_alias(location: str, old_name: str, new_name: str) -> None:
 for _home, _names in RENAMED.items():
     for _old, _new in _names.items():
         _add_alias(_home, _old, _new)
+
+
+def _keep_former_text_logger(module: ModuleType) -> None:
+    """Let the logger ``hf_decentral.text``, which the released scripts silence, govern ``tools/text/``."""
+    former = logging.getLogger("hf_decentral.text")
+    former.parent = logging.getLogger("hf_decentral.tools")
+    logging.getLogger(module.__name__).parent = former
+
+
+PATCHES["tools.text"].append(_keep_former_text_logger)
 
 # ---- training ----
 
