@@ -1,4 +1,12 @@
-"""Local optimizers that torch does not have."""
+"""The optimizers that torch does not have, and the tables of optimizers and algorithms by name.
+
+The main modules::
+
+    accum_adam.py   AccumAdam and AccumAdamW (accum_rule.py, accum_kernel.py, accum_sliced.py)
+    muon_adamw.py   Muon for matrices, with AdamW for the other parameters
+    table.py        the optimizers by name
+    algorithms.py   the published algorithms, each as an optimizer with its settings for gossip
+"""
 
 import math
 from collections.abc import Mapping

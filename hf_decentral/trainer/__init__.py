@@ -1,4 +1,14 @@
-"""Drop-in Trainers of transformers that train with gossip or quantized All-Reduce."""
+"""Drop-in Trainers of transformers that train with gossip or quantized All-Reduce (read trainers.py first).
+
+The main modules::
+
+    trainers.py    the Trainers, which attach a plugin to their Accelerator
+    arguments.py   their arguments
+    step_end.py    logs, evaluates, saves and stops on all workers together
+    checkpoints/   saves and resumes
+    evaluation/    evaluates with few exchanges
+    trl/           adapts TRL's trainers
+"""
 
 from __future__ import annotations
 

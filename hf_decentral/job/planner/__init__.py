@@ -1,4 +1,16 @@
-"""Predict step times on a measured or assumed cluster, and choose the fastest synchronization method."""
+"""Predict step times on a measured or assumed cluster, and choose the fastest synchronization method.
+
+It serves ``hf-decentral plan`` and the simulator, but also a running job: ``topology="auto"`` and streamed
+gossip choose by it.
+
+The main modules::
+
+    calibration.py   measures a cluster, which measured.py describes; assumed.py takes nominal figures
+    iteration.py     simulates the duration of a step (clock.py, links.py)
+    predict.py       predicts each candidate's step time, and prices.py its step ratio
+    planning.py      ranks the candidates, and recommends one
+    stream.py        fits streamed gossip to a link and a step time
+"""
 
 from __future__ import annotations
 

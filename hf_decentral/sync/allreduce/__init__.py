@@ -1,1 +1,12 @@
-"""The mean of gradients between hosts (read mean.py first), and its look-ahead."""
+"""Average gradients between hosts, in a plain or quantized format (read mean.py first).
+
+The main modules::
+
+    reducer/        decides which gradients are averaged, and when
+    hooks.py        the communication hooks of DDP and FSDP2
+    mean.py         cuts the gradients into chunks, and submits each when it is complete
+    reduction.py    the arithmetic and the collectives of one chunk
+    residuals.py    where the rounding errors wait for the next step
+    look_ahead.py   offsets the lag of one-bit gradients
+    choice.py       chooses the format under ``auto`` and ``subbit`` (step_model.py)
+"""

@@ -1,6 +1,7 @@
-"""Codecs, which compress the vectors that gossip sends. Each has a file and a row in the table.
+"""Compress tensors for sending.
 
-A codec knows nothing of workers or of error feedback.
+The table below lists the codecs for the vectors that gossip sends. A codec knows nothing of workers or of
+error feedback. ``signs.py`` serves streamed gossip, and ``gradients/`` has the formats of All-Reduce.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""The gossip step (read step.py first).
+"""Average the workers' weights with their neighbours in each optimizer step (read step.py first).
+
+The main modules::
+
+    attach.py      ``decentralize``, which gives an optimizer gossip
+    hooks.py       calls the step's phases from the optimizer's hooks
+    step.py        the four phases of a step (bucket.py)
+    stream.py      the step of streamed gossip (shared_model.py)
+    handle.py      ``Gossip``, through which a script controls the exchange
+    consensus.py   the mean of all workers, as for an evaluation
+    averaging/     the methods: what is sent, and how it is combined
 
 Names are imported on first use, so that a run with All-Reduce does not load gossip.
 """

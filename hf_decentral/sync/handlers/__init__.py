@@ -1,1 +1,11 @@
-"""The handlers, which give gossip and All-Reduce one interface (read base.py first)."""
+"""Give gossip and All-Reduce one interface, and hold what a run knows about itself (read base.py first).
+
+The main modules::
+
+    base.py         ``SyncHandler``, the interface
+    all_reduce.py   its implementation for All-Reduce
+    gossip.py       for gossip
+    switch.py       for gossip first and All-Reduce afterwards
+    state.py        ``RunState``, the facts on which training depends
+    tally.py        the counts for the report (job_clock.py, token_totals.py)
+"""

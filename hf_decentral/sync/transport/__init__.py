@@ -1,4 +1,16 @@
-"""Send the tensors of a round: between processes, or among the workers inside one process."""
+"""Move tensors and values between workers, for gossip, All-Reduce, checkpoints and evaluations.
+
+The main modules::
+
+    wire.py                the interface for a round of gossip
+    processes.py           its implementation between processes
+    memory.py              and among the workers inside one process
+    collectives.py         the pipeline that runs All-Reduce's chunks
+    messages.py            sends Python values without pickle
+    small_collectives.py   patches torch, so that a script's small collectives take fewer round trips
+    lost.py                recognizes a lost peer
+    link/                  the connections between machines
+"""
 
 from __future__ import annotations
 

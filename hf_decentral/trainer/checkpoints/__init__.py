@@ -1,1 +1,1 @@
-"""Save and resume a Trainer: on schedule, after a signal, and after a loss."""
+"""Save and resume a Trainer: on schedule, after a signal, and after a machine failure."""

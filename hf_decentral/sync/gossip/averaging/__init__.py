@@ -1,4 +1,7 @@
-"""Averaging methods: what workers send and how they combine it. Each has a file and a row in the table."""
+"""Gossip's averaging methods: what workers send and how they combine it (read base.py first).
+
+Each method has a row in the table below, which names its file.
+"""
 
 from __future__ import annotations
 
