@@ -16,7 +16,7 @@ TOPOLOGY = "complete"
 _LINK_SHARE = 0.8
 _QUANTIZING_SHARE = 0.04  # of a step
 _MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
-_MIN_TURNS = 2  # of a matrix in a period; with fewer, signs keep more of it than factors
+_MIN_TURNS = 3  # of a matrix in a period; with fewer, factors measured no better than signs
 
 # What the stream costs beyond the time of its steps. Every estimate of that derives from these.
 FURTHER_STEPS = 0.2  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
