@@ -142,8 +142,8 @@ def read_first_column(page: str, member: str) -> set[str]:
 
 
 def test_the_tables_have_every_format_error_and_flag_of_the_trainer() -> None:
-    assert read_first_column("averaging.md", "int1") == {*FORMATS, *ADAPTER_CHOICES}
-    codecs = {name.partition("(")[0] for name in read_first_column("averaging.md", "fp16")}
+    assert read_first_column("compression_formats.md", "int1") == {*FORMATS, *ADAPTER_CHOICES}
+    codecs = {name.partition("(")[0] for name in read_first_column("compression_formats.md", "fp16")}
     assert codecs == {"plain", "bf16", "fp16", "int8", "int4", "top_k", "random_k", "low_rank"}
     assert codecs <= set(averaging.names())
     classes = [value for value in vars(errors).values() if isinstance(value, type)]

@@ -32,12 +32,12 @@ METAVARS = {bool: "", int: "N", float: "NUMBER", str: "TEXT"}
 # The page that explains each setting, relative to docs/settings.md.
 SETTING_GUIDES = {
     "topology": "[Topologies](topologies.md)",
-    "averaging": "[Formats](averaging.md)",
+    "averaging": "[Formats](compression_formats.md)",
     "balance": "[Sharing a batch](balance.md)",
     "balance_loss": "[Custom losses](balance.md#custom-losses)",
     "same_batch": "[Keeping the batch](balance.md#the-same-batch-as-alone)",
     "script_seed": "[Seeds](single_gpu_scripts.md#seeds)",
-    "look_ahead": "[Looking ahead](averaging.md#looking-ahead)",
+    "look_ahead": "[Looking ahead](compression_formats.md#looking-ahead)",
     "hosts": "[Machines](#machines)",
     "accum": "[AccumAdam](algorithms/accumadam.md)",
     "horizon": "[The horizon](algorithms/accumadam.md#the-horizon)",
