@@ -7,8 +7,8 @@ arguments and environment to the fork, passes signals on, and ends as the fork e
 starts with its ``sys.executable`` is as quick. Where a fork could differ from a new process, a new one is
 started: for flags of the interpreter, for variables that are read by imports and stand otherwise than here,
 and for a PYTHONPATH in which those imports would have found something. Its end leaves out what the
-interpreter does last, taking modules apart. So that nothing works warm only, tests/test_readme.py launches
-with the real Python.
+interpreter does last, taking modules apart. So that nothing works warm only, tests/docs/test_readme.py
+launches with the real Python.
 
 The first to ask starts the server, which ends with the process that imported this module first: pytest, also
 where it has workers of its own. For psutil, a fork and its children are children of the program that was

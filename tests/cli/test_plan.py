@@ -21,8 +21,8 @@ from hf_decentral.job.planner.planning import predict_scaling
 from hf_decentral.job.planner.stream import estimate_step_ratio
 from hf_decentral.sync.codecs.gradients.formats import get_caution
 from hf_decentral.utils import pictures
+from tests.job.planner.clusters import CODINGS, cluster
 from tests.manual import read_page
-from tests.timing.clusters import CODINGS, cluster
 
 ASSUMED = (
     *("--model", "gpt2", "--hosts", "4", "--workers-per-host", "4", "--link", "25gbit"),

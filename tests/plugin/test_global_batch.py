@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from tests import processes
-from tests.balance.fallbacks import record_fallback_warnings
-from tests.elastic import hosts
+from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.elastic import hosts
 from tests.trainer import runs
 
 ADVICE = "Add --same-batch to keep the global batch at {}, unless the script divides its batch by WORLD_SIZE."

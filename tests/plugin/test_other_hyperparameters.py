@@ -14,7 +14,7 @@ from transformers import TrainerCallback
 
 from hf_decentral.script_patches.ddp import DDPPatches
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
-from tests.elastic import hosts
+from tests.job.elastic import hosts
 from tests.plugin.loops import accelerator
 from tests.plugin.test_start import GOSSIP, MODES, PLAIN, attach, become_machine, observe
 from tests.processes import run

@@ -11,8 +11,8 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
 from hf_decentral.tools.bench.variants import parse_variant
 from hf_decentral.utils.log import warn_once
-from tests.elastic import hosts, test_training
-from tests.elastic.test_two_hosts import as_launched, meet
+from tests.job.elastic import hosts, test_training
+from tests.job.elastic.test_two_hosts import as_launched, meet
 from tests.plugin import loops
 from tests.plugin.test_low_bit import continued, resumed, sharded_trainer, weights, wide_gpt2, wide_mlp
 from tests.processes import run

@@ -11,8 +11,8 @@ from types import ModuleType
 
 import pytest
 
-from tests.bench.hosts import left_by_ended, shaped
 from tests.scripts.launches import ROOT, environment
+from tests.tools.bench.hosts import left_by_ended, shaped
 from tests.warm import PYTHON
 
 SCRIPT = ROOT / "scripts" / "check_planner.py"

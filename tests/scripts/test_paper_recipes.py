@@ -17,8 +17,8 @@ from hf_decentral.tools.text import pairs as text_pairs
 from tests.scripts.launches import begin, summary_of, torchrun
 from tests.scripts.test_recipes import RECIPES
 from tests.scripts.test_translation import SCRIPT, pairs
-from tests.text import small_wordnet
-from tests.text.test_pair_cache import save_pairs
+from tests.tools.text import small_wordnet
+from tests.tools.text.test_pair_cache import save_pairs
 
 
 def list_settings(script, size):

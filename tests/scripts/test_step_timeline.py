@@ -3,8 +3,8 @@
 import re
 import subprocess
 
-from tests.bench.hosts import shaped
 from tests.scripts.launches import ROOT, environment
+from tests.tools.bench.hosts import shaped
 from tests.warm import PYTHON
 
 

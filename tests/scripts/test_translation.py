@@ -15,7 +15,7 @@ from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
 from hf_decentral.tools.text import bleu
 from tests.scripts.launches import ROOT, accelerate, begin, environment, finish, lines, summary_of
-from tests.text import small_wordnet
+from tests.tools.text import small_wordnet
 from tests.warm import PYTHON
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from hf_decentral.tools.experiments.results import read_last_step
-from tests.run import test_cluster as guide
+from tests.script_patches import test_cluster as guide
 from tests.scripts.launches import ROOT, SMALL
 from tests.slurm.cluster import Cluster, Job, needs_slurm
 from tests.slurm.test_time_limit import LOOP, SAVING

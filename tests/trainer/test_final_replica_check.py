@@ -7,8 +7,8 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from tests.elastic import hosts
-from tests.elastic.test_restarts import trainer as elastic_trainer
+from tests.job.elastic import hosts
+from tests.job.elastic.test_restarts import trainer as elastic_trainer
 from tests.processes import run
 from tests.trainer.runs import trainer, weights
 

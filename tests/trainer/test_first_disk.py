@@ -13,8 +13,8 @@ from safetensors.torch import load_file, save_file
 from transformers.trainer_utils import get_last_checkpoint
 
 from hf_decentral.job.checkpoint.folder import MANIFEST, RESCUED, read_manifest, write_manifest
-from tests.checkpoint.test_checkpoint import same
-from tests.checkpoint.test_saves import _numbered
+from tests.job.checkpoint.test_checkpoint import same
+from tests.job.checkpoint.test_saves import _numbered
 from tests.processes import run_cases
 from tests.trainer.runs import weights
 from tests.trainer.test_own_checkpoints import WORST, after_save, check, train, was_logged

@@ -8,8 +8,8 @@ from hf_decentral import DecentralizedPlugin, DecentralizedTrainer, Decentralize
 from hf_decentral.errors import MismatchError
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from tests import processes
-from tests.balance.fallbacks import record_fallback_warnings
-from tests.balance.test_heads import build
+from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.test_heads import build
 from tests.trainer import runs
 
 

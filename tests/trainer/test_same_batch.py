@@ -17,10 +17,10 @@ from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.sync.handlers.job_clock import JobClock
 from tests import processes
-from tests.balance import cases
-from tests.balance.fallbacks import record_fallback_warnings
-from tests.balance.test_lighthouse import Faults
-from tests.elastic import hosts
+from tests.job.balance import cases
+from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.test_lighthouse import Faults
+from tests.job.elastic import hosts
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
 from tests.versions import needs_fsdp_on_cpus

@@ -20,8 +20,8 @@ from hf_decentral.trainer.evaluation.plan import make_plan
 from hf_decentral.trainer.evaluation.shared_passes import SharedPasses
 from hf_decentral.utils.log import warn_once
 from tests import processes
-from tests.balance.fallbacks import record_fallback_warnings
-from tests.balance.test_heads import build
+from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.test_heads import build
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs, test_trl
 from tests.trainer import test_shared_evaluation as ddp

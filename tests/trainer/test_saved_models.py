@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 from transformers import GPT2LMHeadModel
 
 from hf_decentral.job.checkpoint import model_files
-from tests.checkpoint.test_checkpoint import Run
+from tests.job.checkpoint.test_checkpoint import Run
 from tests.processes import run_cases
 from tests.trainer import runs
 from tests.trainer.runs import weights

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 
 from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
-from tests.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
 from tests.sharding import take_processors_for_accelerators
 from tests.streamed import forbid_exact_means, launched

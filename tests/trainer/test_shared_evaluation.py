@@ -22,7 +22,7 @@ from hf_decentral.trainer.evaluation import limits as known_evaluation
 from hf_decentral.trainer.evaluation import rounds as evaluation_rounds
 from hf_decentral.trainer.evaluation.plan import Costs, Delivery, make_plan
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
-from tests.balance.test_heads import build, make_tokenizer, trl
+from tests.job.balance.test_heads import build, make_tokenizer, trl
 from tests.processes import run, run_cases
 from tests.trainer.runs import VOCABULARY, Rows, model, settings
 

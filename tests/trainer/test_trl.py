@@ -16,7 +16,7 @@ from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.trainer.trl import patches as trl_patches
 from hf_decentral.trainer.trl import table as trl_table
 from tests import processes
-from tests.balance.test_heads import build, make_tokenizer, trl
+from tests.job.balance.test_heads import build, make_tokenizer, trl
 from tests.trainer import runs
 
 SHORT = {

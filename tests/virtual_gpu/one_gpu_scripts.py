@@ -4,7 +4,7 @@ import sys
 
 import torch
 
-from tests.gradients.habits import make_trainer, measure_error, train
+from tests.sync.allreduce.reducer.habits import make_trainer, measure_error, train
 
 if __name__ == "__main__":
     folder = sys.argv[1]

@@ -11,10 +11,10 @@ import torch
 from safetensors.torch import load_file
 
 from tests import processes, warm
-from tests.gradients.habits import run_alone
 from tests.launch.images import TOOLS
 from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
 from tests.launch.test_tutorial import save_base_model
+from tests.sync.allreduce.reducer.habits import run_alone
 from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK
 from tests.virtual_gpu.marks import needs_virtual_gpus

@@ -33,7 +33,7 @@ _ENCODERS = ("Bert", "Roberta", "XLMRoberta", "DistilBert", "ModernBert", "Deber
 _DECODER_CLASSIFIERS = ("GPT2", "Llama", "Mistral", "Qwen2", "Qwen3", "Gemma2")
 _ENCODER_DECODERS = ("T5", "MT5", "Bart", "Pegasus", "M2M100", "Whisper")
 # By class, not by suffix: BartForCausalLM has another divisor, and MixtralForCausalLM a second term.
-# tests/balance/test_heads.py compares every entry with DDP.
+# tests/job/balance/test_heads.py compares every entry with DDP.
 HEADS = {
     "GPT2LMHeadModel": Divisor.NUM_ITEMS,
     **{f"{family}ForCausalLM": Divisor.NUM_ITEMS for family in _DECODERS},

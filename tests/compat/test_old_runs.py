@@ -1,0 +1,46 @@
+"""A run that a release began ends where that release ended it; see fixtures/write_runs.py."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from hf_decentral.job.checkpoint.position import read_position
+from hf_decentral.job.checkpoint.user_files import list_received_files
+from tests.fixtures.write_moved_stream import train_on_stream
+from tests.fixtures.write_runs import run_script
+from tests.processes import run
+
+STEPS_AFTER_RESUME = {
+    "accumadam_gossip": [[7, 8, 9, 10, 11]],
+    "second_call": [[1, 2, 3, 4, 5, 6], [3, 4]],
+    "same_batch": [[6, 7, 8, 9, 10]],
+    "auto_topology": [[14, 15, 16, 17]],
+    "auto_topology_undecided": [[6, 7]],
+}
+ARCHIVES = sorted(
+    path
+    for path in Path(__file__).parents[1].glob("fixtures/released_*/*")
+    if path.stem in STEPS_AFTER_RESUME
+)
+
+
+@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.stem}")
+def test_auto_resumes_at_the_saved_call_and_step_and_ends_at_the_released_weights(archive, tmp_path):
+    name = archive.stem
+    shutil.unpack_archive(archive, tmp_path)
+    for taken, weights in run(2, run_script, name, str(tmp_path), True):
+        assert taken == STEPS_AFTER_RESUME[name]
+        # Processors round differently. Another horizon or kind of decay moves weights by more than 1e-3.
+        torch.testing.assert_close(weights, torch.load(tmp_path / "expected.pt"), rtol=0, atol=1e-5)
+
+
+def test_a_stream_that_has_changed_its_machines_and_batch_resumes_at_its_sample(tmp_path):
+    shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_0.3.0/moved_stream.zip", tmp_path)
+    assert "model.safetensors" in list_received_files(tmp_path / "added/out/checkpoint-2")
+    assert read_position(tmp_path / "added/out/checkpoint-3").hosts
+    # Two steps of 4 samples and one of 6 have read 14.
+    assert run(2, train_on_stream, str(tmp_path), ("first", "added"), 4, 1) == [[14], [15]]

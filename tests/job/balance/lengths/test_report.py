@@ -1,0 +1,115 @@
+"""On a clock that only passes advance, the reported gain is the true one, and speeds ignore the lengths."""
+
+import time
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from hf_decentral.job.balance import reader
+from hf_decentral.plugin.report.fastest import Baselines
+from hf_decentral.plugin.report.gain import describe_doubt, describe_padding
+from hf_decentral.sync.allreduce.step_model import StepTimer, TimedStep
+from hf_decentral.sync.handlers import job_clock
+from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
+from hf_decentral.sync.handlers.state import Shares
+from hf_decentral.sync.handlers.token_totals import TokenTotals
+from tests import processes
+from tests.job.balance.cases import Clock
+from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.lengths.scripts import Script, make_texts, pad_texts, train
+
+SHARED = {"topology": "allreduce", "same_batch": True, "balance": "speed", "hosts": "1,1"}
+IN_ORDER = {"max_steps": 20, "train_sampling_strategy": "sequential"}
+TEXTS = partial(make_texts, 160)
+
+
+def sort_each_step():
+    """Return data whose long samples would all go to the second worker."""
+    texts = TEXTS()
+    return [x for k in range(0, 160, 8) for x in sorted(texts[k : k + 8], key=lambda x: len(x["input_ids"]))]
+
+
+def advance(seconds):
+    Clock.now += seconds
+
+
+def load_slowly():
+    pad = pad_texts()
+    return lambda samples: advance(500) or pad(samples)
+
+
+def crop_by_rank():
+    pad = pad_texts()
+    return lambda samples: pad(
+        [{"input_ids": x["input_ids"][torch.distributed.get_rank() :]} for x in samples]
+    )
+
+
+def check_speeds(rank, folder):
+    Clock.install()
+    reader.time = SimpleNamespace(monotonic=lambda: Clock.now)
+    take_warnings = record_fallback_warnings("not by tokens")
+
+    def run(data=TEXTS, collator=pad_texts, slowdown=1, **settings):
+        trainer = Script(data=data, collator=collator, arguments=IN_ORDER).make_trainer(
+            folder, SHARED | settings
+        )
+        return train(trainer, on_pass=lambda tokens: advance(slowdown**rank * (tokens + 32)))
+
+    for balance in "speed", "equal":
+        metrics = run(sort_each_step, balance=balance)["metrics"]
+        assert rank or metrics["sync_slowest_factor"] == pytest.approx(1, abs=0.01)
+    metrics = run(slowdown=3)["metrics"]
+    assert rank or metrics["sync_slowest_factor"] == pytest.approx(3, abs=0.01)
+    assert rank or metrics["sync_share_0"] == pytest.approx(0.78, abs=0.06)
+    assert run(lambda: [{"input_ids": [1, 2, 3]}] * 160)["shapes"] == [(2, 3)] * 40
+    assert not take_warnings()
+    for collator, reason in (load_slowly, "loading all samples"), (crop_by_rank, "different lengths"):
+        assert len(run(collator=collator)["logs"]) == 20
+        assert rank or reason in take_warnings()[0]
+
+
+@pytest.mark.processes
+def test_speeds_are_learned_in_tokens_and_a_harmful_sharing_ends(tmp_path):
+    processes.run(2, check_speeds, str(tmp_path))
+
+
+@pytest.mark.parametrize("sizes", [[4000, 3000, *[100] * 8], [*[100] * 8, 3000, 4000], [100, 900] * 5])
+def test_the_time_alone_follows_each_steps_tokens(monkeypatch, sizes):
+    monkeypatch.setattr(job_clock, "read_clock_after_device_sync", lambda _: Clock.now)
+    monkeypatch.setattr(job_clock, "_read_preempted_seconds", lambda: 0.0)
+    clock = JobClock(Clock.now, torch.device("cpu"), lambda: (0.0, 0.0))
+    for step, tokens in enumerate(sizes):
+        scale = 2 + step % 3
+        advance(tokens / scale)
+        clock.end_lap("backward")
+        clock.end_step(scale, [1 / scale], has_chosen=step == 5, tokens=tokens)
+    assert sum(clock.read_job_times().alone.values()) == pytest.approx(sum(sizes))
+
+
+def test_passes_never_count_for_longer_than_they_took():
+    assert estimate_pass_seconds([Lap("local backward", 9), Lap("backward", 1)]) == (10, 10)
+
+
+def test_the_gain_is_split_into_padding_and_machines():
+    tokens, times = TokenTotals(), job_clock.JobTimes.add_up()
+    tokens.add_step(stock_tokens=900, stock_passes=4, tokens=675, passes=5, overhead=25)
+    times.spent["computing"], times.alone["computing"] = 4, 10
+    assert describe_padding(times, Baselines({}, {}, saved_share=tokens.saved_time_share), tokens) == (
+        "regrouping by length saved 25% of the padded tokens; "
+        "the gain is 1.25 from that, times 2.00 from more machines"
+    )
+    assert describe_doubt(True, tokens).startswith("rough")
+    assert describe_doubt(False, tokens).startswith("unknown")
+    assert not describe_doubt(True, TokenTotals())
+
+
+def test_auto_predicts_an_average_step_and_not_the_shortest():
+    shares, timer = Shares(), StepTimer(time.monotonic)
+    for count, pause in (100, 0), (500, 60), (300, 0):
+        shares.pass_tokens.append([count])
+        timer.steps.append(TimedStep(count / 100 + pause, {}))
+    assert timer.estimate_average_step(shares.list_relative_costs()).seconds == pytest.approx(3)
+    assert timer.estimate_average_step(()).seconds == 1

@@ -1,0 +1,108 @@
+"""With a lighthouse the live hosts share the whole step, so a lost host changes nothing in the weights."""
+
+import os
+import signal
+
+import torch
+from accelerate import DataLoaderConfiguration
+from torch.utils.data import DataLoader
+from transformers import TrainerCallback
+
+from hf_decentral import DecentralizedPlugin
+from hf_decentral.job.elastic.quorum import list_hosts_ready_to_join
+from tests import processes
+from tests.job.balance import cases
+from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.test_trainer import make_trainer, train
+from tests.job.elastic import hosts
+from tests.launch.rig import wait_until
+from tests.plugin import loops
+from tests.trainer.runs import weights
+
+MORE = {"max_steps": 9, "gradient_accumulation_steps": 2}
+
+
+def die(*_):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Faults(TrainerCallback):
+    """Kills slot 1 in the middle of its third step, and lets it return before the sixth."""
+
+    def __init__(self, rank, store):
+        self.rank, self.store, self.trainer = rank, store, None
+
+    def on_step_begin(self, args, state, control, model, **kwargs):
+        if self.rank == 1 and state.global_step == 2:
+            next(model.parameters()).register_hook(die)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        if state.global_step == 5:
+            self.store.set("may return", "")
+            membership = self.trainer.plugin.elastic._membership
+            with membership.extend_stall_deadline():
+                wait_until(lambda: list_hosts_ready_to_join(membership._monitor.hosts))
+
+
+def train_in_a_loop(balanced, killed=False):
+    accelerator = loops.accelerator(dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True))
+    # Survivors take whole micro-batches here, and parts of them under the Trainer.
+    plugin = DecentralizedPlugin("allreduce", balance_loss="other").attach(accelerator)
+    net = cases.MeanOverLabels()
+    loader = DataLoader(cases.Rows(), batch_size=4, shuffle=True)
+    loader = plugin.balance(loader) if balanced else accelerator.prepare(loader)
+    model, optimizer = accelerator.prepare(net, torch.optim.SGD(net.parameters(), 0.2))
+    for step, batches in plugin.batches(loader, 6):
+        for batch in batches:
+            if killed and step == 3:
+                die()
+            accelerator.backward(model(**batch)["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+    return weights(net)
+
+
+def with_ddp(rank, folder):
+    return train(make_trainer(folder, cases.SumOverLabels, cases.Rows, MORE))[:2], train_in_a_loop(False)
+
+
+def with_faults(rank, store, folder):
+    if rank == 3:
+        store.wait(["may return"])
+        os.environ["DECENTRAL_SLOT"] = "1"
+    faults = Faults(rank, store)
+    faults.trainer = trainer = make_trainer(
+        folder, cases.SumOverLabels, cases.Rows, MORE, balance="1,2,1", callbacks=[faults]
+    )
+    trained = train(trainer)
+    store.set(f"{rank} has ended", "")
+    store.wait([f"{host} has ended" for host in (0, 2, 3)])
+    looped = train_in_a_loop(True, killed=rank == 2)
+    store.set(f"{rank} has looped", "")
+    store.wait([f"{host} has looped" for host in (0, 3)])
+    return trained, looped, trainer.model.batches
+
+
+def test_weights_are_ddps_through_a_killed_and_a_returning_host(tmp_path):
+    (expected, logs), looped = processes.run(3, with_ddp, str(tmp_path / "stock"))[0]
+    first, killed, _, returned = hosts.run(4, with_faults, str(tmp_path))
+    assert killed is None and returned[2]
+    for (trained, own_logs, _), own_looped, batches in (first, returned):
+        torch.testing.assert_close(trained, expected, rtol=0, atol=1e-5)
+        torch.testing.assert_close(own_logs, logs, rtol=1e-4, atol=0)
+        torch.testing.assert_close(own_looped, looped, rtol=0, atol=1e-5)
+        assert max(map(len, batches)) <= 4
+    assert [first[0][2][f"sync_share_{slot}"] for slot in range(3)] == [0.25, 0.5, 0.25]
+
+
+def gossip_with_unequal_shares(rank, store, folder):
+    take_warnings = record_fallback_warnings()
+    more = {"topology": "complete", "max_steps": 2}
+    trainer = make_trainer(folder, cases.SumOverLabels, cases.Rows, more, balance="3,1,1")
+    trainer.train()
+    return list(map(len, trainer.model.batches)), take_warnings()
+
+
+def test_gossip_keeps_equal_shares_and_says_so(tmp_path):
+    for rows, (warning,) in hosts.run(3, gossip_with_unequal_shares, str(tmp_path)):
+        assert rows == [4, 4] and "lighthouse" in warning

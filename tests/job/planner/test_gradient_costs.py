@@ -1,0 +1,100 @@
+"""The quantized All-Reduce in the planner: bytes, coding time, and when fewer than 4 bits are advised."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from hf_decentral.errors import SettingsError
+from hf_decentral.job.planner.candidates import CandidateStrategy, estimate_quantizer_cost
+from hf_decentral.job.planner.codec_costs import measure_quantizer_costs
+from hf_decentral.job.planner.measured import CompressionCost, read_cluster_file, write_cluster_file
+from hf_decentral.job.planner.planning import plan, recommend_strategy
+from hf_decentral.job.planner.predict import predict_candidate_performance
+from hf_decentral.job.planner.prices import validate_steps_to_loss_ratios
+from hf_decentral.sync.allreduce.reduction import QuantizedReducer
+from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
+from hf_decentral.sync.transport.collectives import WorkerPosition
+from tests.job.planner.clusters import cluster
+
+CPU = torch.device("cpu")
+SHAPES = ((300, 128), (128, 512), (512,), (8, 256))
+PRICES = {"allreduce+int1": 1.03, "allreduce+int2": 1.02}
+
+
+def advised(measured, prices=PRICES):
+    return plan(
+        measured, topologies=["allreduce"], averagings=["int8", "int4", "int2", "int1"], prices=prices
+    ).recommendation.codec
+
+
+@pytest.mark.parametrize("code", QUANTIZED)
+def test_predicted_bytes_are_those_of_the_messages(code):
+    shapes = {str(k): shape for k, shape in enumerate(SHAPES[::-1])}
+    flat = {name: torch.randn(shape).flatten() for name, shape in shapes.items()}
+    reduction = QuantizedReducer(shapes, build_format(code), WorkerPosition(0, 4), CPU)
+    messages = sum(
+        next(reduction.iter_all_reduce_collectives(piece, flat)).tensor.nbytes for piece in reduction.chunks
+    )
+    measured = cluster(shapes=SHAPES, parameter_bytes=sum(g.nbytes for g in flat.values()))
+    [row] = predict_candidate_performance(measured, [CandidateStrategy("allreduce", code)], interval=False)
+    assert row.sent_bytes == pytest.approx(2 * 3 / 4 * messages)
+
+
+def test_measured_costs_reach_the_planner_through_the_file(tmp_path):
+    state = torch.get_rng_state()
+    costs = measure_quantizer_costs(SHAPES, 4, CPU, 0.01)
+    assert torch.equal(state, torch.get_rng_state())
+    write_cluster_file(tmp_path / "cluster.json", cluster(shapes=SHAPES, gradient_codings=costs))
+    measured = read_cluster_file(tmp_path / "cluster.json")
+    assert {code: estimate_quantizer_cost(measured, code) for code in QUANTIZED} == costs
+    assert all(cost.before_seconds > 0 and cost.after_seconds > 0 for cost in costs.values())
+    larger = measured.work.scaled(2)
+    assert not larger.shapes and larger.gradient_codings["int1"] == costs["int1"].scaled(2)
+
+
+def test_vectors_are_not_quantized():
+    assert set(measure_quantizer_costs(((8,),), 2, CPU, 0.01).values()) == {CompressionCost(1.0)}
+
+
+def test_a_file_without_shapes_gets_estimates():
+    measured = read_cluster_file(Path(__file__).parents[2] / "fixtures" / "cluster_without_shapes.json")
+    one, four = (estimate_quantizer_cost(measured, code) for code in ("int1", "int4"))
+    assert 1.5 < 32 * one.payload < 2
+    assert one.before_seconds > four.before_seconds == measured.work.codings["int4"].before_seconds
+
+
+def test_one_bit_is_advised_only_where_it_wins():
+    assert advised(cluster(link="50mbit")) == "int1"
+    assert advised(cluster(link="50mbit"), PRICES | {"allreduce+int1": 2}) == "int2"
+    assert advised(cluster(link="1gbit"), dict.fromkeys(PRICES, 1.0)) == "int4"
+    slow = dict.fromkeys(("int1", "int2"), CompressionCost(0.05, 2.0, 1.0))
+    assert advised(cluster(link="50mbit", gradient_codings=slow)) == "int4"
+    assert advised(cluster(link="50mbit", shapes=((8, 1024),) * 610)) == "int4"
+
+
+def test_one_bit_is_compared_by_default():
+    compared = {row.codec for row in plan(cluster(link="20mbit"), topologies=["allreduce"]).rows}
+    assert {"int2", "int1"} <= compared and "subbit" not in compared
+
+
+def test_subbit_is_compared_on_request_and_pays_for_its_steps():
+    asked = ["int1", "subbit(8)", "subbit"]
+    planned = plan(cluster(link="5mbit"), topologies=["allreduce"], averagings=asked)
+    one, more, fewest = map({row.codec: row for row in planned.rows}.get, asked)
+    assert one.sent_bytes > more.sent_bytes > fewest.sent_bytes and planned.recommendation.codec == "subbit"
+    assert more.steps_to_same_loss == fewest.steps_to_same_loss > 1
+
+
+def test_auto_names_one_bit_where_it_beats_gossip():
+    choice = recommend_strategy(cluster(link="20mbit"), topologies=["ring"], averagings=["int4", "int1"])
+    assert choice.topology == "ring" and "--topology allreduce --averaging int1" in choice.why
+
+
+def test_what_cannot_send_one_bit_is_reported():
+    planned = plan(cluster(hosts=1, each=4), topologies=["ring"], averagings=["int1"])
+    assert set(planned.left_out) == {"ring + int1", "allreduce + int1"}
+    with pytest.raises(SettingsError, match="gossip sends weights"):
+        validate_steps_to_loss_ratios({"gossip+int1": 1.1})

@@ -1,0 +1,71 @@
+"""Streamed gossip in the planner."""
+
+from dataclasses import replace
+
+import pytest
+
+from hf_decentral.job.planner import stream
+from hf_decentral.job.planner.planning import format_launch_flags, pick_best_prediction, plan
+from hf_decentral.job.planner.stream import estimate_step_ratio, fit_stream, format_stream
+from hf_decentral.job.planner.stream_costs import derive_conditions
+from tests.job.planner.clusters import cluster
+
+SLOW = cluster(hosts=2, link="2mbit")
+
+
+def find_stream(profile, **arguments):
+    return next((row for row in plan(profile, **arguments).rows if row.is_streamed), None)
+
+
+def test_the_step_ratio_grows_with_machines_few_periods_and_another_optimizer():
+    usual, long = estimate_step_ratio(2), stream.count_steps_of_long_run(100)
+    assert usual == pytest.approx(1 + stream.FURTHER_STEPS, abs=0.005)
+    assert estimate_step_ratio(2, 100) == estimate_step_ratio(2, 100, long) == usual
+    assert usual < estimate_step_ratio(2, 100, long // 2) < estimate_step_ratio(2, 100, 1) == 2
+    assert estimate_step_ratio(4) > usual < estimate_step_ratio(2, with_accumadam=False)
+
+
+@pytest.mark.parametrize(("hosts", "each"), [(2, 1), (4, 1), (2, 4)])
+def test_the_row_has_the_schedule_and_ratio_of_a_run(hosts, each):
+    profile = cluster(hosts, each, "2mbit")
+    conditions, row = derive_conditions(profile), find_stream(profile)
+    schedule = fit_stream(conditions)
+    assert conditions.payload_bytes == pytest.approx(20e6 / 32, rel=0.2)
+    assert (row.codec, row.steps_to_same_loss) == (format_stream(schedule), estimate_step_ratio(hosts))
+    inside = 2 * (each - 1) / each * 8 * 20e6 / 40e9
+    assert row.step_seconds == pytest.approx(0.25 + inside, rel=0.01)
+    sent = (hosts - 1) * conditions.payload_bytes / schedule.period
+    assert each > 1 or row.sent_bytes == pytest.approx(sent, rel=0.02)
+    assert format_launch_flags(row) == "--optim accumadam"
+
+
+def test_a_short_run_pays_for_its_few_periods_and_its_end():
+    conditions, row = derive_conditions(SLOW), find_stream(SLOW, steps=20)
+    assert row.steps_to_same_loss == estimate_step_ratio(2, fit_stream(conditions).period, 20)
+    assert row.steps_to_same_loss > estimate_step_ratio(2)
+    end = stream.estimate_catch_up_seconds(conditions, 20)
+    assert row.step_seconds == pytest.approx(0.25 + end, rel=0.01) and end > 0.05
+
+
+def test_there_is_no_row_where_a_run_would_take_plain_gossip():
+    assert find_stream(cluster(hosts=2, link="10gbit")) is None
+    assert find_stream(cluster(hosts=1, each=2)) is None
+
+
+def test_a_named_stream_keeps_its_schedule_and_may_wait():
+    row = find_stream(SLOW, topologies=["complete"], averagings=["stream(2, 2)"])
+    assert row.step_seconds == pytest.approx(derive_conditions(SLOW).period_transfer_seconds / 2, rel=0.05)
+    assert format_launch_flags(row) == "--topology complete --averaging 'stream(2, 2)' --optim accumadam"
+
+
+def test_given_prices_replace_its_ratio():
+    assert find_stream(SLOW, prices={"gossip": 1.7}).steps_to_same_loss == 1.7
+
+
+def test_an_all_reduce_that_hides_with_fewer_steps_is_preferred():
+    rows = {row.codec: row for row in plan(SLOW).rows if row.topology == "allreduce"}
+    streamed = find_stream(SLOW)
+    late = replace(rows["int4"], step_seconds=2 * streamed.loss_adjusted_step_seconds)
+    assert pick_best_prediction([streamed, late]) is streamed
+    hidden = replace(late, wire_seconds=0.0)
+    assert pick_best_prediction([streamed, hidden]) is hidden

@@ -1,0 +1,407 @@
+"""The start line and the closing report. scripts/maintenance/check_report.py checks rates and times."""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import logging
+import os
+import sys
+import time
+from logging.handlers import BufferingHandler
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from accelerate.tracking import GeneralTracker
+from accelerate.utils import ProjectConfiguration
+from torch import nn
+from tqdm import tqdm
+from transformers import TrainerCallback
+
+from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral.errors import MismatchError
+from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.plugin import report
+from hf_decentral.plugin.elastic import ElasticRunReport
+from hf_decentral.plugin.report.figures import RunSummary, add_row_shares, compute_run_metrics, format_report
+from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
+from hf_decentral.script_patches import plain_loop
+from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
+from hf_decentral.sync.allreduce import reduction
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
+from hf_decentral.sync.handlers.job_clock import JobTimes
+from hf_decentral.sync.handlers.tally import HostFaultCounts, TrainingTotals
+from hf_decentral.sync.transport.collectives import WorkerPosition
+from hf_decentral.sync.transport.link_test import LinkBandwidth
+from hf_decentral.utils.launched import VARIABLE, LaunchInfo
+from hf_decentral.utils.log import print_status
+from tests.plugin.loops import accelerator
+from tests.processes import run
+from tests.trainer import runs
+
+INT4 = {"topology": "allreduce", "averaging": "int4"}
+GRADIENT_BYTES = 4 * 256 * 256
+
+
+@pytest.mark.parametrize(
+    ("settings", "sizes", "sentence"),
+    [
+        (
+            INT4,
+            (3, 3, 2),
+            "3 workers on 2 machines average gradients by All-Reduce, in int4 between machines.",
+        ),
+        (
+            INT4,
+            (2, 4, 1),
+            "2 workers of 2 processes on 1 machine average gradients by plain All-Reduce; nothing is "
+            "quantized, since int4 applies between machines.",
+        ),
+        (
+            {"topology": "then(ring, 5, allreduce)", "averaging": "int2", "accum": 4, "hosts": "1,1"},
+            (2, 2, 2),
+            "2 workers on 2 machines gossip on ring with int4 averaging for 5 steps, then average gradients "
+            "by All-Reduce, in int2 between machines. Settings: hosts=1,1.",
+        ),
+        (
+            {"topology": "auto"},
+            (2, 2, 2),
+            "2 workers on 2 machines choose how to gossip from their link and step time.",
+        ),
+        (
+            {"topology": "allreduce"},
+            (4, 4, 2, "FSDP"),
+            "4 workers on 2 machines are synchronized by FSDP alone, with no quantization or gossip.",
+        ),
+    ],
+)
+def test_the_start_line(settings, sizes, sentence):
+    assert describe_run(resolve_settings(settings, {}), *sizes) == f"hf-decentral: {sentence}"
+
+
+def test_a_loops_accumadam_is_named_with_its_window_and_horizon():
+    optimizer = AccumAdamW(nn.Linear(1, 1).parameters(), accum=3, horizon="steps")
+    assert describe_loop_optimizer(optimizer) == "AccumAdamW with accum=3 and horizon=steps"
+    for group in optimizer.param_groups:
+        group["step_scale"] = 0.5
+    assert describe_loop_optimizer(optimizer) == "AccumAdamW with accum=3, step_scale=0.5 and horizon=steps"
+
+
+def test_the_start_line_with_a_lighthouse():
+    settings = resolve_settings({**INT4, "lighthouse": "192.0.2.1:1", "slot": 1, "slots": 3}, {})
+    assert ElasticRunReport(SyncHandler(SyncConfig(1)), settings)._describe_run(1, 1, 1, "") == (
+        "hf-decentral: up to 3 machines with 1 worker each average gradients by All-Reduce, in int4 between "
+        "machines. This is slot 1 of the lighthouse at 192.0.2.1:1."
+    )
+
+
+def summarize(waited, link, sent=1.25e6, averaged=0.0, **more):
+    """Steps of 1 s on two hosts, where DDP would send 8 Mbit."""
+    totals = TrainingTotals(11, 10.0, waited, sent, 1e7, averaged_bytes=averaged)
+    return RunSummary("machine", [[totals]] * 2, {0: 0.3, 1: 0.6}, {0: "a", 1: "b"}, link, **more)
+
+
+def lines(*args, **more):
+    measured = summarize(*args, **more)
+    return format_report(measured, compute_run_metrics(measured))
+
+
+def estimate_ddp(link):
+    metrics = compute_run_metrics(summarize(4.0, link))
+    return [round(metrics[f"sync_ddp_step_seconds_{end}"], 2) for end in ("min", "max")]
+
+
+def test_the_estimate_of_ddp_claims_only_what_the_link_test_allows():
+    assert "would take 3.2 s to 3.62 s a step" in lines(4.0, LinkBandwidth(8e6 / 3, False))
+    assert estimate_ddp(LinkBandwidth(8e6 / 3, True)) == pytest.approx([0.6, 3.625], abs=0.006)
+    assert "would take" not in lines(4.0, LinkBandwidth(8e6 / 3, True))  # that range includes our own step
+    # 1 ms of transfer does not explain a wait of 400 ms, so DDP may have that wait too.
+    assert estimate_ddp(LinkBandwidth(1e9, False)) == [0.6, 1.01]
+    text = lines(4.0, LinkBandwidth(1e9, True), faults=HostFaultCounts(2, 1, 0, 12.0))
+    for part in (
+        "125 kB per machine",
+        "8.0 times as much",
+        "40% of",
+        "at least 1 Gbit/s",
+        "b computes 2.0 times",
+    ):
+        assert part in text
+    assert "survived 2 lost machines, 1 join; paused for 12 s" in text
+
+
+def test_the_estimate_of_ddp_takes_the_rate_of_one_connection(monkeypatch):
+    def estimate(**measured):
+        monkeypatch.setenv(VARIABLE, LaunchInfo(**measured).to_environment()[VARIABLE])
+        return estimate_ddp(LinkBandwidth(1e9, False))
+
+    assert estimate(one_connection=8e6 / 3) == [3.2, 4]
+    # The launcher's test of one connection ended before it lost a packet. TCP keeps 9 Mbit/s there.
+    assert estimate(one_connection=1e9, round_trip=0.05, loss=0.001) == [0.6, 1.89]
+
+
+def test_a_run_that_gains_little_gets_the_cause_and_advice(monkeypatch):
+    def advice(part="waiting", alone=10.0, sent=1.25e6, seconds=(0.5, 0.5), rate=1e9, **more):
+        times = JobTimes.add_up()
+        times.spent["computing"], times.alone["computing"] = 5.0, alone
+        times.spent[part] += 5.0
+        totals = [[TrainingTotals(11, 10.0, 5.0, sent, 1e7, own)] for own in seconds]
+        link, names = LinkBandwidth(rate, False), {0: "a", 1: "b"}
+        run = RunSummary("machine", totals, dict(enumerate(seconds)), names, link, times=times, **more)
+        text = format_report(run, compute_run_metrics(run))
+        assert f"{alone / 10:.2f} times as fast as this machine alone" in text.splitlines()[0]
+        return text.partition("advice")[2]
+
+    assert not advice(alone=12.0) and "round trips" in advice(alone=11.9)
+    assert "take over little" in advice("computing")
+    assert "b computes for longer, so try balance=speed" in advice(seconds=(0.5, 1.0))
+    assert "balance" not in advice(seconds=(1.0, 0.5))
+    assert "evaluation took 50%" in advice("evaluation") and "save less" in advice("checkpoints")
+    assert "gather metrics" in advice("collectives", rate=2e6)
+    assert "b computes" in advice("collectives", seconds=(0.5, 1.0))
+    assert "int4" in advice(sent=2e7, rate=4e7) and "smaller --averaging" in advice(rate=2e6)
+    assert "--averaging" not in (smallest := advice(rate=2e6, has_smaller_format=False))
+    assert "fewer trained parameters" in smallest
+    assert "pause" in advice(faults=HostFaultCounts(1, 1, 0, 4.0))
+    monkeypatch.setenv(*LaunchInfo(loss=0.001).to_environment().popitem())
+    assert "packet loss of 0.1%" in advice(rate=2e6) and "packet loss" not in advice(seconds=(0.5, 1.0))
+
+
+def test_workers_of_one_machine_are_not_compared_with_it(monkeypatch):
+    run = RunSummary("worker", [[TrainingTotals(11, 10.0)]], {}, {})
+    text = format_report(run, compute_run_metrics(run))
+    assert "one machine has no slow link" in text and "as fast as" not in text
+    monkeypatch.setenv(*LaunchInfo(names=["rented"]).to_environment().popitem())
+    text = format_report(run, compute_run_metrics(run))
+    assert "link" not in text and "machine" not in text
+
+
+def test_shares_say_whose_they_are():
+    assert "75% : 25% of the samples, for b : machine 2" in lines(1.0, None, shares={1: 0.75, 2: 0.25})
+
+
+def test_the_bytes_of_evaluations_and_checkpoints_are_named():
+    assert "of which  50 kB to average all replicas" in lines(1.0, None, averaged=5e5)
+    assert "of which" not in lines(1.0, None, averaged=1e4)
+
+
+def test_what_is_not_known_is_left_out():
+    untimed = lines(None, LinkBandwidth(1e9, False)).splitlines()[1:]
+    assert [row.split()[0] for row in untimed] == ["gain", "sent", "link"] and "unknown" in untimed[0]
+    assert [row.split()[0] for row in lines(1.0, None, is_complete=False).splitlines()[1:]] == ["waiting"]
+
+
+def test_the_final_model_is_announced_where_it_goes(caplog):
+    warn_if_disks_not_shared("each", 2, on_each_host=True)
+    assert "The final model is saved on every machine." in caplog.text
+
+
+def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
+    monkeypatch.setattr(
+        reduction, "_compile_quantizer", lambda *_: True
+    )  # tests/sync/codecs runs the compiler
+    reduction._log_compilation_notice.cache_clear()
+    for _ in range(2):
+        reduction.QuantizedReducer(
+            {"weight": [512, 512]}, build_format("int4"), WorkerPosition(0, 2), torch.device("cpu")
+        ).compile_quantizers()
+    assert caplog.text.count("Compiling the quantizer") == 1
+
+
+class Tracker(GeneralTracker):
+    name, requires_logging_directory, tracker = "test", False, None
+
+    def __init__(self):
+        super().__init__()
+        self.logged = []
+
+    def log(self, values, step=None):
+        self.logged.append(values)
+
+
+class Loop:
+    def __init__(self, project=None, **settings):
+        self.tracker = Tracker()
+        self.accelerator = accelerator(log_with=self.tracker, project_config=project)
+        self.accelerator.init_trackers("test")
+        if settings:
+            self.plugin = DecentralizedPlugin(**settings).attach(self.accelerator)
+        else:
+            PlainDDPLoopPatches(self.accelerator, resolve_settings({"topology": "allreduce"}))
+        torch.manual_seed(0)
+        model = nn.Linear(256, 256, bias=False)
+        self.model, self.optimizer = self.accelerator.prepare(model, torch.optim.Adam(model.parameters()))
+
+    def train(self, steps=4, pause=0.0):
+        for _ in range(steps):
+            time.sleep(pause)
+            self.accelerator.backward(self.model(torch.randn(2, 256)).square().mean())
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+        return runs.weights(self.model)
+
+    def figures(self):
+        report.finish_reports()
+        report.finish_reports()
+        assert len(self.tracker.logged) == self.accelerator.is_main_process
+        return self.tracker.logged[0] if self.tracker.logged else {}
+
+
+def listen():
+    log = BufferingHandler(1000)
+    log.flush = lambda: None  # logging empties the buffer at exit
+    logging.getLogger("hf_decentral").addHandler(log)
+    logging.getLogger("hf_decentral").setLevel(logging.INFO)
+    return log
+
+
+class Logs(TrainerCallback):
+    def on_log(self, args, state, control, logs, **kwargs):
+        self.last = dict(logs)
+
+
+def _three_workers_on_two_hosts(rank, folder):
+    os.environ.update(GROUP_RANK=str(rank // 2), LOCAL_RANK=str(rank % 2))
+    log, seen = listen(), {}
+    for name, settings in {"plain": {}, "int4": INT4, "gossip": {"topology": "one_peer_exponential"}}.items():
+        loop = Loop(**settings)
+        loop.train(pause=0.15 * (rank == 2))
+        seen[name] = loop.figures()
+    callback = Logs()
+    trainer = runs.trainer(folder, callbacks=[callback], **INT4)
+    for name in ("trainer", "again"):
+        seen[name] = trainer.train().metrics
+        assert callback.last.keys() >= {key for key in seen[name] if key.startswith("sync_")}
+
+    report._PATIENCE_SECONDS = 0.3
+    loop = Loop(**INT4)
+    loop.train()
+    dist.barrier()
+    dist.destroy_process_group()
+    if rank == 2:
+        sys.last_value = RuntimeError()  # it ends with an error, and reports nothing
+    atexit._run_exitfuncs()
+    seen["alone"] = loop.tracker.logged
+    return seen, [record.getMessage() for record in log.buffer]
+
+
+@pytest.mark.processes
+def test_every_run_reports_once_what_crossed_between_hosts(tmp_path):
+    (seen, said), *others = run(3, _three_workers_on_two_hosts, str(tmp_path))
+    assert not [line for _, lines in others for line in lines if "hf-decentral" in line]
+    assert sum("3 workers on 2 machines" in line for line in said) == 5
+    reports = [line for line in said if "; a step takes " in line and "\n  time " in line]
+    # Not the run that is DDP itself, nor the one that lacks a machine's figures.
+    assert ["as fast as DDP's" in text for text in reports] == [False, True, True, True, True, False]
+    assert said.count("hf-decentral: Optimizer: Adam.") == 1  # the loop that gossips
+    ddp = 4 / 3 * GRADIENT_BYTES  # one edge of the ring leaves each host
+    # In gossip on three workers, one worker of each host sends to the other host.
+    for name, sent in {"plain": ddp, "int4": ddp / 8, "gossip": GRADIENT_BYTES}.items():
+        assert seen[name]["sync_ddp_bytes_per_step"] == pytest.approx(ddp)
+        assert seen[name]["sync_bytes_per_step"] == pytest.approx(sent, rel=0.2 * (name == "int4"))
+        assert seen[name]["sync_slowest"] == 1 and seen[name]["sync_wait_share"] > 0
+        assert ("sync_ddp_step_seconds_min" in seen[name]) == (name != "plain")
+    assert seen["trainer"]["sync_bytes_per_step"] == seen["again"]["sync_bytes_per_step"] > 0
+    assert "no figures came from machine 1" in said[-1] and "sync_bytes_per_step" not in seen["alone"][0]
+
+
+class Saves(TrainerCallback):
+    def on_save(self, args, state, control, model, **kwargs):
+        self.weights = runs.weights(model)
+
+
+def _averages_of_checkpoints(rank, folder):
+    figures, callback = [], Saves()
+    for callbacks in ([], [callback][rank:]):  # only worker 0 has it
+        saves = {"save_strategy": "steps", "save_steps": 2, "max_steps": 3, "logging_strategy": "no"}
+        figures.append(runs.trainer(folder, topology="ring", callbacks=callbacks, **saves).train().metrics)
+    if rank == 0:
+        saved = runs.GPT2LMHeadModel.from_pretrained(f"{folder}/checkpoint-3")
+        assert torch.equal(callback.weights, runs.weights(saved))
+        return [own["sync_averaged_bytes_per_step"] / own["sync_ddp_bytes_per_step"] for own in figures]
+
+
+def _folders_named_after_the_time(rank, folder):
+    trainer = runs.trainer(f"{folder}/{rank}", topology="allreduce", save_strategy="steps", max_steps=1)
+    trainer.train()
+    dist.barrier()
+    assert [path.relative_to(folder).parts[0] for path in Path(folder).rglob("model.safetensors")] == ["0"]
+    assert Path(folder, "0", "checkpoint-1", "rng_state_1.pth").is_file()
+
+
+def _two_workers_save(rank, folder):
+    _folders_named_after_the_time(rank, f"{folder}/plain")
+    return _averages_of_checkpoints(rank, f"{folder}/gossip")
+
+
+@pytest.mark.processes
+def test_a_checkpoint_is_written_once_and_averaged_once_even_if_a_callback_sees_it(tmp_path):
+    assert run(2, _two_workers_save, str(tmp_path))[0] == [0.5, 0.5]  # one checkpoint in two counted steps
+
+
+def _train_with_warnings_of_torch(rank, folder, is_ours):
+    # The warm server hides the C++ log, whose level torch reads only when it is imported.
+    (library,) = Path(torch.__file__).parent.glob("lib/libc10.*")
+    ctypes.c_int.in_dll(ctypes.CDLL(str(library)), "FLAGS_caffe2_log_level").value = 1
+    (runs.trainer(folder, topology="allreduce") if is_ours else runs.stock(folder)).train()
+
+
+@pytest.mark.processes
+def test_torch_does_not_warn_of_a_search_for_unused_parameters_that_does_not_run(tmp_path, capfd):
+    run(1, _train_with_warnings_of_torch, str(tmp_path), False)  # torch warns once per process
+    assert "find_unused_parameters=True" in capfd.readouterr().err
+    run(1, _train_with_warnings_of_torch, str(tmp_path), True)
+    assert "find_unused_parameters" not in capfd.readouterr().err
+
+
+def _loops_without_a_shared_disk(rank, root):
+    """Hosts 1 and 2 share the second disk."""
+    os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
+    Path(root, str(min(rank, 1))).mkdir(exist_ok=True)
+    os.chdir(Path(root, str(min(rank, 1))))
+    log = listen()
+    for name, settings in {"plain": {}, "int4": INT4, "ring": {"topology": "ring"}}.items():
+        loop, again = (
+            Loop(ProjectConfiguration(name, automatic_checkpoint_naming=True, total_limit=2), **settings)
+            for _ in range(2)
+        )
+        for _ in range(3):
+            loop.train(1)
+            loop.accelerator.save_state()
+        expected = loop.train(2)
+        assert sorted(os.listdir(f"{name}/checkpoints")) == ["checkpoint_1", "checkpoint_2"]
+        again.accelerator.load_state()
+        assert torch.equal(again.train(2), expected)
+    with pytest.raises(MismatchError, match="checkpoint to load"):
+        Loop().accelerator.load_state(f"plain/checkpoints/checkpoint_{1 + min(rank, 1)}")
+    plain_loop.GRACE_SECONDS = 0.1
+    loop = Loop()
+    if rank == 0:
+        loop.accelerator.save_state("alone")
+        assert "Not all workers joined save_state()" in log.buffer[-1].getMessage()
+    return sum("do not share" in record.getMessage() for record in log.buffer)
+
+
+@pytest.mark.processes
+def test_loops_resume_exactly_without_a_shared_disk(tmp_path):
+    assert run(3, _loops_without_a_shared_disk, str(tmp_path)) == [3, 0, 0]
+
+
+@pytest.mark.parametrize(("rows", "is_reversed"), [([6, 2], False), ([2, 6], True), ([6, 3, 3, 3], False)])
+def test_shares_that_favour_the_slowest_host_are_pointed_out(rows, is_reversed):
+    totals = TrainingTotals(11, 10.0, 4.0, 1e6, 1e7)
+    measured = RunSummary("machine", [[totals]] * 2, {0: rows[0], 1: 3 * rows[1]}, {0: "fast", 1: "slow"})
+    measured = add_row_shares(measured, [dict(enumerate(rows))], [0, 1, 1, 1][: len(rows)])
+    assert ("balance=speed" in format_report(measured, compute_run_metrics(measured))) == is_reversed
+
+
+@pytest.mark.parametrize("level", ["WARNING", "INFO"])
+def test_a_status_line_does_not_continue_a_progress_bar(capsys, caplog, monkeypatch, level):
+    caplog.set_level(level, "hf_decentral.utils.log")
+    monkeypatch.setattr("hf_decentral.utils.log.logger.handlers", [logging.StreamHandler(sys.stderr)])
+    with tqdm(total=3, file=sys.stderr):
+        print_status("a status")
+    assert "a status" in capsys.readouterr().err.splitlines()

@@ -1,0 +1,238 @@
+"""The rules of the house: small modules and functions, few arguments, imports that point down and no circles.
+
+One test holds a rule for all modules, since a test for each would take longer to report than to run.
+"""
+
+from __future__ import annotations
+
+import ast
+import gc
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cache
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import Any
+
+ROOT = Path(__file__).resolve().parents[2]
+PACKAGE = ROOT / "hf_decentral"
+# From the ground of the house up; a room may import what stands to its left.
+ROOMS = (
+    "errors",
+    "utils",
+    "rounds",
+    "startup",
+    "topology",
+    "sync.codecs",
+    "sync.transport",
+    "sync.replicas",
+    "sync.gossip.averaging",
+    "sync.gossip",
+    "sync.allreduce.reducer",
+    "sync.allreduce",
+    "sync.handlers",
+    "optimizers",
+    "job.config",
+    "job.planner",
+    "job.checkpoint",
+    "job.balance",
+    "job.elastic",
+    "plugin",
+    "trainer",
+    "script_patches",
+    "run",
+    "launch",
+    "tools.text",
+    "tools.simulator",
+    "tools.bench",
+    "tools.experiments",
+    "cli",
+)
+MODULE_STATEMENTS, FUNCTION_STATEMENTS, ARGUMENTS = 325, 40, 7
+
+
+def name(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+TEXTS = {
+    path: path.read_text(encoding="utf-8")
+    for folder in (PACKAGE, ROOT / "scripts")
+    for path in sorted(folder.rglob("*.py"))
+}
+PATHS = list(TEXTS)
+INSIDE = [path for path in PATHS if path.is_relative_to(PACKAGE)]
+
+
+@cache
+def parse_sources() -> dict[Path, dict[type[ast.AST], list[Any]]]:
+    """Return each file's nodes by kind. Not done on import: every lane and some workers import this."""
+    gc.collect()
+    gc.disable()
+    try:
+        files: dict[Path, dict[type[ast.AST], list[Any]]] = {path: defaultdict(list) for path in PATHS}
+        for path, nodes in files.items():
+            for node in ast.walk(ast.parse(TEXTS[path], name(path))):
+                nodes[type(node)].append(node)
+        gc.freeze()  # or the nodes would slow down every later collection
+    finally:
+        gc.enable()
+    return files
+
+
+def places(paths: Iterable[Path], *kinds: type[ast.AST]) -> Iterator[tuple[str, Any]]:
+    """Every node of these kinds, and where it stands."""
+    for path in paths:
+        file, nodes = name(path), parse_sources()[path]
+        yield from ((f"{file}:{node.lineno}", node) for kind in kinds for node in nodes[kind])
+
+
+def count_statements(node: ast.AST) -> int:
+    """The statements inside a node, without imports and docstrings. Counting lines rewards dense code."""
+    count = 0
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            is_docstring = isinstance(child, ast.Expr) and isinstance(child.value, ast.Constant)
+            is_free = is_docstring or isinstance(child, ast.Import | ast.ImportFrom)
+            count += (isinstance(child, ast.stmt) and not is_free) + count_statements(child)
+    return count
+
+
+def test_statements_are_counted_whatever_their_layout():
+    dense = "try: a = f(1, 2); b = 3\nexcept E: pass"
+    airy = '"Text."\nimport f\ntry:\n    a = f(\n1,\n2)\n\n    b = 3  # why\nexcept E:\n    pass'
+    assert count_statements(ast.parse(dense)) == count_statements(ast.parse(airy)) == 4
+
+
+def test_modules_are_short():
+    counts = {name(path): count_statements(*nodes[ast.Module]) for path, nodes in parse_sources().items()}
+    assert not {path: count for path, count in counts.items() if count > MODULE_STATEMENTS}
+
+
+def test_functions_are_short():
+    functions = places(PATHS, ast.FunctionDef, ast.AsyncFunctionDef)
+    counts = {f"{place} {node.name}": count_statements(node) for place, node in functions}
+    assert not {function: count for function, count in counts.items() if count > FUNCTION_STATEMENTS}
+
+
+def constructor_arguments(cls: ast.ClassDef) -> int:
+    """Arguments besides self, and besides an optimizer's parameters and kernel flags, which torch fixes."""
+    for node in cls.body:
+        if isinstance(node, ast.FunctionDef) and node.name == "__init__":
+            given = [*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs]
+            return len([item for item in given if item.arg not in ("self", "params", "foreach", "fused")])
+    return 0
+
+
+def test_constructors_take_few_arguments():
+    classes = places(INSIDE, ast.ClassDef)
+    assert not [f"{place} {node.name}" for place, node in classes if constructor_arguments(node) > ARGUMENTS]
+
+
+def test_no_asserts_and_nothing_left_to_do():
+    assert not [place for place, _ in places(PATHS, ast.Assert)]
+    marks = ("TODO", "FIXME", "XXX")
+    assert not [f"{name(path)}: {mark}" for path, text in TEXTS.items() for mark in marks if mark in text]
+
+
+def imported(path: Path) -> Iterator[str]:
+    """Every module of this package that a module imports, wherever the import stands."""
+    for _, node in places([path], ast.Import, ast.ImportFrom):
+        if isinstance(node, ast.Import):
+            yield from (item.name for item in node.names if item.name.startswith("hf_decentral"))
+        elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("hf_decentral"):
+            # `from hf_decentral import topology` names a room too
+            yield from (f"{node.module}.{item.name}" for item in node.names)
+
+
+def module_name(path: Path) -> str:
+    return name(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+
+def find_room(module: str) -> str | None:
+    """The innermost room that a module, or a name in it, stands in."""
+    return max((r for r in ROOMS if f"{module}.".startswith(f"hf_decentral.{r}.")), key=len, default=None)
+
+
+def list_rooms_imported_by(folder: str) -> set[str | None]:
+    return {find_room(module) for path in (PACKAGE / folder).rglob("*.py") for module in imported(path)}
+
+
+def test_imports_point_down():
+    wrong = []
+    for path in INSIDE:
+        if path == PACKAGE / "__init__.py" or path.is_relative_to(PACKAGE / "_former"):
+            continue
+        room = find_room(module_name(path))
+        if room is None:  # only the docstring of a folder of rooms
+            assert path.name == "__init__.py" and not [*imported(path)], f"{name(path)} stands in no room"
+            continue
+        for module in imported(path):
+            other = find_room(module)
+            if other and ROOMS.index(other) > ROOMS.index(room):
+                wrong.append(f"{name(path)} imports {module}")
+    assert not wrong
+
+
+def test_the_core_imports_no_tool():
+    """Only the commands, the package's lazy names and the aliases of released names may."""
+    outside = ("tools", "cli", "__init__.py", "_former")
+    core = [path for path in INSIDE if path.relative_to(PACKAGE).parts[0] not in outside]
+    tools = ("hf_decentral.tools", "hf_decentral.simulate")
+    assert core and not [name(path) for path in core for module in imported(path) if module.startswith(tools)]
+
+
+def test_all_reduce_does_not_import_gossip():
+    """The order of the rooms rules out the reverse."""
+    needed = list_rooms_imported_by("sync/allreduce")
+    assert "sync.codecs" in needed and not needed & {"sync.gossip", "sync.gossip.averaging"}
+
+
+def test_no_module_needs_itself():
+    """No circle of imports, also none that an import inside a function or for typing opens."""
+    paths = {module_name(path): path for path in INSIDE}
+    needs = {
+        # a name that is no module stands in one
+        module: {item if item in paths else item.rpartition(".")[0] for item in imported(path)}
+        for module, path in paths.items()
+    }
+    TopologicalSorter(needs).prepare()  # its error names the circle
+
+
+def test_no_collective_unpickles():
+    """Values from other hosts go through sync/transport/messages.py; only a script's own gather() pickles."""
+    banned = {"all_gather_object", "gather_object", "Unpickler"}
+    banned |= {f"{verb}_object_list" for verb in ("broadcast", "scatter", "send", "recv")}
+    found = [place for place, node in places(PATHS, ast.alias) if node.name in banned]
+    found += [place for place, node in places(PATHS, ast.ImportFrom) if node.module == "pickle"]
+    for place, node in places(PATHS, ast.Attribute):
+        if node.attr in banned or (getattr(node.value, "id", "") == "pickle" and "load" in node.attr):
+            found.append(place)
+    found += [place for place, node in places(PATHS, ast.Attribute) if is_plugins_gather(node)]
+    as_torch = [
+        "hf_decentral/sync/transport/small_collectives.py"
+    ] * 2  # runs the banned functions for a script
+    as_trl = "hf_decentral/trainer/trl/patches.py"  # joins four of GRPOTrainer's own calls into one
+    assert [place.partition(":")[0] for place in found] == [
+        "hf_decentral/plugin/objects.py",
+        *as_torch,
+        as_trl,
+    ]
+
+
+def is_plugins_gather(node: ast.Attribute) -> bool:
+    return node.attr == "gather" and ast.unparse(node.value).endswith("plugin")
+
+
+def test_no_relative_imports():
+    assert not [place for place, node in places(PATHS, ast.ImportFrom) if node.level]
+
+
+def test_errors_say_what_to_do():
+    """An error of the package has what was given, what was expected and what to do, in this order."""
+    classes = {node.name for _, node in places([PACKAGE / "errors.py"], ast.ClassDef)}
+    assert not [
+        place
+        for place, node in places(PATHS, ast.Call)
+        if getattr(node.func, "id", "") in classes and (len(node.args) < 3 or node.keywords)
+    ]

@@ -1,0 +1,100 @@
+"""Settings and gradient formats are each decided in one place, and training loads only what it needs."""
+
+import ast
+import json
+import subprocess
+from dataclasses import fields
+
+import pytest
+
+from hf_decentral import DecentralizedTrainingArguments
+from hf_decentral.job.config.settings import NAMES, SettingsKwargs
+from hf_decentral.sync.codecs.gradients.formats import FORMATS
+from tests.style.test_house import INSIDE, PACKAGE, PATHS, TEXTS, name, places
+from tests.warm import PYTHON
+
+
+def files_with(text):
+    return {name(path) for path, content in TEXTS.items() if text in content}
+
+
+def test_every_front_end_takes_every_setting():
+    assert {"topology", *SettingsKwargs.__annotations__} == set(NAMES)
+    flags = {field.name: field for field in fields(DecentralizedTrainingArguments)}
+    assert all(flags[setting].default is None and flags[setting].metadata["help"] for setting in NAMES)
+
+
+def test_a_setting_is_declared_twice_in_one_file():
+    declared = [
+        place.partition(":")[0]
+        for place, node in places(PATHS, ast.AnnAssign)
+        if getattr(node.target, "id", "") == "write_cluster"
+    ]
+    assert declared == ["hf_decentral/job/config/settings.py"] * 2
+
+
+def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
+    for averaging in (averaging for averaging, row in FORMATS.items() if row.gossip_fallback):
+        named = {
+            place.partition(":")[0]
+            for place, node in places(INSIDE, ast.Constant)
+            if node.value in (averaging, f"allreduce+{averaging}")
+        }
+        assert named <= {"hf_decentral/sync/codecs/gradients/formats.py", "hf_decentral/utils/pictures.py"}
+
+
+def test_few_places_ask_whether_a_run_has_a_lighthouse():
+    paths = [
+        path
+        for path in INSIDE
+        if path.relative_to(PACKAGE).parts[0] in ("plugin", "trainer") and path.name != "elastic.py"
+    ]
+    tests = [(place, ast.unparse(node.test).lower()) for place, node in places(paths, ast.If, ast.IfExp)]
+    by_name = ("elastic", "lighthouse")
+    by_consequence = ("membership", "can_change", "launches", "slot", "is_whole_run")
+    for words, limit in ((by_name, 3), (by_consequence, 9)):
+        asking = [place for place, test in tests if any(word in test for word in words)]
+        assert 0 < len(asking) <= limit, asking
+
+
+def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
+    rooms = ("plugin", "trainer", "job/balance", "sync/handlers")
+    paths = [path for path in INSIDE if any(path.is_relative_to(PACKAGE / room) for room in rooms)]
+    reading = {
+        place.partition(":")[0] for place, node in places(paths, ast.Attribute) if node.attr == "slots"
+    }
+    assert {file.rpartition("/")[2] for file in reading} == {"membership.py", "elastic.py", "dealing.py"}
+
+
+def test_one_module_builds_a_handlers_settings_and_one_unwraps_compiled_models():
+    builders = {file for file in files_with("SyncConfig(") if "_former" not in file}
+    assert builders == {"hf_decentral/plugin/sync_config.py"}
+    assert files_with('"_orig_mod", model)') == {"hf_decentral/utils/wrappers.py"}
+
+
+def test_one_module_parses_yaml():
+    parsers = files_with("yaml.load(") | files_with("yaml.safe_load(") | files_with("yaml.compose(")
+    assert parsers <= {"hf_decentral/utils/files.py"}
+
+
+@pytest.mark.processes
+def test_importing_the_trainer_loads_neither_planner_nor_lighthouse():
+    program = """
+import json, sys
+# The fork has imported the libraries, which take seconds, and the package, which must be imported again.
+for name in [name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]:
+    del sys.modules[name]
+from hf_decentral import DecentralizedTrainer
+print(json.dumps([name for name in sys.modules if name.partition(".")[0] == "hf_decentral"]))
+"""
+    loaded = json.loads(subprocess.run([PYTHON, "-c", program], capture_output=True, check=True).stdout)
+    rooms = {module.removeprefix("hf_decentral.") for module in loaded}
+    assert {"trainer", "sync.gossip", "errors"} <= rooms
+    assert not rooms & {"job.planner", "job.elastic", "tools", "launch", "cli"}
+    optional = (
+        "sync.allreduce.reduction",
+        "sync.gossip.step",
+        "sync.gossip.consensus",
+        "optimizers.accum_adam",
+    )
+    assert not [module for module in loaded if module.endswith(optional)]

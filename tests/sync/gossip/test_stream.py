@@ -1,0 +1,371 @@
+"""Streamed gossip: its rule against an oracle in float64, its shared model, and real processes."""
+
+import copy
+import math
+from collections import defaultdict
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from hf_decentral import decentralize, gossip, simulate
+from hf_decentral.errors import MismatchError, SettingsError
+from hf_decentral.job.planner.stream import format_stream
+from hf_decentral.sync.codecs import signs
+from hf_decentral.sync.gossip.attach import switch_topology
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
+from hf_decentral.sync.gossip.averaging.stream import Turns, count_message_bytes, split_into_fragments
+from hf_decentral.sync.transport import InMemoryTransport
+from tests.processes import run
+from tests.sync.cases import OPTIMIZERS, SHAPES, gradient, parameters
+from tests.sync.codecs.oracles import approximate_by_factors, approximate_by_signs
+
+LR = 0.05
+CLOSE_ENOUGH = math.sqrt(0.1)  # the shared model's distance from the mean, over the distance trained
+LARGER_SHAPES = ((70, 40), (40,), (24, 4, 15), ())  # with matrices that are worth factors
+GPT2_SHAPES = [(50257, 768), *[(768, 2304), (2304,), (768, 3072), (3072, 768), (768,)] * 12]
+WITH_FACTORS = {"averaging": "stream(5, 2, 2)", "shapes": LARGER_SHAPES}
+
+
+class Training:
+    """The workers of `hosts` in this process, or, with `worker`, one of them in its own."""
+
+    def __init__(
+        self, hosts, averaging="stream(3, 2)", optimizer=None, dtype=torch.float64, worker=None, shapes=SHAPES
+    ):
+        self.workers = range(len(hosts)) if worker is None else [worker]
+        self.is_stacked = worker is None
+        start = [p.expand(len(hosts), *p.shape) if self.is_stacked else p for p in parameters(dtype, shapes)]
+        self.model = torch.nn.ParameterList(p.clone() for p in start)
+        params = list(self.model)
+        self.optimizer = OPTIMIZERS[optimizer](params) if optimizer else torch.optim.SGD(params, lr=LR)
+        transport = InMemoryTransport(len(hosts)) if self.is_stacked else None
+        how = {"averaging": averaging, "hosts": hosts, "transport": transport, "model": self.model}
+        self.handle = gossip(decentralize(self.optimizer, "complete", **how))
+
+    def train(self, steps):
+        for step in range(self.handle.step, self.handle.step + steps):
+            for k, (p, rows) in enumerate(zip(self.model, self.weights(), strict=True)):
+                grads = [gradient(x, worker, step, k) for worker, x in zip(self.workers, rows, strict=True)]
+                p.grad = torch.stack(grads).view_as(p) if p.requires_grad else None
+            self.optimizer.step()
+        return self
+
+    def weights(self):
+        return [p.detach().clone() if self.is_stacked else p.detach()[None].clone() for p in self.model]
+
+    def evaluated(self):
+        with self.handle.averaged(self.model):
+            return self.weights()
+
+    def save(self):
+        return copy.deepcopy((self.model.state_dict(), self.optimizer.state_dict()))
+
+    def load(self, saved):
+        self.model.load_state_dict(saved[0])
+        self.optimizer.load_state_dict(saved[1])
+        return self
+
+
+def are_equal(first, second):
+    return all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
+
+
+def distance(first, second):
+    return math.sqrt(sum(float((a - b).square().sum()) for a, b in zip(first, second, strict=True)))
+
+
+def means(weights):
+    return [x.mean(0) for x in weights]
+
+
+def quantize(d, rank):
+    return approximate_by_factors(d, rank) if rank else approximate_by_signs(d)
+
+
+def follow_rule(hosts, schedule, steps, shapes):
+    """Return each worker's weights and the shared model after SGD, by the formulas of the manual."""
+    machines = [[w for w, host in enumerate(hosts) if host == m] for m in dict.fromkeys(hosts)]
+    z = [p.numpy().reshape(math.prod(p.shape[:1]), -1).copy() for p in parameters(torch.float64, shapes)]
+    x = [np.stack([matrix] * len(hosts)) for matrix in z]
+    last = len(shapes) - 1  # parameters are sent in the order of the backward pass
+    turns = Turns(shapes[::-1], schedule)
+    in_flight = defaultdict(list)
+    for t in range(1, steps + 1):
+        for k, shape in enumerate(shapes):
+            for w, weights in enumerate(x[k]):
+                g = gradient(torch.from_numpy(weights).view(shape), w, t - 1, k)
+                weights -= LR * g.numpy().reshape(weights.shape)
+            for machine in machines:
+                x[k][machine] = x[k][machine].mean(0)
+        for k, rows, sent in in_flight.pop(t - schedule.delay, ()):
+            mean = sum(len(machine) / len(hosts) * q for machine, q in zip(machines, sent, strict=True))
+            z[k][rows] += mean
+            for machine, q in zip(machines, sent, strict=True):
+                x[k][machine, rows] += mean - q
+        for chunk in turns.get_fragment(t):
+            k, rows = last - chunk.parameter, slice(chunk.first_row, chunk.first_row + chunk.rows)
+            sent = [quantize(x[k][m[0], rows] - z[k][rows], chunk.rank) for m in machines]
+            in_flight[t].append((k, rows, sent))
+    return x, z
+
+
+def check_against_rule(hosts, schedule, shapes=SHAPES):
+    training = Training(hosts, format_stream(schedule), shapes=shapes).train(30)
+    x, z = follow_rule(hosts, schedule, 30, shapes)
+    for k, (weights, shared) in enumerate(zip(training.weights(), training.evaluated(), strict=True)):
+        np.testing.assert_allclose(weights.numpy().reshape(x[k].shape), x[k], rtol=0, atol=1e-12)
+        for worker in shared:
+            np.testing.assert_allclose(worker.numpy().reshape(z[k].shape), z[k], rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    "hosts", [(0, 1), (0, 1, 2), (0, 0, 0, 1), (0, 1, 0, 1, 2), tuple(range(8))], ids=str
+)
+@pytest.mark.parametrize(("period", "delay"), [(1, 1), (3, 2), (5, 5), (25, 2)])
+def test_weights_and_shared_model_follow_the_rule(hosts, period, delay):
+    check_against_rule(hosts, StreamSchedule(period, delay))
+
+
+@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 0, 2, 3)], ids=str)
+@pytest.mark.parametrize("schedule", [StreamSchedule(7, 2, 3), StreamSchedule(6, 4, 4)], ids=format_stream)
+def test_they_follow_it_with_factors(hosts, schedule):
+    turns = Turns(LARGER_SHAPES, schedule)
+    assert {bool(chunk.rank) for t in range(7) for chunk in turns.get_fragment(t)} == {True, False}
+    check_against_rule(hosts, schedule, LARGER_SHAPES)
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(
+    st.lists(st.lists(st.integers(0, 150), max_size=2), min_size=1, max_size=5),
+    st.integers(1, 9),
+    st.integers(1, 9),
+)
+def test_every_row_has_its_turns_at_equal_distances(shapes, interval, more):
+    period = interval + more
+    turns = Turns(shapes, StreamSchedule(period, 1, interval))
+    steps = {(k, r): [] for k, s in enumerate(shapes) if math.prod(s) for r in range(math.prod(s[:1]))}
+    distances = {}
+    for step in range(3 * period):
+        for chunk in turns.get_fragment(step):
+            for row in range(chunk.first_row, chunk.first_row + chunk.rows):
+                steps[chunk.parameter, row].append(step)
+                distances[chunk.parameter, row] = interval if chunk.rank else period
+    assert all(set(np.diff(steps[row])) == {distances[row]} for row in steps)
+
+
+@pytest.mark.parametrize(("period", "interval"), [(16, 8), (25, 10), (75, 18), (300, 35)])
+def test_more_turns_take_no_more_bytes_and_fill_the_link_evenly(period, interval):
+    with_signs = sum(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, period))) / period
+    turns = Turns(GPT2_SHAPES, StreamSchedule(period, 2, interval))
+    sizes = [count_message_bytes(turns.get_fragment(step)) for step in range(period)]
+    assert 0.85 * with_signs < min(sizes) and max(sizes) < 1.05 * with_signs  # ranks are rounded down
+
+
+def test_the_mean_is_that_of_exact_gossip_on_a_quadratic():
+    streamed, exact = (Training((0, 0, 1), name).train(20) for name in ("stream(4, 2)", "plain"))
+    assert distance(means(streamed.weights()), means(exact.weights())) < 1e-12
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(st.lists(st.lists(st.integers(0, 40), max_size=3), min_size=1, max_size=5), st.integers(1, 30))
+def test_fragments_hold_every_row_once(shapes, count):
+    fragments = split_into_fragments(shapes, count)
+    rows = [(c.parameter, c.first_row + r) for fragment in fragments for c in fragment for r in range(c.rows)]
+    expected = [(k, r) for k, s in enumerate(shapes) if math.prod(s) for r in range(math.prod(s[:1]))]
+    assert (len(fragments), rows) == (count, expected)
+    assert all(chunk.rows for fragment in fragments for chunk in fragment)
+
+
+def test_an_embedding_is_spread_over_equally_large_messages():
+    sizes = list(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, 25)))
+    assert max(sizes) < 1.02 * min(sizes)
+    assert 8 * sum(sizes) / sum(map(math.prod, GPT2_SHAPES)) < 1.05
+
+
+@pytest.mark.parametrize("shape", [(1, 1), (9, 1), (1, 17), (13, 7), (64, 64)])
+def test_a_payload_decodes_to_signs_and_scales(shape):
+    d = torch.randn(2, *shape, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    payloads = signs.encode(d)
+    assert payloads.shape == (2, signs.count_payload_bytes(*shape))
+    for matrix, payload in zip(d, payloads, strict=True):
+        found = signs.decode(payload, *shape, torch.float32)
+        assert np.array_equal(found.numpy(), approximate_by_signs(matrix.numpy()))
+
+
+def test_unused_rows_stay_zero_and_nan_is_not_hidden():
+    d = torch.ones(1, 4, 8)
+    d[0, 1] = 0
+    assert torch.equal(signs.decode(signs.encode(d)[0], 4, 8, torch.float32), d[0])
+    d[0, 2, 3] = math.nan
+    assert signs.decode(signs.encode(d)[0], 4, 8, torch.float32)[2, 3].isnan()
+
+
+def test_an_evaluation_sends_nothing_and_does_not_change_training():
+    evaluated, undisturbed = Training((0, 1)).train(7), Training((0, 1)).train(12)
+    sent = evaluated.handle.sent_bytes
+    shared = evaluated.evaluated()
+    with evaluated.handle.averaged(evaluated.model):
+        assert are_equal(evaluated.evaluated(), shared)
+    assert evaluated.handle.sent_bytes == sent
+    assert are_equal(evaluated.train(5).weights(), undisturbed.weights())
+    assert are_equal(evaluated.evaluated(), undisturbed.evaluated())
+
+
+@pytest.mark.parametrize("steps", [1, 4, 30])
+@pytest.mark.parametrize("hosts", [(0, 1), (0, 1, 2, 3)], ids=str)
+@pytest.mark.parametrize("averaging", ["stream(25, 2)", "stream(25, 2, 10)"])
+def test_the_end_is_close_to_the_mean_and_is_the_model_last_evaluated(steps, hosts, averaging):
+    training = Training(hosts, averaging, shapes=LARGER_SHAPES).train(steps)
+    mean = means(training.weights())
+    training.handle.catch_up()
+    evaluated = training.evaluated()
+    training.handle.average_parameters(training.model)
+    assert are_equal(training.weights(), evaluated)
+    assert all(torch.equal(x[0], x[1]) for x in evaluated)
+    trained = distance(parameters(torch.float64, LARGER_SHAPES), mean)
+    assert distance(means(evaluated), mean) < CLOSE_ENOUGH * trained
+
+
+@pytest.mark.parametrize("stop", [1, 2, 5])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("how", [{}, WITH_FACTORS], ids=["signs", "factors"])
+def test_a_resume_is_exact(stop, dtype, how):
+    whole, first, resumed = (
+        Training((0, 0, 1), optimizer="accumadamw", dtype=dtype, **how) for _ in range(3)
+    )
+    resumed.train(1).load(first.train(stop).save())
+    assert are_equal(resumed.evaluated(), first.evaluated())
+    for training, steps in ((whole, 9), (resumed, 9 - stop)):
+        training.train(steps).handle.average_parameters()
+    assert are_equal(resumed.weights(), whole.weights())
+
+
+def test_a_shared_model_of_other_parameters_is_refused():
+    saved = Training((0, 1)).train(2).handle.state_dict()
+    other = Training((0, 1))
+    other.model[0].requires_grad_(False)
+    other.handle.load_state_dict(saved)
+    with pytest.raises(MismatchError, match="a shared model of the shapes"):
+        other.train(1)
+
+
+@pytest.mark.parametrize("steps_after", [0, 2])
+def test_weights_that_the_script_writes_are_evaluated_exactly(steps_after):
+    training = Training((0, 1)).train(4)
+    training.model[0].data[:, :3] = 0  # as by pruning
+    weights = training.train(steps_after).weights()
+    evaluated = training.evaluated()
+    assert torch.equal(evaluated[0][0], weights[0].mean(0))
+    assert not torch.equal(evaluated[2][0], weights[2].mean(0))
+
+
+def test_weights_loaded_before_the_first_step_or_after_the_end_are_the_shared_model():
+    training = Training((0, 1), "stream(25, 25)")
+    for value in (1.0, 2.0):
+        training.model.load_state_dict({k: x * 0 + value for k, x in training.model.state_dict().items()})
+        assert all((x == value).all() for x in training.train(2).evaluated())
+        training.handle.average_parameters()
+
+
+def test_parameters_may_be_frozen_and_unfrozen():
+    training = Training((0, 1))
+    training.model[0].requires_grad_(False)
+    training.train(4).model[0].requires_grad_(True)
+    training.train(4).model[2].requires_grad_(False)
+    frozen = training.weights()[2].mean(0)
+    mean = means(training.train(6).weights())
+    training.handle.average_parameters()
+    assert all(torch.equal(x, frozen) for x in training.weights()[2])
+    assert distance(means(training.weights()), mean) < CLOSE_ENOUGH * distance(
+        parameters(torch.float64), mean
+    )
+
+
+def test_an_infinite_mask_stays_as_it_is():
+    x = torch.nn.Parameter(torch.tensor([[0.0, -math.inf], [1.0, 2.0]]).repeat(2, 1, 1))
+    optimizer = torch.optim.SGD([x], lr=0.1)
+    decentralize(optimizer, "complete", averaging="stream(1, 1)", transport=InMemoryTransport(2))
+    for _ in range(4):
+        x.grad = torch.arange(8.0).view(2, 2, 2)
+        optimizer.step()
+    gossip(optimizer).average_parameters()
+    assert x.isinf().sum() == 2 and not x.isnan().any()
+
+
+def test_a_run_switches_to_streamed_gossip_and_back():
+    switched, exact = (Training((0, 1), "plain").train(3) for _ in range(2))
+    switch_topology(switched.optimizer, "complete", "stream(1, 1)")
+    switch_topology(switched.train(20).optimizer, "complete", "plain")
+    mean = means(exact.train(23).weights())
+    assert distance(means(switched.train(3).weights()), mean) < 0.05 * distance(
+        parameters(torch.float64), mean
+    )
+
+
+@pytest.mark.parametrize(
+    ("how", "message"),
+    [
+        ({"topology": "ring"}, "Use topology 'complete'"),
+        ({"topology": "every(2, complete)"}, "Use topology 'complete'"),
+        ({"order": "atc"}, "order='atc'"),
+        ({"delay": 3}, r"stream\(PERIOD, 3\)"),
+        ({"averaging": "stream(0)"}, "period"),
+        ({"averaging": "stream(4, 5)"}, r"stream\(4, 2\)"),
+        ({"averaging": "stream(8, 3, 2)"}, "from its delay, 3"),
+        ({"averaging": "stream(8, 3, 8)"}, "less than its period, 8"),
+        ({"averaging": "plain; 0: stream"}, "rules"),
+    ],
+)
+def test_what_it_cannot_follow_is_refused(how, message):
+    model = torch.nn.ParameterList([torch.zeros(4, 3)])
+    how = {"topology": "complete", "averaging": "stream", "transport": InMemoryTransport(4), **how}
+    with pytest.raises(SettingsError, match=message):
+        decentralize(torch.optim.SGD(model.parameters()), model=model, **how)
+
+
+def test_the_simulator_runs_it_with_few_bytes():
+    how = {"topology": "complete", "workers": 2, "steps": 120}
+    streamed, exact = (simulate("logistic", averaging=name, **how).points for name in ("stream(4)", "plain"))
+    assert streamed[-1].loss - exact[-1].loss < 0.05 * (exact[0].loss - exact[-1].loss)
+    assert streamed[-1].sent_bytes < exact[-1].sent_bytes / 5
+
+
+HOSTS = [(0, 1, 2, 3), (0, 0, 1, 1), (0, 1, 1, 1), (0, 0, 0, 0)]
+
+
+def train_save_and_end(hosts, worker=None):
+    training = Training(hosts, optimizer="accumadamw", worker=worker, **WITH_FACTORS).train(4)
+    with training.handle.postpone_exchange():
+        saved = training.train(1).save()
+        shared = training.evaluated()
+    weights = training.train(3).load(saved).train(4).weights()
+    training.handle.average_parameters(training.model)
+    return shared, weights, training.weights()
+
+
+def train_on_each_layout(worker):
+    return [train_save_and_end(hosts, worker) for hosts in HOSTS]
+
+
+@pytest.mark.processes
+@pytest.mark.quick
+def test_processes_equal_the_simulator_and_a_machines_workers_stay_together():
+    for hosts, *workers in zip(HOSTS, *run(4, train_on_each_layout), strict=True):
+        for part, expected in enumerate(train_save_and_end(hosts)):
+            found = [torch.cat(rows) for rows in zip(*(worker[part] for worker in workers), strict=True)]
+            assert distance(found, expected) < 1e-12, hosts
+            first = [hosts.index(host) if part == 1 else 0 for host in hosts]
+            assert are_equal(found, [x[first] for x in found]), hosts
+
+
+def test_catching_up_in_several_messages_changes_no_bit(monkeypatch):
+    whole = Training((0, 0, 1), "stream(25, 2)").train(5)
+    whole.handle.average_parameters()
+    monkeypatch.setattr("hf_decentral.sync.gossip.stream._CATCH_UP_BYTES", 2)
+    in_parts = Training((0, 0, 1), "stream(25, 2)").train(5)
+    lagging = in_parts.evaluated()
+    in_parts.handle.average_parameters()
+    assert are_equal(in_parts.weights(), whole.weights()) and not are_equal(lagging, whole.weights())

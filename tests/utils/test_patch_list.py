@@ -1,0 +1,95 @@
+"""The list of patches is complete, its names exist, and a name that a library has dropped is noticed."""
+
+import ast
+import re
+import sys
+from importlib.util import find_spec
+from pkgutil import resolve_name
+from types import FunctionType
+
+import pytest
+import torch.distributed as dist
+import transformers.trainer
+from accelerate import Accelerator
+from torch.nn.parallel import DistributedDataParallel
+from transformers import Trainer
+from transformers.trainer_callback import CallbackHandler
+
+from hf_decentral.errors import LaunchError
+from hf_decentral.trainer.lockstep import SyncedCallbackHandler
+from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
+from hf_decentral.utils.log import warn_once
+from hf_decentral.utils.patch_list import check_patched_names, list_patches
+from tests.declarations import load_declarations
+from tests.style.test_house import INSIDE, TEXTS, places
+from tests.versions import IS_OLD
+
+BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(wrap_method|_wrap)\([\w.]+), name,")
+PATCHING = re.compile(r"\b(setattr|wrap_method|_wrap|temporarily_set_attributes|Overlay)\(")
+
+
+def list_rows():
+    load_declarations()
+    return [(owner, row, name) for owner, row in list_patches() for name in row.names.split()]
+
+
+def test_every_name_and_home_exists():
+    for owner, row, name in list_rows():
+        assert find_spec(f"hf_decentral.{row.home}") and row.if_missing in ("warn", "raise", "ignore")
+        if not find_spec(re.split("[.:]", owner)[0]) or (IS_OLD and row.if_missing == "ignore"):
+            continue
+        assert resolve_name(f"{owner}.{name}" if ":" in owner else f"{owner}:{name}")
+
+
+def list_replaced_names():
+    """Yield each name that the package may set on another object, and where."""
+    paths = [path for path in INSIDE if path.parent.name not in ("_former", "simulator", "bench")]
+    for place, node in places(paths, ast.Attribute):
+        if isinstance(node.ctx, ast.Store) and ast.unparse(node.value) != "self":
+            yield place, node.attr
+    for place, node in places(paths, ast.Subscript):
+        if isinstance(node.ctx, ast.Store):
+            yield place, getattr(node.slice, "value", "")
+    for place, node in places(paths, ast.Call):
+        if PATCHING.match(f"{getattr(node.func, 'id', '')}("):
+            yield from ((place, keyword.arg) for keyword in node.keywords)
+            yield from ((place, getattr(argument, "value", "")) for argument in node.args)
+    in_loops = [path for path in paths if BY_NAME.search(TEXTS[path])]
+    for place, node in places(in_loops, ast.Tuple, ast.List):
+        yield from ((place, getattr(item, "value", "")) for item in node.elts)
+    for kind in (DecentralizedTrainerMixin, SyncedCallbackHandler):
+        yield from ((kind.__name__, name) for name in vars(kind))
+
+
+def test_every_replaced_function_is_listed():
+    owners = (Trainer, CallbackHandler, transformers.trainer, Accelerator, DistributedDataParallel)
+    owners += (dist.distributed_c10d, sys.modules[DistributedDataParallel.__module__])
+    functions = {
+        name for owner in owners for name, value in vars(owner).items() if type(value) is FunctionType
+    }
+    unlisted = functions - {name.rpartition(".")[2] for *_, name in list_rows()}
+    found = [f"{place} {name}" for place, name in list_replaced_names() if name in unlisted]
+    assert not found, "\n".join(["add these to hf_decentral/utils/patch_list.py:", *found])
+
+
+def test_the_check_is_silent_and_imports_nothing(monkeypatch, caplog):
+    warn_once.cache_clear()
+    monkeypatch.delitem(sys.modules, "transformers.trainer")
+    before = set(sys.modules)
+    check_patched_names()
+    assert set(sys.modules) == before and not caplog.records
+
+
+def test_a_missing_name_of_torch_is_a_warning(monkeypatch, caplog):
+    warn_once.cache_clear()
+    monkeypatch.delattr(DistributedDataParallel, "_pre_forward")
+    check_patched_names()
+    assert "has no _pre_forward, so hf_decentral.sync.replicas.ddp may fail" in caplog.text
+
+
+def test_a_missing_method_of_the_trainer_stops_only_those_who_load_ours(monkeypatch):
+    monkeypatch.delattr(Trainer, "_finalize_training")
+    with pytest.raises(LaunchError, match="_finalize_training"):
+        check_patched_names()
+    monkeypatch.delitem(sys.modules, "hf_decentral.trainer")
+    check_patched_names()
