@@ -81,7 +81,7 @@ oldest newest clients: install
 	build/$@/bin/python -m pytest -n $(LANES) --dist worksteal $(TESTS) $(ARGS)
 
 soak: install
-	$(BIN)/python scripts/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
+	$(BIN)/python benchmarks/fault_drill.py --hosts 5 --steps 2040 --sleep 0.5 --averaging int4 --random_faults 50 \
 		--json runs/soak.json $(ARGS)
 	INTERRUPTIONS=300 $(BIN)/python -m pytest -n $(LANES) tests/launch/test_interruptions.py
 

@@ -74,7 +74,7 @@ NAVIGATION = {
     "Development": [
         "docs/architecture.md",
         "CONTRIBUTING.md",
-        "scripts/maintenance/README.md",
+        "benchmarks/README.md",
         "CHANGELOG.md",
     ],
 }

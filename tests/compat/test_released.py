@@ -20,7 +20,7 @@ from tests.fixtures.write_api import (
     imported,
     listed_names,
     parameters,
-    released_maintenance_scripts,
+    released_benchmarks,
     script_flags,
 )
 from tests.scripts import launches
@@ -104,8 +104,8 @@ def test_flags(release):
 @releases
 def test_no_released_script_is_declared_internal(release):
     recorded = {line.partition(":")[0] for line in (release / "flags.txt").read_text().splitlines()}
-    present = {path.name for path in ROOT.glob("scripts/maintenance/*.py")}
-    assert recorded & present <= released_maintenance_scripts(ROOT) < present
+    present = {path.name for path in ROOT.glob("benchmarks/*.py")}
+    assert recorded & present <= released_benchmarks(ROOT) < present
 
 
 def test_every_row_of_the_tables_resolves():

@@ -22,8 +22,8 @@ from hf_decentral.trainer.arguments import DecentralizedArguments
 from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
 
-MAINTENANCE = ROOT / "scripts" / "maintenance"
-PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), ROOT / "CONTRIBUTING.md", MAINTENANCE / "README.md"]
+BENCHMARKS = ROOT / "benchmarks"
+PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), ROOT / "CONTRIBUTING.md", BENCHMARKS / "README.md"]
 
 
 def make_anchor(heading: str) -> str:
@@ -55,7 +55,8 @@ def test_every_path_that_they_name_is_there() -> None:
         path
         for page in PAGES
         for path in re.findall(
-            r"(?<![\w/])((?:scripts|accelerate_configs|hf_decentral|docs)/[\w./]*)", page.read_text("utf-8")
+            r"(?<![\w/])((?:scripts|benchmarks|docsite|accelerate_configs|hf_decentral|docs)/[\w./]*)",
+            page.read_text("utf-8"),
         )
     }
     assert named and not {path for path in named if not (ROOT / path.rstrip(".")).exists()}
@@ -83,13 +84,13 @@ def test_the_navigation_of_the_site_has_every_page_once() -> None:
     assert sorted(listed) == sorted(present), "correct NAVIGATION in docsite/conf.py"
 
 
-def test_the_index_of_maintenance_scripts_is_complete() -> None:
-    listed = re.findall(r"^\| `(\w+\.py)`", read_page(MAINTENANCE / "README.md"), flags=re.M)
-    assert sorted(listed) == sorted(path.name for path in MAINTENANCE.glob("*.py"))
+def test_the_index_of_benchmarks_is_complete() -> None:
+    listed = re.findall(r"^\| `(\w+\.py)`", read_page(BENCHMARKS / "README.md"), flags=re.M)
+    assert sorted(listed) == sorted(path.name for path in BENCHMARKS.glob("*.py"))
 
 
 def test_every_page_and_section_that_the_code_cites_is_there() -> None:
-    folders = ("hf_decentral", "scripts", "accelerate_configs", "startup", "tests")
+    folders = ("hf_decentral", "scripts", "benchmarks", "accelerate_configs", "startup", "tests")
     files = [path for name in folders for path in (ROOT / name).rglob("*")]
     files = [path for path in files if path.suffix in (".py", ".yaml", ".sbatch")]
     citation = re.compile(r"""(?:docs/|get_docs_page_path\(.)([\w/]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?""")

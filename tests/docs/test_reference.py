@@ -13,7 +13,7 @@ from hf_decentral.launch.settings import make_settings_environment
 from tests.manual import ROOT
 from tests.style.test_house import INSIDE, TEXTS
 
-SCRIPT = runpy.run_path(str(ROOT / "scripts" / "maintenance" / "write_reference.py"))
+SCRIPT = runpy.run_path(str(ROOT / "docsite" / "write_reference.py"))
 
 
 @pytest.mark.parametrize("page", SCRIPT["PAGES"])

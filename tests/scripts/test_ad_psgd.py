@@ -10,7 +10,7 @@ import torch
 
 from tests.processes import run
 
-SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "ad_psgd.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "examples" / "ad_psgd.py"
 
 
 def trained(worker: int) -> tuple[torch.Tensor, int]:

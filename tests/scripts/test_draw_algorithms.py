@@ -10,7 +10,7 @@ import pytest
 
 from tests.warm import PYTHON
 
-SCRIPT = Path(__file__).parents[2] / "scripts" / "draw_algorithms.py"
+SCRIPT = Path(__file__).parents[2] / "docsite" / "draw_algorithms.py"
 
 
 def draw(*words: str) -> subprocess.CompletedProcess[str]:

@@ -80,7 +80,7 @@ def _apply_algorithm_settings(
             f"algorithm={name!r} was given to a run of real processes",
             f"expected one with a step that all workers take: {algorithm.alone}",
             f"compare it with `hf-decentral simulate --algorithms {name}`, or write the loop of each "
-            "process as scripts/ad_psgd.py does",
+            "process as scripts/examples/ad_psgd.py does",
         )
     given = {setting: values[setting] for setting in ("order", "averaging") if precedence[setting] <= own}
     algorithm = algorithm.with_averaging_period(values["period"]).with_settings(**given)

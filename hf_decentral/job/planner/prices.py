@@ -49,7 +49,7 @@ STEP_RATIOS: Mapping[str, RelativeStepsToConverge] = {
 Halving the steps raised All-Reduce's loss by 9 %, so ``p`` % more loss counts as a ratio of ``2^(p / 9)``."""
 
 ADAPTER_GOSSIP = RelativeStepsToConverge(1.02, "0.98 to 1.06", "100 steps of LoRA with AccumAdam, 3 seeds")
-"""Gossip's ratio where :func:`is_adapter_gossip_measured`; from scripts/maintenance/gossip_loss.py."""
+"""Gossip's ratio where :func:`is_adapter_gossip_measured`; from benchmarks/gossip_loss.py."""
 
 ADAPTER_GOSSIP_OPTIMIZER = "accumadam"
 """The optimizer without which :data:`ADAPTER_GOSSIP` does not hold."""

@@ -34,7 +34,7 @@ TIMED_STEPS = 4  # the fastest counts, since others may compile, evaluate or sav
 _WORTH_SUGGESTING = 0.1  # of a step
 _SLOW_TRANSFER = 1.0  # seconds a step; if int4 takes longer, an adapter's first steps are sent below 4 bits
 _ADAM_OF_BITSANDBYTES = "bitsandbytes.optim.adam", "bitsandbytes.optim.adamw"  # modules
-_COMPILED_WORK = 0.6  # of the eager quantizer's time, by scripts/maintenance/quantizer_cost.py
+_COMPILED_WORK = 0.6  # of the eager quantizer's time, by benchmarks/quantizer_cost.py
 _SOCKET_SECONDS_PER_BYTE = 1e-9  # of a processor, to send one byte and receive one
 
 

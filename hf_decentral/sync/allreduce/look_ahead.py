@@ -44,7 +44,7 @@ _ATTACHED = "_look_ahead"  # the attribute of an optimizer that holds its LookAh
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
 # The optimizers of these packages call a closure once, before they change a weight, and constrain none.
 _KNOWN_PACKAGES = ("torch.", "transformers.", "hf_decentral.")
-# These gain in every seed of scripts/maintenance/look_ahead_gain.py. A subclass may take another step.
+# These gain in every seed of benchmarks/look_ahead_gain.py. A subclass may take another step.
 _AHEAD_BY_DEFAULT = (Adam, AdamW)
 _stepping: weakref.WeakSet[LookAhead] = weakref.WeakSet()
 

@@ -9,7 +9,15 @@ from hf_decentral.utils.files import write_text
 
 _PACKAGE = Path(__file__).resolve().parents[2]
 _FOLDERS = ("accelerate_configs", "scripts")
-_MAINTENANCE = "maintenance"
+# These need the repository, so neither the wheel nor a copy has them.
+_CLONE_ONLY = (
+    "scripts/README.md",
+    "scripts/benchmark_job.py",
+    "scripts/check_planner.py",
+    "scripts/draw_algorithms.py",
+    "scripts/maintenance/",
+    "scripts/paper_times.py",
+)
 _ESSENTIAL = (
     "accelerate_configs/",
     "scripts/pretrain_gpt2.py",
@@ -68,8 +76,8 @@ def _find_bundled_files() -> dict[str, Path]:
             )
         for path in sorted(root.rglob("*")):
             relative = path.relative_to(root)
-            hidden = any(part.startswith((".", "__pycache__", _MAINTENANCE)) for part in relative.parts)
-            # Maintenance scripts are also linked from the top folder; in a wheel those links are copies.
-            if path.is_file() and not hidden and not (root / _MAINTENANCE / relative).exists():
-                files[f"{name}/{relative.as_posix()}"] = path
+            hidden = any(part.startswith((".", "__pycache__")) for part in relative.parts)
+            bundled_name = f"{name}/{relative.as_posix()}"
+            if path.is_file() and not hidden and not bundled_name.startswith(_CLONE_ONLY):
+                files[bundled_name] = path
     return files

@@ -181,7 +181,7 @@ def test_a_long_period_does_not_cost_swarm_its_neighbours():
 
 
 def test_the_comparison_shows_all_reduce_waiting(capsys):
-    main = runpy.run_path(str(Path(__file__).parents[3] / "scripts/compare_stragglers.py"))["main"]
+    main = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/compare_stragglers.py"))["main"]
     main(["--problem=logistic", "--loss=2.2", "--steps=4", "--slow=10", "--methods", "allreduce", "adsgd"])
     waiting, free = map(float, capsys.readouterr().out.split("**")[1::2])
     assert free < waiting / 3

@@ -146,7 +146,7 @@ ADAPTER_GAIN = 0.1
 """The share of the time to a loss that one of them must save."""
 _ADAPTER_SLACK = 0.01  # small, since the step ratios already count what fewer bits cost
 # By the bits of a column, which are the bits of an element times the rank: what a format can spend on
-# directions. From scripts/maintenance/adapter_loss.py; see docs/results.md.
+# directions. From benchmarks/adapter_loss.py; see docs/results.md.
 _ADAPTER_STEP_RATIOS = {
     20: RelativeStepsToConverge(1.04, "1 to 1.11", "subbit-idle at rank 16 and 4,096 tokens a step, 3 seeds"),
     10: RelativeStepsToConverge(1.15, "1 to 1.3", "subbit at rank 16 and 4,096 tokens a step, 3 seeds"),

@@ -41,7 +41,7 @@ class Fault:
 
 @dataclass
 class FaultDrillSettings:
-    """The settings of a fault-injection test, which are the flags of scripts/fault_drill.py."""
+    """The settings of a fault-injection test, which are the flags of benchmarks/fault_drill.py."""
 
     hosts: int = field(default=3, metadata={"help": "number of slots"})
     processes: int = field(default=1, metadata={"help": "processes of each host"})

@@ -16,7 +16,7 @@ Event = dict[str, Any]
 def summarize_drill(drill: FaultDrillSettings, events: list[Event]) -> dict[str, Any]:
     """Summarize a fault-injection test from its events: recovery time, lost time and final losses.
 
-    ``scripts/fault_drill.py --help`` explains the fields.
+    ``benchmarks/fault_drill.py --help`` explains the fields.
     """
     reports = [event for event in events if event["event"] == "step"]
     by_step: dict[int, list[Event]] = defaultdict(list)

@@ -1,0 +1,169 @@
+"""Measure how much faster than one machine the demo's two machines could be, on these cores and its link.
+
+    python benchmarks/demo_limits.py
+
+Each control takes the steps of the demo's model in plain torch, and sends a method's bytes as early as that
+method allows. It quantizes and averages nothing, so no implementation of the method can be faster.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from transformers import GPT2Config, GPT2LMHeadModel
+
+from hf_decentral.sync.codecs.gradients.formats import build_format
+from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element
+from hf_decentral.tools.bench.allocator import keep_freed_memory
+from hf_decentral.tools.bench.cores import pin_to_one_core
+from hf_decentral.tools.bench.launch import exit_on_signals, run_workers
+from hf_decentral.tools.experiments.launchers import emulate_hosts
+from hf_decentral.utils.files import read_config_dict
+
+RECIPE = read_config_dict(Path(__file__).resolve().parents[1] / "scripts" / "recipes" / "gpt2_tiny.yaml")
+GLOBAL_BATCH = 32
+STEPS = 10  # of one control, before the next takes its turn
+
+
+class Controls:
+    """Two steps of each control, on one of two workers. Gossip exchanges once in two steps."""
+
+    def __init__(self) -> None:
+        sizes = {name: RECIPE[name] for name in ("n_layer", "n_head", "n_embd")}
+        dropouts = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0.0)
+        vocabulary = int(RECIPE["tokenizer"].removeprefix("bpe:"))
+        config = GPT2Config(
+            vocab_size=vocabulary,
+            n_positions=RECIPE["block_size"],
+            bos_token_id=0,
+            eos_token_id=0,
+            **sizes,
+            **dropouts,
+        )
+        self._model = GPT2LMHeadModel(config)
+        self._model.loss_type = "ForCausalLM"  # what transformers falls back to, with a warning
+        self._optimizer = torch.optim.AdamW(self._model.parameters(), fused=True)
+        self._tokens = torch.randint(vocabulary, (GLOBAL_BATCH, RECIPE["block_size"]))
+        self._peer = 1 - dist.get_rank()
+        self._weights = torch.zeros(self._model.num_parameters())
+        shapes = {name: parameter.shape for name, parameter in self._model.named_parameters()}
+        self._bits = compute_bits_per_element(shapes, 2, build_format("int4"), on_cpu=True)
+        self._in_flight: list[dist.Work] = []
+
+    def _take_step(self, samples: int = GLOBAL_BATCH // 2, waits: bool = False) -> None:
+        tokens = self._tokens[:samples]
+        self._model(input_ids=tokens, labels=tokens).loss.backward()
+        if waits:
+            self._wait()
+        torch.nn.utils.clip_grad_norm_(self._model.parameters(), RECIPE["clip"])
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+
+    def _receive(self, like: Tensor, tag: int = 0) -> None:
+        self._in_flight.append(dist.irecv(torch.empty_like(like), self._peer, tag=tag))
+
+    def _send(self, message: Tensor, tag: int = 0) -> None:
+        self._in_flight.append(dist.isend(message, self._peer, tag=tag))
+
+    def _wait(self) -> None:
+        while self._in_flight:
+            self._in_flight.pop().wait()
+
+    def train_alone(self) -> None:
+        """Take the whole batch on one core, while the other is idle."""
+        if dist.get_rank() == 0:
+            self._take_step(GLOBAL_BATCH)
+            self._take_step(GLOBAL_BATCH)
+
+    def send_nothing(self) -> None:
+        """Take half of the batch on each core."""
+        self._take_step()
+        self._take_step()
+
+    def send_four_bits(self) -> None:
+        """Send each matrix's share of the quantized bytes as soon as its gradient is complete."""
+        matrices = [parameter for parameter in self._model.parameters() if parameter.dim() > 1]
+        messages = [torch.zeros(int(p.numel() * self._bits / 8), dtype=torch.uint8) for p in matrices]
+        with ExitStack() as hooks:
+            for tag, matrix in enumerate(matrices):
+                hook = matrix.register_post_accumulate_grad_hook(
+                    lambda _, tag=tag: self._send(messages[tag], tag)
+                )
+                hooks.callback(hook.remove)
+            for _ in range(2):
+                for tag, message in enumerate(messages):
+                    self._receive(message, tag)
+                self._take_step(waits=True)
+
+    def send_weights(self, delay: int) -> None:
+        """Send the weights once, and wait for them after ``delay`` steps. The paper's gossip has delay 1."""
+        self._receive(self._weights)
+        dist.barrier()  # or gloo's notice of the receive would queue behind the peer's weights
+        self._send(self._weights)
+        self._take_step(waits=delay == 1)
+        self._take_step(waits=delay == 2)
+
+
+def time_step(control: Callable[[], None]) -> float:
+    """Return the mean seconds of a control's step, until both workers have ended."""
+    dist.barrier()
+    began = time.perf_counter()
+    for _ in range(STEPS // 2):
+        control()
+    dist.barrier()
+    return (time.perf_counter() - began) / STEPS
+
+
+def run_worker(turns: int) -> None:
+    """Time the controls in turn, since the speed of cores drifts, and print their medians."""
+    pin_to_one_core()
+    torch.set_num_threads(1)
+    keep_freed_memory(2**30)
+    dist.init_process_group("gloo")
+    controls = Controls()
+    named = {
+        "one machine": controls.train_alone,
+        "nothing sent": controls.send_nothing,
+        "4 bits": controls.send_four_bits,
+        "gossip, delay 1": partial(controls.send_weights, 1),
+        "gossip, delay 2": partial(controls.send_weights, 2),
+    }
+    for control in named.values():  # warms up
+        control()
+    rounds = [{name: time_step(control) for name, control in named.items()} for _ in range(turns)]
+    for name in named if dist.get_rank() == 0 else ():
+        seconds = statistics.median(times[name] for times in rounds)
+        gains = sorted(times["one machine"] / times[name] for times in rounds)
+        print(
+            f"{name:16} {seconds:.3f} s a step, {statistics.median(gains):.2f} times one machine's steps "
+            f"({gains[0]:.2f} to {gains[-1]:.2f})"
+        )
+    dist.destroy_process_group()
+
+
+def main() -> None:
+    """Start a worker on each of two emulated machines, or be one of them."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--link", default="100mbit", help="bandwidth of each machine's link")
+    parser.add_argument("--turns", type=int, default=5, help="how often each control is timed")
+    arguments = parser.parse_args()
+    if "RANK" in os.environ:
+        run_worker(arguments.turns)
+        return
+    with exit_on_signals(), ExitStack() as stack:
+        run_workers(emulate_hosts(stack, arguments.link, 2), 1, [sys.executable, *sys.argv])
+
+
+if __name__ == "__main__":
+    main()

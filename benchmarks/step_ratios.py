@@ -1,0 +1,212 @@
+"""Measure the steps that plain and streamed gossip need for one machine's loss, on simulated machines.
+
+    python benchmarks/step_ratios.py tune TEXT --rates 1e-4 1.4e-4 2e-4
+    python benchmarks/step_ratios.py translate PAIRS --model google-t5/t5-small --rates 3e-4
+    python benchmarks/step_ratios.py pretrain TEXT --batch 32 --rates 4e-3 8e-3
+
+The tasks are those of small_tasks.py, with a cut vocabulary. `pretrain` trains a new GPT-2 on 20 tokens for
+each parameter. All runs have the Trainer's betas, clipping and linear schedule, no dropout, and the same
+global batch. All take the rate that is best for one machine with AdamW, on the first seed.
+
+--methods (all but the first two get the period at which a machine sends --bits per parameter and step):
+    half_batch         one machine with half of each batch
+    gossip             AccumAdam on `aer`, with one worker on each machine
+    stream             AccumAdam with streamed gossip, as `launch --optim accumadam` runs it
+    stream_adamw       the same with AdamW
+    streaming_diloco   with its defaults, in 4 bits
+    sparseloco         with its defaults
+
+AccumAdam has the defaults of `--optim accumadam` in a short run, unless --accum is given.
+The step ratio is estimated as in gossip_loss.py, from the loss of one machine with half the steps.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+from copy import deepcopy
+from functools import cache
+from itertools import product
+from pathlib import Path
+from statistics import mean
+from typing import Any, NamedTuple
+
+import torch
+import transformers
+from small_tasks import (
+    BLOCK,
+    Rows,
+    Task,
+    check_length,
+    load_causal_task,
+    load_translation_task,
+    select,
+    split,
+)
+from torch import nn
+
+from hf_decentral.errors import exit_without_traceback
+from hf_decentral.job.config.sources import resolve_settings
+from hf_decentral.job.planner.stream import add_interval, format_stream
+from hf_decentral.optimizers import algorithms
+from hf_decentral.optimizers.accum_adam import AccumAdamW
+from hf_decentral.sync.gossip import averaged, decentralize, gossip
+from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, split_into_fragments
+from hf_decentral.sync.transport import InMemoryTransport
+
+METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
+ROUND_BITS = {"streaming_diloco": 4.25 / 4, "sparseloco": 0.29}  # per parameter, to each other machine
+DELAY = 3  # what `auto` chooses where a round trip takes a quarter of a step
+HELD_OUT = 256  # blocks
+TOKENS_PER_PARAMETER, NEW_WIDTH, NEW_VOCABULARY = 20, 48, 512
+
+
+class Run(NamedTuple):
+    """The settings of one run."""
+
+    rate: float
+    steps: int
+    method: str = "alone"
+    machines: int = 1
+    bits: float = 0.0
+    window: int | None = None  # AccumAdam's, if it is given
+
+
+def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
+    """Return the arguments of decentralize() with which a run sends at most its bits."""
+    if run.method == "gossip":
+        return {"topology": "aer", "hosts": list(range(run.machines))}
+    bits = run.bits / (run.machines - 1)
+    if run.method in ROUND_BITS:
+        algorithm = algorithms.build(run.method).with_averaging_period(round(ROUND_BITS[run.method] / bits))
+        codec = "int4" if run.method == "streaming_diloco" else None
+        return algorithm.with_settings(averaging=codec).to_decentralize_kwargs("complete")
+    shapes = [p.shape[1:] for p in replicas]
+    payload = count_message_bytes(split_into_fragments(shapes, 1)[0])
+    period = math.ceil(8 * payload / sum(map(math.prod, shapes)) / bits)
+    return {"topology": "complete", "averaging": format_stream(add_interval(period, min(period, DELAY)))}
+
+
+def build_optimizer(run: Run, replicas: nn.ParameterList) -> torch.optim.Optimizer:
+    if run.method in ("gossip", "stream"):
+        window = resolve_settings({"accum": run.window}, {}).choose_window("steps", run.machines)
+        optimizer = AccumAdamW(replicas, run.rate, weight_decay=0.0, **window)
+    else:
+        optimizer = torch.optim.AdamW(replicas, run.rate, weight_decay=0.0, fused=True)
+    if run.machines == 1:
+        return optimizer
+    transport = InMemoryTransport(run.machines)
+    return decentralize(optimizer, model=replicas, transport=transport, **choose_gossip(run, replicas))
+
+
+def select_replica(params: list[nn.Parameter], replicas: nn.ParameterList, machine: int) -> None:
+    """Make the model's weights and gradients views of one machine's."""
+    for p, stacked in zip(params, replicas, strict=True):
+        if stacked.grad is None:
+            stacked.grad = torch.zeros_like(stacked)
+        p.data = stacked.data[machine]
+        p.grad = stacked.grad[machine]
+
+
+def compute_gradients(
+    model: Any, params: list[nn.Parameter], replicas: nn.ParameterList, parts: list[Rows]
+) -> None:
+    """Give each machine the clipped gradient at its weights, on its part of the batch."""
+    replicas.zero_grad(set_to_none=False)
+    for machine, part in enumerate(parts):
+        select_replica(params, replicas, machine)
+        model(**part, use_cache=False).loss.backward()
+        nn.utils.clip_grad_norm_(params, 1.0)
+
+
+def train(task: Task, run: Run, seed: int, batch_size: int) -> dict[str, float]:
+    """Train one run, and return the scores of the model that it ends with, and the bits that it sent."""
+    torch.manual_seed(seed)
+    order = torch.randperm(len(task.rows["labels"]))[: run.steps * batch_size]
+    model = deepcopy(task.model).eval()
+    params = [p for p in model.parameters() if p.requires_grad]
+    replicas = nn.ParameterList(torch.stack([p.detach()] * run.machines) for p in params)
+    optimizer = build_optimizer(run, replicas)
+    schedule = transformers.get_linear_schedule_with_warmup(optimizer, max(10, run.steps // 20), run.steps)
+    share = batch_size // (2 if run.method == "half_batch" else run.machines)
+    for batch in split(select(task.rows, order), batch_size):
+        compute_gradients(model, params, replicas, split(batch, share)[: run.machines])
+        optimizer.step()
+        schedule.step()
+    bits = 0.0
+    if run.machines > 1:
+        gossip(optimizer).catch_up()
+        bits = 8 * gossip(optimizer).sent_bytes / run.steps / sum(p.numel() for p in params)
+    with averaged(replicas):
+        select_replica(params, replicas, 0)
+        return task.evaluate(model) | {"bits": bits}
+
+
+def compare(task: Task, args: argparse.Namespace) -> None:
+    """Tune one machine's rate, then print each run's scores, and each method's means and step ratio."""
+
+    @cache
+    def measure(run: Run, seed: int) -> dict[str, float]:
+        scores = train(task, run, seed, args.batch)
+        print(f"  {run}, seed {seed}: {format_scores(scores)}", flush=True)
+        return scores
+
+    def measure_means(run: Run) -> dict[str, float]:
+        every = [measure(run, seed) for seed in args.seeds]
+        return {name: mean(scores[name] for scores in every) for name in every[0]}
+
+    rate = min(args.rates, key=lambda rate: measure(Run(rate, args.steps), args.seeds[0])["loss"])
+    target = measure_means(Run(rate, args.steps))
+    gap = measure_means(Run(rate, args.steps // 2))["loss"] - target["loss"]
+    print(f"One machine at rate {rate:g}: {format_scores(target)}; half the steps add {gap:.4f}", flush=True)
+    for machines, bits, method in product(args.machines, args.bits, args.methods):
+        run = Run(rate, args.steps, method, machines, bits, args.accum)
+        if method in ("half_batch", "gossip"):
+            run = run._replace(bits=0.0, machines=machines if method == "gossip" else 1)
+        scores = measure_means(run)
+        ratio = f"{2 ** ((scores['loss'] - target['loss']) / gap):.2f}" if gap > 0 else "unknown"
+        print(f"{run}: {format_scores(scores)}, step ratio {ratio}", flush=True)
+
+
+def format_scores(scores: dict[str, float]) -> str:
+    return ", ".join(f"{name} {value:.4f}" for name, value in scores.items())
+
+
+def load_task(args: argparse.Namespace) -> Task:
+    """Return the task. For `pretrain` this also sets the steps."""
+    needed = args.steps * args.batch
+    if args.task == "translate":
+        return load_translation_task(args.model, args.data, needed)
+    if args.task == "tune":
+        return load_causal_task(args.model, args.data, needed, held_out=HELD_OUT)
+    task = load_causal_task(args.model, args.data, 0, True, HELD_OUT, NEW_VOCABULARY, NEW_WIDTH)
+    args.steps = TOKENS_PER_PARAMETER * task.model.num_parameters() // (BLOCK * args.batch)
+    check_length(args.data, len(task.rows["labels"]), args.steps * args.batch)
+    return task
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("task", choices=("tune", "translate", "pretrain"))
+    parser.add_argument("data", type=Path, help="plain text; for translate, English-German pairs")
+    parser.add_argument("--model", default="EleutherAI/pythia-14m", help="for pretrain, only its tokenizer")
+    parser.add_argument("--rates", nargs="+", type=float, required=True, help="to try on one machine")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=["stream"])
+    parser.add_argument("--machines", nargs="+", type=int, default=[2])
+    parser.add_argument("--bits", nargs="+", type=float, default=[0.05], help="per parameter and step")
+    parser.add_argument("--accum", type=int, help="AccumAdam's window; its steps are then not scaled")
+    parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2], help="of the samples' order")
+    parser.add_argument("--steps", type=int, default=300)
+    parser.add_argument("--batch", type=int, default=8, help="samples on all machines")
+    args = parser.parse_args()
+    if any(machines < 2 or args.batch % machines for machines in args.machines):
+        parser.error(f"--machines {args.machines} must each be 2 or more, and divide --batch {args.batch}")
+    torch.set_flush_denormal(True)  # sharp attention has many, and they are slow
+    compare(load_task(args), args)
+
+
+if __name__ == "__main__":
+    with exit_without_traceback():
+        main()

@@ -1,1 +1,0 @@
-maintenance/check_planner.py

@@ -1,1 +1,0 @@
-maintenance/draw_algorithms.py

@@ -1,1 +1,0 @@
-maintenance/paper_times.py
