@@ -1,0 +1,1 @@
+../benchmarks/compare_quality.py

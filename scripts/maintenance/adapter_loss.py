@@ -1,0 +1,1 @@
+../../benchmarks/adapter_loss.py

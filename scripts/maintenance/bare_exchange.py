@@ -1,0 +1,1 @@
+../../benchmarks/bare_exchange.py

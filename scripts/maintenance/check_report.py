@@ -1,0 +1,1 @@
+../../benchmarks/check_report.py

@@ -1,0 +1,1 @@
+../../benchmarks/cocktail_sgd.py

@@ -1,0 +1,1 @@
+../../benchmarks/demo_limits.py

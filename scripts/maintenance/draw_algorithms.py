@@ -1,0 +1,1 @@
+../../docsite/draw_algorithms.py

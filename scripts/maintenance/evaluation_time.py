@@ -1,0 +1,1 @@
+../../benchmarks/evaluation_time.py

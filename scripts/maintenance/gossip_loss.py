@@ -1,0 +1,1 @@
+../../benchmarks/gossip_loss.py

@@ -1,0 +1,1 @@
+../../benchmarks/join_cost.py

@@ -1,0 +1,1 @@
+../../benchmarks/length_results.py

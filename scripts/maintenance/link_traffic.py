@@ -1,0 +1,1 @@
+../../benchmarks/link_traffic.py

@@ -1,0 +1,1 @@
+../../benchmarks/look_ahead_gain.py

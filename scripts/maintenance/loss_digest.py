@@ -1,0 +1,1 @@
+../../benchmarks/loss_digest.py

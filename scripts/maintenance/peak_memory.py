@@ -1,0 +1,1 @@
+../../benchmarks/peak_memory.py

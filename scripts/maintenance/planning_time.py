@@ -1,0 +1,1 @@
+../../benchmarks/planning_time.py

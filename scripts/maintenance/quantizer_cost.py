@@ -1,0 +1,1 @@
+../../benchmarks/quantizer_cost.py

@@ -1,0 +1,1 @@
+../../benchmarks/small_tasks.py

@@ -1,0 +1,1 @@
+../../benchmarks/step_timeline.py

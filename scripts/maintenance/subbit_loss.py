@@ -1,0 +1,1 @@
+../../benchmarks/subbit_loss.py

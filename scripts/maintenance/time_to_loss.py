@@ -1,0 +1,1 @@
+../../benchmarks/time_to_loss.py

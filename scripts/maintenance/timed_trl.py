@@ -1,0 +1,1 @@
+../../benchmarks/timed_trl.py

@@ -1,0 +1,1 @@
+../../docsite/write_reference.py

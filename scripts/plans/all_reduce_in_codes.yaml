@@ -1,0 +1,1 @@
+../../benchmarks/plans/all_reduce_in_codes.yaml

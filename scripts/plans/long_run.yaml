@@ -1,0 +1,1 @@
+../../benchmarks/plans/long_run.yaml

@@ -1,0 +1,1 @@
+../../benchmarks/plans/look_ahead.yaml

@@ -1,0 +1,1 @@
+../../benchmarks/plans/outer_steps.yaml

@@ -1,0 +1,1 @@
+../../benchmarks/plans/planner.yaml

@@ -1,0 +1,1 @@
+../../benchmarks/plans/quantized_widths.yaml

@@ -1,0 +1,1 @@
+../../benchmarks/plans/run_lengths.yaml

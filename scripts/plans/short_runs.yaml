@@ -1,0 +1,1 @@
+../../benchmarks/plans/short_runs.yaml
