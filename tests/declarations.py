@@ -3,7 +3,7 @@
 from importlib import import_module
 
 from hf_decentral.utils.method_wrappers import DECLARATIONS
-from tests.style.test_house import INSIDE, ROOT, TEXTS
+from tests.style.sources import INSIDE, ROOT, TEXTS
 
 
 def load_declarations():

@@ -13,7 +13,7 @@ import pytest
 from hf_decentral import errors
 from hf_decentral.errors import DecentralizedError, PeerLost, SettingsError, exit_without_traceback
 from tests.processes import run
-from tests.style.test_house import PATHS, places
+from tests.style.sources import PATHS, places
 
 CLASSES = {
     name: kind

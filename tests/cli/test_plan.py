@@ -1,4 +1,5 @@
 """``hf-decentral plan`` as it is typed."""
+# ruff: noqa: F811  # the tests take the imported fixture by its name
 
 from __future__ import annotations
 
@@ -12,8 +13,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from hf_decentral.cli import main
-from hf_decentral.cli.plan import WIDTH
 from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.plan_report import MAX_ROWS, select_rows_to_print
@@ -21,6 +20,7 @@ from hf_decentral.job.planner.planning import predict_scaling
 from hf_decentral.job.planner.stream import estimate_step_ratio
 from hf_decentral.sync.codecs.gradients.formats import get_caution
 from hf_decentral.utils import pictures
+from tests.cli.plan_command import typed  # noqa: F401
 from tests.job.planner.clusters import CODINGS, cluster
 from tests.manual import read_page
 
@@ -33,21 +33,6 @@ KEYS = {
     *("steps_to_same_loss", "hours_to_same_loss"),
     *("throughput", "hours", "cost", "sent_bytes", "rounds_to_consensus", "spectral_gap", "mark"),
 }
-
-
-@pytest.fixture
-def typed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    """Types ``hf-decentral plan ...``: the exit code, what was printed, on one line, and the complaint."""
-
-    def run(*words: str) -> tuple[int, str, str]:
-        monkeypatch.setattr(sys, "argv", ["hf-decentral", "plan", *words])
-        with pytest.raises(SystemExit) as ended:
-            main()
-        out, err = capsys.readouterr()
-        assert all(len(line) <= WIDTH for line in out.splitlines() if "config_file" not in line)
-        return int(ended.value.code or 0), " ".join(out.split()), err
-
-    return run
 
 
 @pytest.fixture

@@ -3,10 +3,8 @@
 import json
 import os
 import re
-import shlex
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -16,29 +14,9 @@ from hf_decentral.cli.app import build_app
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
 from hf_decentral.tools.experiments import launchers
 from hf_decentral.tools.experiments.catalog import TASKS
-from tests.warm import PYTHON
+from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reproducing.md"
-
-
-@pytest.fixture(autouse=True)
-def in_empty_folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "executable", PYTHON)
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)  # or the paper's data is pinned
-
-
-def reproduce(arguments):
-    command = ["reproduce", *shlex.split(arguments, comments=True)]
-    result = CliRunner().invoke(build_app("reproduce"), command, catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.output
-
-
-def commands(arguments):
-    lines = reproduce(f"--dry-run {arguments}").replace("\\\n", "").splitlines()
-    # The script for several hosts starts each command through its shell function `run`.
-    return [shlex.split(line.removeprefix("run ")) for line in lines if line.startswith(("env ", "run env "))]
 
 
 def test_dry_runs_of_every_size_write_nothing():

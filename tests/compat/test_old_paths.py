@@ -16,7 +16,7 @@ import pytest
 
 import hf_decentral
 from hf_decentral._former.moved import PATHS
-from tests.style.test_house import INSIDE, ROOT, module_name
+from tests.style.sources import INSIDE, ROOT, module_name
 
 pytestmark = pytest.mark.filterwarnings("error:hf_decentral.* moved to:FutureWarning")
 

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from hf_decentral.cli.app import build_app
 from hf_decentral.tools.simulator import plots
-from tests.tools.simulator.test_problems import DIGITS
+from tests.tools.simulator.digits import DIGITS
 
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "simulator.md").read_text(encoding="utf-8")
 PYTHON = re.findall(r"```python\n(.*?)```", TEXT, flags=re.S)

@@ -12,10 +12,10 @@ import pytest
 from hf_decentral.errors import SettingsError
 from hf_decentral.launch.options import LaunchOptions, parse_duration
 from hf_decentral.launch.remote.agent.records import StoredRun
+from tests.launch.detached_runs import LAUNCH, wait_for_the_end_on
 from tests.launch.images import mount_empty_disk
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, repeat_until_logged_in, wait_until
-from tests.launch.test_detached import LAUNCH, wait_for_the_end_on
-from tests.launch.test_results import TRAINS
+from tests.launch.worker_scripts import TRAINS
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 EVENTS = "runs/a/runs/today/events.out.tfevents.1.beta.1.0"

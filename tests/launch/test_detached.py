@@ -7,15 +7,14 @@ import signal
 
 import pytest
 
-from hf_decentral.launch.remote.agent.records import StoredRun
 from hf_decentral.tools.bench import sshd
+from tests.launch.credentials import TOKEN
+from tests.launch.detached_runs import LAUNCH, wait_for_the_end_on
 from tests.launch.images import mount_empty_disk
-from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
-from tests.launch.test_results import TRAINS
-from tests.launch.test_setup_parts import TOKEN
+from tests.launch.rig import Machines, needs_namespaces, needs_sshd
+from tests.launch.worker_scripts import TRAINS
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
-LAUNCH = "--setup --processes 0"
 OWN_KEY = "ssh-ed25519 AAAA the user's own"  # without a line break
 SENDS = """
 torch.distributed.all_reduce(torch.rand(1_000_000))
@@ -27,10 +26,6 @@ Path(f"runs/a/token {args.process_index}").write_text(os.environ["MY_TOKEN"][::-
 
 def read_model(machines, folder="runs/a"):
     return (machines.folders[0] / folder / "model.safetensors").read_bytes()
-
-
-def wait_for_the_end_on(machines, host):
-    wait_until(lambda: not any(run.is_active for run in StoredRun.list_in(str(machines.folders[host]))))
 
 
 def test_two_rented_machines_train_without_home_and_the_same_command_returns_to_them(tmp_path, monkeypatch):

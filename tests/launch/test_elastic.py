@@ -5,33 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.launch.rig import Machines, needs_namespaces
-from tests.launch.test_machines import EXAMPLE
+from tests.launch.worker_scripts import EXAMPLE, PACED, SLOT
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
-
-SLOT = """
-import os, signal, sys, time
-signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
-print("slot", os.environ["DECENTRAL_SLOT"], "of", os.environ["DECENTRAL_SLOTS"], "runs")
-while not os.path.exists("finish"):
-    if os.path.exists("fail"):
-        sys.exit("out of cheese")
-    time.sleep(0.02)
-os._exit(0)
-"""
-# The example, slowed down more with each step until the test has seen enough: 40 steps last 100 s.
-PACED = """
-import itertools, os, runpy, time
-import recipe
-from torch.optim.optimizer import register_optimizer_step_post_hook
-steps = itertools.count(1)
-def pace(*_):
-    until = time.monotonic() + min(0.2 * next(steps), 3)
-    while time.monotonic() < until and not os.path.exists("hurry"):
-        time.sleep(0.1)
-register_optimizer_step_post_hook(pace)
-runpy.run_path("train.py", run_name="__main__")
-"""
 
 
 def test_training_survives_a_killed_machine_which_returns_with_the_same_line(tmp_path):

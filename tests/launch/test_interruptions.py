@@ -16,8 +16,8 @@ import pytest
 
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from tests.launch.interrupted import train_undisturbed
+from tests.launch.rescue import paste_resume_line
 from tests.launch.rig import Machines, needs_namespaces
-from tests.launch.test_rescue import paste_resume_line
 from tests.processes import run
 
 pytestmark = [needs_namespaces, pytest.mark.processes]

@@ -18,7 +18,7 @@ from hf_decentral.launch.sync.upload.packages import InstalledPackages
 from hf_decentral.tools.bench import sshd
 from tests.launch import images
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, repeat_until_logged_in, wait_until
-from tests.launch.test_results import TRAINS
+from tests.launch.worker_scripts import TRAINS
 
 PYTHON = os.path.join(sys.prefix, "bin/python")
 MAC = """

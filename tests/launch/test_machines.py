@@ -9,38 +9,15 @@ import shlex
 import signal
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
 from hf_decentral.launch import signals
 from hf_decentral.launch.workers.environment import make_rank_variables
 from tests.launch.rig import Machines, needs_namespaces, wait_until
+from tests.launch.worker_scripts import EXAMPLE, RECORDS, WAITS
 
 pytestmark = [needs_namespaces, pytest.mark.processes]
-EXAMPLE = Path(__file__).parents[2] / "scripts/examples/train.py"
-
-# These scripts import no library and leave by os._exit, so that hf_decentral.run imports none either.
-RECORDS = """
-import json, os, sys
-with open(f"worker{os.environ['RANK']}.json", "w") as file:
-    json.dump({"arguments": sys.argv[1:], **os.environ}, file)
-os._exit(0)
-"""
-WAITS = """
-import os, signal, sys, time
-rank, signals = os.environ["RANK"], []
-for number in (signal.SIGINT, signal.SIGTERM):
-    signal.signal(number, lambda number, _: signals.append(number))
-os.write(1, f"worker {rank} is ready, one of {os.environ['LOCAL_WORLD_SIZE']} here\\n".encode())
-while not (signals and os.path.exists("may-save")):
-    if os.path.exists(f"fail{rank}"):
-        raise ValueError("[bold]row 7\\x07 is broken")
-    time.sleep(0.02)
-with open(f"saved{rank}", "w") as file:
-    file.write(repr(signals))
-os._exit(128 + signals[0])
-"""
 
 
 @pytest.fixture

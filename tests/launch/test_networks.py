@@ -13,7 +13,7 @@ from hf_decentral.launch.cluster import checks, nccl, probe
 from hf_decentral.launch.cluster.route import crosses_public_network
 from hf_decentral.launch.messages import ConnectionTestResult
 from hf_decentral.launch.workers import environment
-from tests.launch.test_parts import FIRST, OFFER, OTHER, PROGRAM, problems
+from tests.launch.offers import FIRST, OFFER, OTHER, PROGRAM, problems
 
 ID = "0123456789abcdef"
 

@@ -25,9 +25,6 @@ from hf_decentral.launch.cluster.probe import STALLS
 from hf_decentral.launch.messages import (
     ConnectionTestRequest,
     ConnectionTestResult,
-    MachineInfo,
-    RunAnnouncement,
-    ScriptDescription,
     WorkerFailureNotice,
 )
 from hf_decentral.launch.options import LaunchOptions
@@ -35,19 +32,8 @@ from hf_decentral.launch.script import build_script_description
 from hf_decentral.launch.workers.processes import LocalWorkerProcesses, ProcessExitInfo
 from hf_decentral.launch.workers.supervisor import find_root_failure
 from tests import warm
+from tests.launch.offers import FIRST, OFFER, OTHER, PROGRAM, problems
 from tests.launch.rig import wait_until
-
-PROGRAM = ScriptDescription("train.py", "1234", ["--lr", "1"], {}, {"torch": "2.13.0"}, {})
-FIRST = MachineInfo("a", "alpha", "/", "192.0.2.1", 40001, [], 8, 1, PROGRAM, 0)
-OTHER = MachineInfo("b", "beta", "/", "192.0.2.2", 40002, [], 4, 1, PROGRAM, 1)
-OFFER = RunAnnouncement("a", 2, False, {}, [], 40000, 60.0)
-
-
-def problems(other, offer=OFFER, first=FIRST, links=None):
-    found = checks.find_mismatch_and_link_errors(
-        offer, ConnectionTestRequest("a", "1", [first, other], ["a", "b"]), links or {}
-    )
-    return "\n".join(map(str, found))
 
 
 @pytest.fixture

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.launch.rescue import assert_saved
 from tests.launch.rig import Machines, needs_namespaces
-from tests.launch.test_rescue import assert_saved
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = [needs_namespaces, needs_fsdp_on_cpus, pytest.mark.processes]

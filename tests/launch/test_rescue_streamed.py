@@ -9,8 +9,8 @@ import torch
 
 from hf_decentral.job.checkpoint.folder import read_manifest
 from hf_decentral.sync.gossip.registry import STATE_KEY
+from tests.launch.rescue import assert_saved, paste_resume_line
 from tests.launch.rig import Machines, needs_namespaces
-from tests.launch.test_rescue import assert_saved, paste_resume_line
 from tests.trainer import runs
 
 pytestmark = [needs_namespaces, pytest.mark.processes]

@@ -8,32 +8,11 @@ import time
 
 import pytest
 
+from tests.launch.credentials import TOKEN
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
-from tests.launch.test_setup_parts import TOKEN
+from tests.launch.worker_scripts import TRAINS
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
-TRAINS = """
-import os, sys, time, torch, transformers as hf
-from pathlib import Path
-class Pace(hf.TrainerCallback):
-    def on_step_end(self, args, state, control, **_):
-        os.write(1, b"step %d\\n" % state.global_step)
-        while os.path.exists(f".hold{state.global_step}"):
-            time.sleep(0.05)
-(args,) = hf.HfArgumentParser(hf.TrainingArguments).parse_args_into_dataclasses(
-    "--output_dir runs/a --max_steps 4 --save_steps 2 --per_device_train_batch_size 2".split()
-    + ["--disable_tqdm", "true"] + sys.argv[1:]
-)
-hf.set_seed(0)
-rows = [dict.fromkeys(["input_ids", "labels"], torch.arange(8) + k % 8) for k in range(64)]
-model = hf.GPT2LMHeadModel(hf.GPT2Config(vocab_size=16, n_positions=8, n_embd=16, n_layer=1, n_head=1))
-trainer = hf.Trainer(model, args, train_dataset=rows, callbacks=[Pace()])
-last = hf.trainer_utils.get_last_checkpoint("runs/a") if os.path.isdir("runs/a") else None
-trainer.train(resume_from_checkpoint=last)
-trainer.save_model()
-if os.path.exists("after.py"):
-    exec(Path("after.py").read_text())
-"""
 WRITES = """
 rank = args.process_index
 Path(f"runs/a/samples {rank}.json").write_text(str(rank))

@@ -10,8 +10,8 @@ import pytest
 from safetensors.torch import load_file
 
 from tests.launch import images
+from tests.launch.base_model import save_base_model
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
-from tests.launch.test_tutorial import save_base_model
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 QLORA = """

@@ -23,6 +23,7 @@ from hf_decentral.launch.sync.upload.folder import WorkingFolder
 from hf_decentral.launch.sync.upload.packages import InstalledPackages
 from hf_decentral.launch.sync.upload.plan import SetupPlan
 from hf_decentral.launch.sync.upload.torch_builds import choose_builds
+from tests.launch.credentials import TOKEN
 from tests.launch.images import PYTHON, write_wheel
 
 HEADER = "-----BEGIN PRIVATE KEY-----"
@@ -107,9 +108,6 @@ def test_a_mistyped_on_finish_is_refused_before_the_run(project, command, words)
 def test_the_launcher_logs_in_before_it_imports_torch():
     script = "import sys, hf_decentral.launch.job.launcher; sys.exit('torch' in sys.modules)"
     subprocess.run([os.path.join(sys.prefix, "bin/python"), "-c", script], check=True)
-
-
-TOKEN = "hf_" + "aBcDeFgH" * 4 + "iJ"
 
 
 @pytest.mark.parametrize(

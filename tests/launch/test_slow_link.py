@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
+from tests.launch.listeners import assert_private
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
-from tests.launch.test_tunnel import assert_private
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 

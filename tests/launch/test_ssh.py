@@ -12,7 +12,7 @@ import pytest
 
 from hf_decentral.tools.bench.sshd import make_client_command
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
-from tests.launch.test_machines import RECORDS, WAITS
+from tests.launch.worker_scripts import RECORDS, WAITS
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 

@@ -9,10 +9,9 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from hf_decentral.tools.bench import sshd
+from tests.launch.listeners import assert_private
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd, wait_until
-from tests.launch.test_elastic import SLOT
-from tests.launch.test_machines import RECORDS, WAITS
+from tests.launch.worker_scripts import RECORDS, SLOT, WAITS
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 
@@ -42,13 +41,6 @@ if dist.get_rank() in (2, 5):
 while not os.path.exists("finish"):
     time.sleep(0.05)
 """
-
-
-def assert_private(machines):
-    for host in range(len(machines.folders)):
-        listeners = machines.listeners(host)
-        outward = [found for found in listeners if not found.startswith("127.0.0.1:")]
-        assert len(listeners) > 2 and outward == [f"{machines.address(host)}:{sshd.PORT}"] * bool(host)
 
 
 @pytest.mark.quick

@@ -9,22 +9,13 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
 
+from tests.launch.base_model import save_base_model
 from tests.launch.rig import Machines, needs_namespaces, needs_sshd
-from tests.launch.test_elastic import PACED
+from tests.launch.worker_scripts import PACED
 
 pytestmark = [needs_namespaces, needs_sshd, pytest.mark.processes]
 ROOT = Path(__file__).parents[2]
-
-
-def save_base_model(folder):
-    tokenizer = Tokenizer(models.WordLevel({str(k): k for k in range(16)}))
-    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
-    config = GPT2Config(vocab_size=16, n_embd=16, n_layer=1, n_head=1, bos_token_id=0, eos_token_id=0)
-    GPT2LMHeadModel(config).save_pretrained(folder)
 
 
 def test_lora_trains_through_a_cut_link_to_the_adapter_of_one_process(tmp_path):

@@ -24,7 +24,7 @@ from hf_decentral.sync.codecs.gradients.formats import choose_for_adapter, get_s
 from hf_decentral.sync.codecs.gradients.narrow_format import NarrowFormat
 from hf_decentral.sync.handlers.state import RunState
 from tests.job.elastic import hosts as elastic_hosts
-from tests.job.elastic.test_two_hosts import as_launched, meet
+from tests.job.elastic.launched import as_launched, meet
 from tests.processes import run
 from tests.trainer import runs
 

@@ -22,13 +22,14 @@ from hf_decentral.sync.codecs.gradients.formats import choose_most_exact
 from hf_decentral.sync.codecs.gradients.tiles import split_gradients_into_chunks
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from tests.job.elastic import hosts as elastic_hosts
-from tests.job.elastic.test_two_hosts import as_launched, meet
+from tests.job.elastic.launched import as_launched, meet
 from tests.plugin import loops
-from tests.plugin.test_low_bit import SWITCH, continued, weights, wide_mlp
+from tests.plugin.wide_models import SWITCH, continued, wide_mlp
 from tests.processes import run
-from tests.sync.allreduce.test_all_reduce_faults import noise
-from tests.sync.allreduce.test_host_mean import SIDE, make_caller
+from tests.sync.allreduce.callers import SIDE, make_caller
+from tests.sync.allreduce.given_gradients import noise
 from tests.trainer import runs
+from tests.trainer.sharded_runs import weights
 
 takes_the_most_exact = patch("hf_decentral.sync.codecs.gradients.formats.get_slack", lambda _: 1e9)
 STEP = TimedStep(10, {"early": 8, "late": 10})

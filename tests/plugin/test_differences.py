@@ -12,7 +12,7 @@ from hf_decentral import decentralize
 from hf_decentral.errors import CheckpointError, MismatchError
 from hf_decentral.job.elastic.state import TrainingState
 from hf_decentral.sync.transport.link.chunks import allocate_transfer_buffers, assign_chunks_to_buffers
-from tests.plugin.test_start import GOSSIP, PLAIN, become_machine, observe, train_loop
+from tests.plugin.machines import GOSSIP, PLAIN, become_machine, observe, train_loop
 from tests.processes import run
 from tests.trainer import runs
 

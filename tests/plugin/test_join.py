@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 from hf_decentral.plugin import report
 from tests.plugin.loops import accelerator
-from tests.plugin.test_start import PLAIN, attach
+from tests.plugin.machines import PLAIN, attach
 from tests.processes import run
 from tests.trainer.runs import weights
 

@@ -9,19 +9,17 @@ from unittest.mock import patch
 import pytest
 import torch
 from torch import nn
-from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import decentralize, gossip
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.config.sources import resolve_settings
 from tests.plugin import loops
+from tests.plugin.wide_models import SWITCH, continued, resumed, wide_gpt2, wide_mlp
 from tests.processes import run
 from tests.trainer import runs
-from tests.trainer.test_sharded_workers import trainer as sharded_trainer
-from tests.trainer.test_sharded_workers import weights
+from tests.trainer.sharded_runs import trainer as sharded_trainer
+from tests.trainer.sharded_runs import weights
 from tests.versions import needs_fsdp_on_cpus
-
-SWITCH = "then(ring, 2, allreduce)"
 
 
 @pytest.mark.parametrize("topology", [None, "auto", "allreduce"])
@@ -62,34 +60,8 @@ def test_gossip_refuses_them(call):
         call()
 
 
-def wide_mlp(seed):
-    torch.manual_seed(seed)
-    return nn.Sequential(nn.Linear(loops.WIDTH, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, 1))
-
-
-def wide_gpt2(dropout=0.0):
-    torch.manual_seed(0)
-    sizes = {"vocab_size": runs.VOCABULARY, "n_positions": runs.LENGTH, "n_embd": 128, "n_layer": 1}
-    return GPT2LMHeadModel(GPT2Config(**sizes, n_head=2, bos_token_id=0, eos_token_id=0))
-
-
 def uses_low_bits(plugin):
     return any(name.endswith(":norms") and t.any() for name, t in plugin.handler.state_dict()[0].items())
-
-
-def continued(r):
-    """Return the weights after two more steps, and the bytes of the last."""
-    r.train(1, noisy=False)
-    before = r.plugin.sent_bytes
-    r.train(1, noisy=False)
-    return weights(r.model), r.plugin.sent_bytes - before
-
-
-@patch.object(loops, "model", wide_mlp)
-def resumed(rank, folder, topology, code, hosts="1,1"):
-    r = loops.Run(topology, averaging=code, hosts=hosts, seed=3)
-    r.accelerator.load_state(folder)
-    return continued(r)
 
 
 @patch.object(loops, "model", wide_mlp)

@@ -16,7 +16,7 @@ from hf_decentral.script_patches.ddp import DDPPatches
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
 from tests.job.elastic import hosts
 from tests.plugin.loops import accelerator
-from tests.plugin.test_start import GOSSIP, MODES, PLAIN, attach, become_machine, observe
+from tests.plugin.machines import GOSSIP, MODES, PLAIN, attach, become_machine, observe
 from tests.processes import run
 from tests.trainer import runs
 

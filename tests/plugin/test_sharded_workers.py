@@ -2,51 +2,24 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
-from accelerate import Accelerator
-from accelerate.parallelism_config import ParallelismConfig
-from accelerate.state import AcceleratorState, GradientState, PartialState
-from accelerate.utils import FullyShardedDataParallelPlugin
 from safetensors.torch import load_file
 from torch.distributed.tensor import DTensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
 from hf_decentral import DecentralizedPlugin
+from tests.plugin.sharded_accelerator import accelerator
 from tests.processes import outcomes, run
-from tests.sharding import take_processors_for_accelerators
 
 pytestmark = pytest.mark.processes
 CONFIG = GPT2Config(
     vocab_size=60, n_embd=16, n_layer=2, n_head=2, n_positions=16, bos_token_id=0, eos_token_id=0,
     resid_pdrop=0.0, embd_pdrop=0.0, attn_pdrop=0.0,
 )  # fmt: skip
-
-
-def accelerator(workers: int, devices: int, version: int = 2) -> Accelerator:
-    """One whose workers share their model among processes; with one device a worker, the usual one."""
-    os.environ |= {
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": "29500",
-        "LOCAL_WORLD_SIZE": os.environ["WORLD_SIZE"],
-    }  # looked at, though all are joined already
-    for state in (AcceleratorState, GradientState, PartialState):
-        state._reset_state()
-    if devices == 1:
-        return Accelerator(cpu=True)
-    take_processors_for_accelerators()
-    sharding = FullyShardedDataParallelPlugin(
-        fsdp_version=version,
-        auto_wrap_policy="transformer_based_wrap",
-        transformer_cls_names_to_wrap=["GPT2Block"],
-        cpu_ram_efficient_loading=version == 2,
-    )
-    config = ParallelismConfig(dp_replicate_size=workers, dp_shard_size=devices) if workers else None
-    return Accelerator(fsdp_plugin=sharding, parallelism_config=config)
 
 
 class Loop:

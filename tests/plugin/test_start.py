@@ -1,14 +1,8 @@
 """Two machines send only the weights that differ, and name other base weights and other data."""
 
 import gc
-import logging
-import os
-from contextlib import contextmanager
-from logging.handlers import BufferingHandler
-from types import SimpleNamespace
 from unittest.mock import patch
 
-import psutil
 import pytest
 import torch
 from tokenizers import Tokenizer, models
@@ -17,71 +11,24 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers import PreTrainedTokenizerFast
 
-from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import MismatchError
-from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.plugin import lifecycle, report
 from hf_decentral.script_patches.ddp import DDPPatches
 from hf_decentral.script_patches.flags import DecentralFlagExtractor
-from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.sync.replicas import initial_weights
-from hf_decentral.utils.launched import LaunchInfo
-from tests.plugin import test_sharded_workers as sharded
+from tests.plugin import sharded_accelerator as sharded
 from tests.plugin.loops import accelerator
+from tests.plugin.machines import GOSSIP, MODES, PLAIN, attach, become_machine, observe, train_loop
 from tests.processes import run
 from tests.trainer import runs
 
 pytestmark = pytest.mark.processes
 BASE_BYTES = 2_000_000
-PLAIN, GOSSIP = {"topology": "allreduce"}, {"topology": "ring"}
-MODES = [PLAIN, PLAIN | {"averaging": "int4"}, GOSSIP, {"topology": "then(ring, 1, allreduce)"}]
-
-
-def become_machine(number, allowed=()):
-    os.environ.update(LaunchInfo(["home", "rented"], [1, 1], number, list(allowed)).to_environment())
-    os.environ["GROUP_RANK"] = str(number)
-    lifecycle.measure_link_bandwidth = lambda *_: None  # its bytes would hide those of the weights
-
-
-@contextmanager
-def observe():
-    """Record the messages, and the kernel's count of bytes that this process writes to sockets and files."""
-    seen, records, logger = SimpleNamespace(), BufferingHandler(1000), logging.getLogger("hf_decentral")
-    logger.setLevel(logging.INFO)
-    logger.addHandler(records)
-    before = psutil.Process().io_counters().write_chars
-    yield seen
-    report.finish_reports()
-    seen.sent = psutil.Process().io_counters().write_chars - before
-    logger.removeHandler(records)
-    seen.text = "\n".join(record.getMessage() for record in records.buffer)
 
 
 def add_base(model, changed=False):
     model.base = nn.Parameter(torch.ones(1000, BASE_BYTES // 4000), requires_grad=False)
     model.base[-1, -1] += changed
     return model
-
-
-def attach(own, settings):
-    if settings:
-        return DecentralizedPlugin(**settings).attach(own)
-    PlainDDPLoopPatches(own, resolve_settings(PLAIN))
-
-
-def train_loop(model, settings):
-    optimizer, backward = torch.optim.SGD(model.parameters(), 0.1), torch.Tensor.backward
-    if settings == "ddp":
-        wrapped = DistributedDataParallel(model)
-    else:
-        attach(own := accelerator(), settings)
-        (wrapped, optimizer), backward = own.prepare(model, optimizer), own.backward
-    for _ in range(11):  # the tenth compares the replicas
-        backward(wrapped(torch.ones(2)).sum())
-        optimizer.step()
-    if settings != "ddp":
-        own.get_state_dict(wrapped)
-        own.wait_for_everyone()
 
 
 def _weights_in_loops(rank):

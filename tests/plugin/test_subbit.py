@@ -11,12 +11,15 @@ from hf_decentral.errors import SettingsError
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
 from hf_decentral.tools.bench.variants import parse_variant
 from hf_decentral.utils.log import warn_once
-from tests.job.elastic import hosts, test_training
-from tests.job.elastic.test_two_hosts import as_launched, meet
+from tests.job.elastic import hosts
+from tests.job.elastic import loops as elastic_loops
+from tests.job.elastic.launched import as_launched, meet
 from tests.plugin import loops
-from tests.plugin.test_low_bit import continued, resumed, sharded_trainer, weights, wide_gpt2, wide_mlp
+from tests.plugin.wide_models import continued, resumed, wide_gpt2, wide_mlp
 from tests.processes import run
 from tests.trainer import runs
+from tests.trainer.sharded_runs import trainer as sharded_trainer
+from tests.trainer.sharded_runs import weights
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes
@@ -73,14 +76,14 @@ def test_the_trainer_keeps_one_replica_and_resumes_exactly(tmp_path, sharded):
 @hides_everything
 def leaves_and_returns(rank, store):
     as_launched(rank, store)
-    model = test_training.Model(0)
+    model = elastic_loops.Model(0)
     model.first = nn.Sequential(nn.Linear(4, 128), nn.Linear(128, 1024, bias=False))
-    plugin, model, optimizer, loader = test_training.prepared(model, "allreduce", averaging="subbit")
+    plugin, model, optimizer, loader = elastic_loops.prepared(model, "allreduce", averaging="subbit")
     sent = {}
     for last in (6, None) if rank else (None,):
         for step, batches in plugin.batches(loader, 16):
             before = plugin.sent_bytes
-            test_training.take_step(plugin, model, optimizer, batches)
+            elastic_loops.take_step(plugin, model, optimizer, batches)
             sent[step] = plugin.sent_bytes - before
             if step == 6:
                 meet(rank, store, "took 6")
@@ -90,9 +93,9 @@ def leaves_and_returns(rank, store):
                 break
             if step == 8:
                 store.set("may return", "")
-                test_training.wait_for_newcomer(plugin)
+                elastic_loops.wait_for_newcomer(plugin)
     meet(rank, store, "ended")
-    return sent, test_training.weights(model)
+    return sent, elastic_loops.weights(model)
 
 
 def test_under_a_lighthouse_a_new_group_keeps_k():

@@ -1,7 +1,6 @@
 """The guide "On a cluster" on two emulated nodes, and nodes that lack its two lines."""
 
 import re
-import shlex
 
 import pytest
 from safetensors.torch import load_file
@@ -12,12 +11,8 @@ from hf_decentral.tools.experiments.paper import PUBLISHED
 from tests import warm
 from tests.launch.rig import Machines, needs_namespaces
 from tests.manual import ROOT, find_example, read_blocks, read_page
+from tests.script_patches.cluster_guide import DDP_FILE, EXAMPLE, LAUNCHES, PAGE, TWO_LINES
 
-PAGE = "cluster.md"
-TWO_LINES, DDP_FILE = read_blocks(PAGE, "yaml")
-COMMANDS = [shlex.split(line) for block in read_blocks(PAGE, "bash") for line in block.splitlines()]
-LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
-EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
 LOOP = """
 import torch
 from accelerate import Accelerator

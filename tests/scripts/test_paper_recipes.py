@@ -18,7 +18,7 @@ from tests.scripts.launches import begin, summary_of, torchrun
 from tests.scripts.test_recipes import RECIPES
 from tests.scripts.test_translation import SCRIPT, pairs
 from tests.tools.text import small_wordnet
-from tests.tools.text.test_pair_cache import save_pairs
+from tests.tools.text.pair_files import save_pairs
 
 
 def list_settings(script, size):

@@ -9,10 +9,10 @@ import psutil
 import pytest
 
 from hf_decentral.tools.experiments.results import read_last_step
-from tests.script_patches import test_cluster as guide
+from tests.script_patches import cluster_guide as guide
 from tests.scripts.launches import ROOT, SMALL
 from tests.slurm.cluster import Cluster, Job, needs_slurm
-from tests.slurm.test_time_limit import LOOP, SAVING
+from tests.slurm.saving_loop import LOOP, SAVING
 
 pytestmark = [needs_slurm, pytest.mark.timeout(1800)]
 GPT2 = ("gpt2", "--size=tiny")

@@ -1,15 +1,12 @@
 """One job of a real Slurm meets its time limit. `make slurm` runs check_jobs.py too."""
 
 import subprocess
-from pathlib import Path
 
 import pytest
 
 from tests.scripts.launches import accelerate, environment
 from tests.slurm.cluster import Cluster, needs_slurm
-
-LOOP = Path(__file__).with_name("loop.py")
-SAVING = "SIGTERM: saving after this step"
+from tests.slurm.saving_loop import LOOP, SAVING
 
 
 @needs_slurm

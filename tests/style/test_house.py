@@ -6,16 +6,12 @@ One test holds a rule for all modules, since a test for each would take longer t
 from __future__ import annotations
 
 import ast
-import gc
-from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from functools import cache
+from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
-from typing import Any
 
-ROOT = Path(__file__).resolve().parents[2]
-PACKAGE = ROOT / "hf_decentral"
+from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, module_name, name, parse_sources, places
+
 # From the ground of the house up; a room may import what stands to its left.
 ROOMS = (
     "errors",
@@ -49,43 +45,6 @@ ROOMS = (
     "cli",
 )
 MODULE_STATEMENTS, FUNCTION_STATEMENTS, ARGUMENTS = 325, 40, 7
-
-
-def name(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
-
-
-TEXTS = {
-    path: path.read_text(encoding="utf-8")
-    for folder in (PACKAGE, ROOT / "scripts", ROOT / "benchmarks", ROOT / "docsite")
-    for path in sorted(folder.rglob("*.py"))
-    if not path.is_symlink()
-}
-PATHS = list(TEXTS)
-INSIDE = [path for path in PATHS if path.is_relative_to(PACKAGE)]
-
-
-@cache
-def parse_sources() -> dict[Path, dict[type[ast.AST], list[Any]]]:
-    """Return each file's nodes by kind. Not done on import: every lane and some workers import this."""
-    gc.collect()
-    gc.disable()
-    try:
-        files: dict[Path, dict[type[ast.AST], list[Any]]] = {path: defaultdict(list) for path in PATHS}
-        for path, nodes in files.items():
-            for node in ast.walk(ast.parse(TEXTS[path], name(path))):
-                nodes[type(node)].append(node)
-        gc.freeze()  # or the nodes would slow down every later collection
-    finally:
-        gc.enable()
-    return files
-
-
-def places(paths: Iterable[Path], *kinds: type[ast.AST]) -> Iterator[tuple[str, Any]]:
-    """Every node of these kinds, and where it stands."""
-    for path in paths:
-        file, nodes = name(path), parse_sources()[path]
-        yield from ((f"{file}:{node.lineno}", node) for kind in kinds for node in nodes[kind])
 
 
 def count_statements(node: ast.AST) -> int:
@@ -144,10 +103,6 @@ def imported(path: Path) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom) and (node.module or "").startswith("hf_decentral"):
             # `from hf_decentral import topology` names a room too
             yield from (f"{node.module}.{item.name}" for item in node.names)
-
-
-def module_name(path: Path) -> str:
-    return name(path).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
 def find_room(module: str) -> str | None:

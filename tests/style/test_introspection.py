@@ -18,7 +18,7 @@ from hf_decentral.script_patches.passes import LoaderIteration
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.utils.log import warn_once
 from tests.processes import run
-from tests.style.test_house import INSIDE, PACKAGE, TEXTS
+from tests.style.sources import INSIDE, PACKAGE, TEXTS
 
 INSPECTING = re.compile(
     r"\b(_getframe|_current_frames|currentframe|inspect\.(?:stack|trace)|getouterframes|(?:walk|extract)_(?:stack|tb)"

@@ -10,7 +10,7 @@ import pytest
 from hf_decentral import DecentralizedTrainingArguments
 from hf_decentral.job.config.settings import NAMES, SettingsKwargs
 from hf_decentral.sync.codecs.gradients.formats import FORMATS
-from tests.style.test_house import INSIDE, PACKAGE, PATHS, TEXTS, name, places
+from tests.style.sources import INSIDE, PACKAGE, PATHS, TEXTS, name, places
 from tests.warm import PYTHON
 
 

@@ -3,7 +3,7 @@
 import ast
 import re
 
-from tests.style.test_house import PATHS, places
+from tests.style.sources import PATHS, places
 
 # Each with the term to use instead.
 AVOIDED = {

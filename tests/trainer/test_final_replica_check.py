@@ -8,7 +8,7 @@ import torch
 from transformers import TrainerCallback
 
 from tests.job.elastic import hosts
-from tests.job.elastic.test_restarts import trainer as elastic_trainer
+from tests.job.elastic.trainers import trainer as elastic_trainer
 from tests.processes import run
 from tests.trainer.runs import trainer, weights
 

@@ -13,11 +13,11 @@ from safetensors.torch import load_file, save_file
 from transformers.trainer_utils import get_last_checkpoint
 
 from hf_decentral.job.checkpoint.folder import MANIFEST, RESCUED, read_manifest, write_manifest
-from tests.job.checkpoint.test_checkpoint import same
-from tests.job.checkpoint.test_saves import _numbered
+from tests.job.checkpoint.numbered_folders import make_numbered_run
+from tests.plugin.loops import same
 from tests.processes import run_cases
+from tests.trainer.custom_saves import WORST, after_save, check, train, was_logged
 from tests.trainer.runs import weights
-from tests.trainer.test_own_checkpoints import WORST, after_save, check, train, was_logged
 
 NO_SAVES = {"save_strategy": "no"}
 
@@ -53,7 +53,7 @@ def roll_back_a_second_call(rank, mode):
 
 
 def roll_back_a_loop(rank, mode):
-    loop, states = _numbered(Path("out")), []
+    loop, states = make_numbered_run(Path("out")), []
     for _ in range(2):
         loop.train(1)
         states.append(loop.state())

@@ -12,9 +12,9 @@ from transformers import BertConfig, BertForSequenceClassification, T5Config, T5
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments, losses
 from hf_decentral.trainer.losses import ignores_num_items_in_batch
-from tests.job.checkpoint.test_preemption import SignalAt
 from tests.processes import run
 from tests.trainer import runs
+from tests.trainer.signals import SignalAt
 
 pytestmark = pytest.mark.processes
 

@@ -9,7 +9,7 @@ from hf_decentral.errors import MismatchError
 from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from tests import processes
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_heads import build
+from tests.job.balance.tiny_models import build
 from tests.trainer import runs
 
 

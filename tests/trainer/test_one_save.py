@@ -15,12 +15,9 @@ from hf_decentral.job.checkpoint.folder import CheckpointWriter, is_checkpoint_c
 from hf_decentral.trainer.checkpoints.saving import rotate_checkpoints
 from tests.processes import outcomes, run_cases
 from tests.trainer.runs import shallow_trainer
+from tests.trainer.saved_steps import list_steps
 
 EACH_STEP = {"topology": "allreduce", "save_strategy": "steps", "save_steps": 1, "max_steps": 2}
-
-
-def list_steps(folder):
-    return sorted(int(path.name.partition("-")[2]) for path in Path(folder).glob("checkpoint-*"))
 
 
 def read_files(folder):

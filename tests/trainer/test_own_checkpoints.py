@@ -1,10 +1,8 @@
 """A checkpoint is whatever the script wrote. Each rank's working folder stands for its disk."""
 
 import json
-import logging
 import os
 import shutil
-from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
@@ -12,62 +10,22 @@ import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file, save_file
-from transformers import Trainer, TrainerCallback, TrainingArguments
+from transformers import Trainer, TrainingArguments
 
-from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import DecentralizedTrainer
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.folder import is_checkpoint_complete
 from hf_decentral.job.checkpoint.preemption import Preempted
-from hf_decentral.trainer.checkpoints import calls
-from hf_decentral.utils.log import warn_once
 from tests.processes import run_cases
 from tests.trainer import runs
+from tests.trainer.custom_saves import SAVES, WORST, after_save, check, log, train, was_logged
 from tests.trainer.runs import weights
-from tests.trainer.test_one_save import list_steps
-from tests.trainer.test_resumed_calls import Steps
-
-MODES = {
-    "plain": {"topology": "allreduce"},
-    "int4": {"topology": "allreduce", "averaging": "int4"},
-    "gossip": {"topology": "ring"},
-}
-SAVES = {"save_strategy": "steps", "save_steps": 2, "max_steps": 4}
-WORST = {"eval_strategy": "steps", "eval_steps": 2, "load_best_model_at_end": True, "greater_is_better": True}
-log = BufferingHandler(10_000)
-
-
-def was_logged(words):
-    return any(words in record.getMessage() for record in log.buffer)
-
-
-def build(mode, methods=(), model=None, stop=0, callbacks=(), **settings):
-    """Return a new run of the script: a Trainer whose class has these methods."""
-    calls.history.clear()
-    kind = type("Own", (DecentralizedTrainer,), dict(methods))
-    args = DecentralizedTrainingArguments(**runs.settings("out", **SAVES | MODES[mode] | settings))
-    data = {"train_dataset": runs.Rows(), "eval_dataset": runs.Rows(4)}
-    trainer = kind(model or runs.shallow_model(), args, callbacks=[steps := Steps(stop), *callbacks], **data)
-    trainer.taken = steps.taken
-    return trainer
-
-
-def train(mode, resume=None, **how):
-    (trainer := build(mode, **how)).train(resume)
-    return trainer
+from tests.trainer.saved_steps import list_steps
 
 
 def train_until_signal(mode, stop, resume=None, **how):
     with pytest.raises(Preempted):
         train(mode, resume, stop=stop, **how)
-
-
-def after_save(edit, ranks=(0,)):
-    class Edit(TrainerCallback):
-        def on_save(self, args, state, control, **kwargs):
-            if args.process_index in ranks:
-                edit(Path(args.output_dir, f"checkpoint-{state.global_step}"))
-
-    return Edit()
 
 
 def write_head(trainer, *_):
@@ -308,17 +266,6 @@ LAWS = {
     name_a_changed_adapter: "int4",
 }
 CASES = {f"{law.__name__}-{mode}": (law, mode) for law, modes in LAWS.items() for mode in modes.split()}
-
-
-def check(rank, root, law, mode):
-    os.environ.update(GROUP_RANK=str(rank), LOCAL_RANK="0")
-    (disk := Path(root, str(rank))).mkdir()
-    os.chdir(disk)
-    logging.getLogger("hf_decentral").addHandler(log)
-    log.flush()
-    warn_once.cache_clear()
-    law(rank, mode)
-    return law.__name__
 
 
 @pytest.fixture(scope="module")

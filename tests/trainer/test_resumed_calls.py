@@ -1,28 +1,17 @@
 """A resume keeps the best checkpoint, and goes to the ``train()`` that was stopped."""
 
 import os
-import signal
 from pathlib import Path
 
 import pytest
 import torch
-from transformers import TrainerCallback
 
 from hf_decentral.errors import SettingsError
 from hf_decentral.job.checkpoint.preemption import Preempted
 from hf_decentral.trainer.checkpoints import calls
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
-
-
-class Steps(TrainerCallback):
-    def __init__(self, stop):
-        self.stop, self.taken = stop, []
-
-    def on_step_end(self, args, state, control, **kwargs):
-        self.taken.append(state.global_step)
-        if state.global_step == self.stop:
-            signal.raise_signal(signal.SIGTERM)
+from tests.trainer.signals import Steps
 
 
 def build(folder, stop=0, **changed):

@@ -10,27 +10,20 @@ import pytest
 import torch
 from accelerate import ParallelismConfig
 from datasets import Dataset
-from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from hf_decentral import DecentralizedError, DecentralizedTrainer, DecentralizedTrainingArguments
+from hf_decentral import DecentralizedError
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.sync.handlers.job_clock import JobClock
 from tests import processes
 from tests.job.balance import cases
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_lighthouse import Faults
+from tests.job.balance.faults import Faults
 from tests.job.elastic import hosts
-from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
+from tests.trainer.same_batch_runs import assert_same_run, make_trainer, train
 from tests.versions import needs_fsdp_on_cpus
 
-# 37 rows are 18 micro-batches and one row, so an epoch ends with a step of three micro-batches.
-TYPICAL = {
-    "per_device_train_batch_size": 2, "gradient_accumulation_steps": 4, "max_steps": -1,
-    "num_train_epochs": 2, "warmup_steps": 0.3, "optim": "sgd", "learning_rate": 0.2, "logging_steps": 1,
-    "ddp_find_unused_parameters": False, "include_num_input_tokens_seen": "all",
-}  # fmt: skip
 NO_ACCUMULATION = {"per_device_train_batch_size": 6, "gradient_accumulation_steps": 1}  # it ends with one row
 DROPS_LAST = {"dataloader_drop_last": True, "data_seed": 3, "max_grad_norm": 1e9}
 ROWS, LABELLED = partial(cases.Rows, 37), partial(cases.LabelledRows, 37)
@@ -83,42 +76,6 @@ CASES = {
 }
 
 
-class EndsOfSteps(TrainerCallback):
-    def on_step_end(self, args, state, control, model, **kwargs):
-        getattr(model, "batches", []).append(None)
-
-
-def make_trainer(folder, model, data, script, ours=None, callbacks=()):
-    """Return the stock Trainer, or with ``ours`` one that has these settings and ``same_batch``."""
-    script, base, arguments = TYPICAL | script, Trainer, TrainingArguments
-    if ours is not None:
-        base, arguments = DecentralizedTrainer, DecentralizedTrainingArguments
-        declared = getattr(model, "declared", None)
-        script |= {"topology": "allreduce", "same_batch": True, "balance_loss": declared} | ours
-    kind = type("Own", (script.pop("mixin"), base), {}) if "mixin" in script else base
-    args = arguments(**runs.settings(folder, **script))
-    if args.parallelism_config:
-        take_processors_for_accelerators()
-    return kind(model(), args, train_dataset=data(), callbacks=[EndsOfSteps, *callbacks])
-
-
-def train(trainer, checkpoint=None, calls=1):
-    for _ in range(calls):
-        metrics = trainer.train(checkpoint).metrics
-    steps = [[]]
-    for batch in getattr(trainer.model, "batches", ()):
-        steps.append([]) if batch is None else steps[-1].extend(batch)
-    names = "step", "epoch", "learning_rate", "loss", "grad_norm", "num_input_tokens_seen"
-    whole = [getattr(p, "full_tensor", p.detach)().flatten() for p in trainer.model.parameters()]
-    return {
-        "weights": torch.cat(whole).detach(),
-        "logs": torch.tensor([[log[n] for n in names] for log in trainer.state.log_history if "loss" in log]),
-        "rows": steps,
-        "samples": metrics["train_samples_per_second"] / metrics["train_steps_per_second"],
-        "metrics": metrics,
-    }
-
-
 def run_case(rank, folder, name, is_ours):
     model, data, script, ours = CASES[name]
     script = dict(script)
@@ -129,11 +86,6 @@ def run_case(rank, folder, name, is_ours):
 
 def run_all_cases(workers, folder):
     return processes.run_cases(workers, run_case, {name: (folder, name, workers > 1) for name in CASES})
-
-
-def assert_same_run(found, expected):
-    torch.testing.assert_close(found["weights"], expected["weights"], rtol=0, atol=1e-5)
-    torch.testing.assert_close(found["logs"], expected["logs"], rtol=1e-4, atol=1e-7)
 
 
 @pytest.fixture(scope="module")
@@ -294,12 +246,12 @@ def test_one_model_that_is_sharded_over_all_takes_the_steps_of_one_process(tmp_p
 
 
 def train_with_trl(rank, folder, name, is_ours):
-    from tests.trainer import test_trl
+    from tests.trainer import trl_trainers
 
     os.environ["DECENTRAL_SAME_BATCH"] = "true"
-    data = test_trl.make_data(name, 13)
+    data = trl_trainers.make_data(name, 13)
     more = {"gradient_accumulation_steps": 4, "max_steps": 4, "hosts": "2,1"}
-    trainer = test_trl.make_trainer(folder, name, "equal" if is_ours else None, data=data, **more)
+    trainer = trl_trainers.make_trainer(folder, name, "equal" if is_ours else None, data=data, **more)
     try:
         trainer.train()
     except SettingsError as error:
@@ -321,13 +273,13 @@ def test_trl_learns_and_logs_what_it_does_alone(tmp_path):
 
 
 def start_with_trl(rank, folder):
-    from tests.trainer import test_trl
+    from tests.trainer import trl_trainers
 
     os.environ.update(processes.OUR_LAUNCHER)
     logging.getLogger("hf_decentral").setLevel(logging.INFO)
     take_lines = record_fallback_warnings("Global batch")
     for name in ("DPO", "GRPO"):
-        test_trl.make_trainer(folder, name, "equal", max_steps=1, hosts="1,1").train()
+        trl_trainers.make_trainer(folder, name, "equal", max_steps=1, hosts="1,1").train()
     return ["Add --same-batch" in line for line in take_lines()]
 
 

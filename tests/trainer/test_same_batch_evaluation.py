@@ -21,10 +21,10 @@ from hf_decentral.trainer.evaluation.shared_passes import SharedPasses
 from hf_decentral.utils.log import warn_once
 from tests import processes
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_heads import build
+from tests.job.balance.tiny_models import build
 from tests.sharding import take_processors_for_accelerators
-from tests.trainer import runs, test_trl
-from tests.trainer import test_shared_evaluation as ddp
+from tests.trainer import evaluation_cases as ddp
+from tests.trainer import runs, trl_trainers
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = pytest.mark.processes
@@ -181,8 +181,8 @@ def train(rank, folder, name, is_ours):
         trainer = make_classifier(folder, OURS | settings if is_ours else None)
     else:
         with patch.dict(os.environ, DECENTRAL_SAME_BATCH="true"):
-            balance, data = "equal" if is_ours else None, test_trl.make_data(kind, 14)
-            trainer = test_trl.make_trainer(folder, kind, balance, data=data, **TRAINING | settings)
+            balance, data = "equal" if is_ours else None, trl_trainers.make_data(kind, 14)
+            trainer = trl_trainers.make_trainer(folder, kind, balance, data=data, **TRAINING | settings)
     return [trainer.train().metrics, trainer.evaluate(), *trainer.state.log_history]
 
 

@@ -15,11 +15,11 @@ from safetensors.torch import load_file
 from transformers import GPT2LMHeadModel
 
 from hf_decentral.job.checkpoint import model_files
-from tests.job.checkpoint.test_checkpoint import Run
+from tests.plugin.loops import Run
 from tests.processes import run_cases
 from tests.trainer import runs
+from tests.trainer.custom_saves import build, log, train, was_logged
 from tests.trainer.runs import weights
-from tests.trainer.test_own_checkpoints import build, log, train, was_logged
 
 
 def load(folder):

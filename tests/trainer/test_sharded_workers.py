@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from accelerate.parallelism_config import ParallelismConfig
 from safetensors.torch import load_file
 from torch import Tensor
 from torch.distributed.tensor import DTensor
@@ -18,43 +17,12 @@ from hf_decentral.job.checkpoint.export import export_checkpoint
 from hf_decentral.trainer import DecentralizedTrainer, DecentralizedTrainingArguments
 from tests.job.balance.fallbacks import record_fallback_warnings
 from tests.processes import run, run_cases
-from tests.sharding import take_processors_for_accelerators
 from tests.streamed import forbid_exact_means, launched
 from tests.trainer import runs
+from tests.trainer.sharded_runs import build_model, trainer, weights
 from tests.versions import needs_fsdp_on_cpus
 
 pytestmark = [pytest.mark.processes, needs_fsdp_on_cpus]
-
-
-def build_model() -> torch.nn.Module:
-    """Return a model with few distinct shapes, since DTensor is slow the first time it meets each.
-
-    A process's half of the widest matrix is large enough to be quantized.
-    """
-    return runs.model(n_embd=32, n_inner=32, n_positions=32)
-
-
-def trainer(
-    folder: str, devices: int = 2, model: Callable[[], torch.nn.Module] = build_model, **changed: Any
-) -> DecentralizedTrainer:
-    """Two workers of two processes, or of one."""
-    sharding = {
-        "fsdp": True,
-        "fsdp_config": {"transformer_layer_cls_to_wrap": ["GPT2Block"]},
-        "parallelism_config": ParallelismConfig(dp_replicate_size=2, dp_shard_size=2),
-    }
-    layout = {"per_device_train_batch_size": 4} if devices == 1 else sharding
-    settings = runs.settings(folder, **{"topology": "ring", **layout, **changed})
-    args = DecentralizedTrainingArguments(**settings)
-    assert args.device.type == "cpu"
-    if devices > 1:
-        take_processors_for_accelerators()
-    return DecentralizedTrainer(model(), args, train_dataset=runs.Rows(), eval_dataset=runs.Rows(9))
-
-
-def weights(model: torch.nn.Module) -> Tensor:
-    parameters = (p.full_tensor() if isinstance(p, DTensor) else p for p in model.parameters())
-    return torch.cat([p.detach().flatten() for p in parameters])
 
 
 def trained(rank: int, folder: str, resume: bool, how: dict[str, Any]) -> dict[str, Any]:

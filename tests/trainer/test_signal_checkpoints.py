@@ -1,16 +1,14 @@
 """Wherever a signal comes, the resumed run is the one that was never stopped."""
 
 import multiprocessing
-import signal
-import subprocess
 
 import pytest
 import torch
-from transformers import TrainerCallback
 
 from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.processes import run
 from tests.trainer.runs import Rows, shallow_trainer, weights
+from tests.trainer.signals import Signal
 
 pytestmark = pytest.mark.processes
 INT4 = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}
@@ -21,32 +19,6 @@ EPOCHS = {
     "greater_is_better": True,
 }  # fmt: skip
 MODEL_ONLY = {**INT4, "save_only_model": True, "save_strategy": "steps", "save_steps": 2}
-
-
-class Signal(TrainerCallback):
-    """Signals every worker and its loader processes, in a step or in the evaluation after it."""
-
-    decides_alike = True
-
-    def __init__(self, step, evaluating=False):
-        self.step, self.evaluating = step, evaluating
-
-    def on_step_end(self, args, state, control, **kwargs):
-        if not self.evaluating:
-            self.send(args, state)
-
-    def on_prediction_step(self, args, state, control, **kwargs):
-        self.send(args, state)
-
-    def send(self, args, state):
-        if state.global_step != self.step:
-            return
-        if args.dataloader_num_workers:
-            loaders = [str(child.pid) for child in multiprocessing.active_children()]
-            assert loaders
-            # From another process, as a scheduler sends it: loaders obey their parent.
-            subprocess.run(["sh", "-c", 'kill -TERM "$@"', "sh", *loaders], check=True)
-        signal.raise_signal(signal.SIGTERM)
 
 
 SITUATIONS = {

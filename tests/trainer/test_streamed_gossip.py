@@ -17,7 +17,7 @@ from tests.processes import run
 from tests.streamed import FAST, forbid_exact_means, launched
 from tests.trainer import runs
 from tests.trainer.runs import Rows, shallow_model, weights
-from tests.trainer.test_signal_checkpoints import Signal
+from tests.trainer.signals import Signal
 
 pytestmark = pytest.mark.processes
 
@@ -131,7 +131,7 @@ def check_lora(folder):
 
 @forbid_exact_means()
 def check_trl(folder):
-    from tests.trainer.test_trl import make_trainer
+    from tests.trainer.trl_trainers import make_trainer
 
     train(trainer := make_trainer(folder, "SFT", "equal", averaging="stream(3, 2)"))
     assert trainer.plugin.handles[0].stream is not None

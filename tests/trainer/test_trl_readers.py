@@ -11,7 +11,8 @@ from transformers import TrainerCallback
 
 from hf_decentral.utils import log
 from tests import processes
-from tests.trainer.test_trl import UNTESTED, call, make_trainer, trl
+from tests.job.balance.tiny_models import trl
+from tests.trainer.trl_trainers import UNTESTED, call, make_trainer
 
 pytestmark = pytest.mark.processes
 RARE_LOGS = {"max_steps": 3, "logging_steps": 10}

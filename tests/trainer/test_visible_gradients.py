@@ -9,7 +9,7 @@ from hf_decentral.trainer.bucket_views import use_bucket_views_if_safe
 from tests import processes
 from tests.job.balance import cases
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_trainer import TWICE, make_trainer
+from tests.job.balance.trainers import TWICE, make_trainer
 from tests.trainer import runs
 
 QUANTIZED = {"topology": "allreduce", "averaging": "int4", "hosts": "1,1"}

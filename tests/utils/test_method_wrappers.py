@@ -24,7 +24,7 @@ from tests.declarations import load_declarations
 from tests.job.elastic import hosts
 from tests.plugin import loops
 from tests.processes import run
-from tests.style.test_house import INSIDE, places
+from tests.style.sources import INSIDE, places
 from tests.trainer import runs
 
 # These take the place of the class's method, so no patch of it can run.
@@ -176,7 +176,7 @@ def count_balanced_passes(called, folder):
 
 
 def use_trl(called, folder):
-    from tests.trainer.test_trl import make_data, make_trainer
+    from tests.trainer.trl_trainers import make_data, make_trainer
 
     trainer = make_trainer(folder, "GRPO", "equal", max_steps=1, data=make_data("GRPO", 8))
     with patch_class(called, trainer):

@@ -21,7 +21,7 @@ from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from hf_decentral.utils.log import warn_once
 from hf_decentral.utils.patch_list import check_patched_names, list_patches
 from tests.declarations import load_declarations
-from tests.style.test_house import INSIDE, TEXTS, places
+from tests.style.sources import INSIDE, TEXTS, places
 from tests.versions import IS_OLD
 
 BY_NAME = re.compile(r"(setattr\((trainer|accelerator|self)|(wrap_method|_wrap)\([\w.]+), name,")

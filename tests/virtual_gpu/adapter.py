@@ -15,7 +15,7 @@ from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.allreduce.look_ahead import LookAhead
 from hf_decentral.tools.bench.models import init_worker_context
 from hf_decentral.tools.bench.settings import WorkloadSettings
-from tests.plugin.test_optimizer_repair import skip_steps
+from tests.plugin.skipped_steps import skip_steps
 from tests.virtual_gpu import events
 
 GPU = init_worker_context(WorkloadSettings()).device

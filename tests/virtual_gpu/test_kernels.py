@@ -5,21 +5,8 @@ import torch
 
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.tiles import choose_chunk_size
-from tests.operations import Operations
+from tests.virtual_gpu.kernel_counter import Kernels
 from tests.virtual_gpu.kernels import prepare_step
-
-
-class Kernels(Operations):
-    """Counts a foreach copy of tensors with gaps as a loop, as the virtual GPU does."""
-
-    def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
-        if operation is torch.ops.aten._foreach_copy_.default and not all(map(is_dense, args[0] + args[1])):
-            self.counts["copy_"] += len(args[0]) - 1
-        return super().__torch_dispatch__(operation, types, args, kwargs)
-
-
-def is_dense(x):
-    return x.numel() == 1 + sum((size - 1) * step for size, step in zip(x.shape, x.stride(), strict=True))
 
 
 @pytest.mark.parametrize(("hosts", "most"), [(2, 600), (4, 1000)])

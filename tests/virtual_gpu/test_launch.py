@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 
 from tests import processes, warm
+from tests.launch.base_model import save_base_model
 from tests.launch.images import TOOLS
 from tests.launch.rig import VARIABLES, Machines, needs_namespaces, needs_sshd
-from tests.launch.test_tutorial import save_base_model
 from tests.sync.allreduce.reducer.habits import run_alone
 from tests.virtual_gpu.build import build_extension
 from tests.virtual_gpu.events import MARK

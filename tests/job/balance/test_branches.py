@@ -6,7 +6,7 @@ import torch
 from transformers import Qwen2VLConfig, Qwen2VLForConditionalGeneration
 
 from tests import processes
-from tests.job.balance.test_trainer import InOrder, assert_equals_stock, make_trainer
+from tests.job.balance.trainers import InOrder, assert_equals_stock, make_trainer
 
 IMAGE, IMAGE_START = 31, 30
 TEXT = {

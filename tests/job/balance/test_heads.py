@@ -6,7 +6,6 @@ import pytest
 import torch
 import transformers
 from datasets import Dataset
-from tokenizers import Tokenizer, models
 
 from hf_decentral.job.balance.heads import HEADS, PEFT_METHODS
 from hf_decentral.job.balance.losses import make_label_counter
@@ -14,37 +13,11 @@ from hf_decentral.job.balance.shares import LossReduction
 from hf_decentral.trainer.known_loss import TrainerLoss
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
 from tests import processes
-from tests.job.balance.test_trainer import SHORT, assert_equals_stock, make_trainer, train
+from tests.job.balance.tiny_models import build, build_with_peft, make_texts, make_tokenizer, peft, trl
+from tests.job.balance.trainers import SHORT, assert_equals_stock, make_trainer, train
 from tests.trainer import runs
 
-peft, trl = pytest.importorskip("peft"), pytest.importorskip("trl")
-SIZES = {
-    "vocab_size": 32, "hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2,
-    "num_key_value_heads": 2, "head_dim": 8, "intermediate_size": 16, "hidden_dim": 16, "d_ff": 16,
-    "num_decoder_layers": 1, "decoder_layers": 1, "encoder_ffn_dim": 16, "decoder_ffn_dim": 16,
-    "max_position_embeddings": 16, "pad_token_id": 0, "bos_token_id": 0, "eos_token_id": 0,
-    "decoder_start_token_id": 0, "ffn_dim": 16, "decoder_attention_heads": 2, "num_mel_bins": 2,
-    "max_source_positions": 3,
-}  # fmt: skip
 TWO_STEPS = {"max_steps": 2, "max_grad_norm": 1e9, "train_sampling_strategy": "sequential"}
-
-
-def build(name, lora=False, **more):
-    kind = getattr(transformers, name)
-    config = kind.config_class(**SIZES | more)
-    config.update({key: 0.0 for key, value in vars(config).items() if "drop" in key and value})
-    torch.manual_seed(0)
-    model = kind(config)
-    return peft.get_peft_model(model, peft.LoraConfig(target_modules="all-linear")) if lora else model
-
-
-def build_with_peft(name, method, task):
-    options = {"target_modules": ["v_proj"]}
-    if method.endswith("TUNING"):
-        options = {"num_virtual_tokens": 2}
-    return peft.get_peft_model(
-        build(name), peft.get_peft_config({"peft_type": method, "task_type": task, **options})
-    )
 
 
 def make_rows(name):
@@ -74,17 +47,6 @@ def check_split(folder, model, data, name, collator=None, **more):
     assert torch.allclose(own_logs, logs, rtol=tolerance), name
     # No pass but those of training: in evaluation mode, fused losses build all logits.
     assert passes == [True] * 2 * (2 - torch.distributed.get_rank()), name
-
-
-def make_tokenizer(**more):
-    words = Tokenizer(models.WordLevel({f"w{k}": k for k in range(32)}, "w0"))
-    return transformers.PreTrainedTokenizerFast(
-        tokenizer_object=words, eos_token="w0", pad_token="w0", **more
-    )
-
-
-def make_texts():
-    return [{"input_ids": list(range(1 + k % 7, 4 + k % 7 + k % 5))} for k in range(72)]
 
 
 def compare_head(folder, name, *adapter):

@@ -1,47 +1,22 @@
 """With a lighthouse the live hosts share the whole step, so a lost host changes nothing in the weights."""
 
 import os
-import signal
 
 import torch
 from accelerate import DataLoaderConfiguration
 from torch.utils.data import DataLoader
-from transformers import TrainerCallback
 
 from hf_decentral import DecentralizedPlugin
-from hf_decentral.job.elastic.quorum import list_hosts_ready_to_join
 from tests import processes
 from tests.job.balance import cases
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_trainer import make_trainer, train
+from tests.job.balance.faults import Faults, die
+from tests.job.balance.trainers import make_trainer, train
 from tests.job.elastic import hosts
-from tests.launch.rig import wait_until
 from tests.plugin import loops
 from tests.trainer.runs import weights
 
 MORE = {"max_steps": 9, "gradient_accumulation_steps": 2}
-
-
-def die(*_):
-    os.kill(os.getpid(), signal.SIGKILL)
-
-
-class Faults(TrainerCallback):
-    """Kills slot 1 in the middle of its third step, and lets it return before the sixth."""
-
-    def __init__(self, rank, store):
-        self.rank, self.store, self.trainer = rank, store, None
-
-    def on_step_begin(self, args, state, control, model, **kwargs):
-        if self.rank == 1 and state.global_step == 2:
-            next(model.parameters()).register_hook(die)
-
-    def on_step_end(self, args, state, control, **kwargs):
-        if state.global_step == 5:
-            self.store.set("may return", "")
-            membership = self.trainer.plugin.elastic._membership
-            with membership.extend_stall_deadline():
-                wait_until(lambda: list_hosts_ready_to_join(membership._monitor.hosts))
 
 
 def train_in_a_loop(balanced, killed=False):

@@ -5,7 +5,7 @@ import torch
 from tests import processes
 from tests.job.balance import cases
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_trainer import TWICE, make_trainer
+from tests.job.balance.trainers import TWICE, make_trainer
 from tests.trainer import runs
 
 

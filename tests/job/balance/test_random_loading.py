@@ -10,9 +10,9 @@ from transformers import DataCollatorForLanguageModeling, default_data_collator
 
 from tests import processes
 from tests.job.balance.fallbacks import record_fallback_warnings
-from tests.job.balance.test_heads import build, make_texts, make_tokenizer
+from tests.job.balance.tiny_models import build, make_texts, make_tokenizer
 from tests.trainer import runs
-from tests.trainer.test_same_batch import assert_same_run, make_trainer, train
+from tests.trainer.same_batch_runs import assert_same_run, make_trainer, train
 
 pytestmark = pytest.mark.processes
 DRAWS = {

@@ -256,7 +256,7 @@ def test_a_full_disk_costs_only_the_new_checkpoint(tmp_path: Path) -> None:
         assert r["survived"] and r["left"] == ["checkpoint"]
 
 
-def _numbered(rank: int, folder: str) -> list[str]:
+def make_numbered_run(rank: int, folder: str) -> list[str]:
     project = ProjectConfiguration(project_dir=folder, automatic_checkpoint_naming=True, total_limit=2)
     r = Run("ring", project_config=project)
     for _ in range(4):
@@ -270,7 +270,7 @@ def _numbered(rank: int, folder: str) -> list[str]:
 
 
 def test_numbered_checkpoints_and_their_limit(tmp_path: Path) -> None:
-    assert run(2, _numbered, str(tmp_path)) == [["checkpoint_2", "checkpoint_3"]] * 2
+    assert run(2, make_numbered_run, str(tmp_path)) == [["checkpoint_2", "checkpoint_3"]] * 2
 
 
 def _rows(loader: Any) -> list[float]:

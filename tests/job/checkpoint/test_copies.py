@@ -19,7 +19,7 @@ from hf_decentral.job.checkpoint import copies, transfer
 from hf_decentral.job.checkpoint.folder import RESCUED, read_manifest, write_manifest
 from hf_decentral.sync.transport.messages import gather
 from tests.fixtures.write_two_disks import train
-from tests.job.checkpoint.test_checkpoint import Run, same
+from tests.plugin.loops import Run, same
 from tests.processes import run
 from tests.trainer.runs import weights
 

@@ -12,7 +12,6 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
-from transformers import TrainerCallback
 
 from hf_decentral.errors import CheckpointError, PeerLost
 from hf_decentral.job.checkpoint import preemption, signals
@@ -20,8 +19,9 @@ from hf_decentral.job.checkpoint.folder import JIT_MARKER, is_checkpoint_complet
 from hf_decentral.job.checkpoint.preemption import Preempted, StopSignalCoordinator
 from tests.plugin.loops import Run
 from tests.processes import outcomes, run
-from tests.sync.handlers.test_handlers import HANDLERS, Loop
+from tests.sync.handlers.loops import HANDLERS, Loop
 from tests.trainer import runs
+from tests.trainer.signals import SignalAt
 
 pytestmark = pytest.mark.processes
 DEFAULTS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
@@ -31,17 +31,6 @@ def default_handlers():
     """A shell makes its background jobs ignore SIGINT."""
     for number, handler in DEFAULTS.items():
         signal.signal(number, handler)
-
-
-class SignalAt(TrainerCallback):
-    decides_alike = True
-
-    def __init__(self, step, number=signal.SIGTERM):
-        self.step, self.number = step, number
-
-    def on_pre_optimizer_step(self, args, state, control, **kwargs):
-        if state.global_step + 1 == self.step and args.process_index == args.world_size - 1:
-            signal.raise_signal(self.number)
 
 
 def stop_a_loop(rank, name, how):

@@ -10,36 +10,34 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from accelerate.utils import ProjectConfiguration
 
 from hf_decentral.errors import CheckpointError
 from hf_decentral.job.checkpoint.folder import CheckpointWriter, verify_file_checksums
+from tests.job.checkpoint.numbered_folders import make_numbered_run
 from tests.plugin.loops import Run, same
 from tests.processes import run
 
 pytestmark = pytest.mark.processes
 
 
-def _numbered(folder: Path) -> Run:
-    return Run("ring", project_config=ProjectConfiguration(str(folder), automatic_checkpoint_naming=True))
-
-
 def test_a_resumed_run_continues_the_numbering(tmp_path: Path) -> None:
-    r = _numbered(tmp_path)
+    r = make_numbered_run(tmp_path)
     for _ in range(2):
         r.train(1)
         r.accelerator.save_state()
-    r = _numbered(tmp_path)
+    r = make_numbered_run(tmp_path)
     r.accelerator.load_state()
     r.train(1)
     assert r.accelerator.save_state().name == "checkpoint_2"
     state = r.state()
-    r = _numbered(tmp_path)
+    r = make_numbered_run(tmp_path)
     r.accelerator.load_state()
     assert same(state, r.state())
     r.accelerator.load_state(str(tmp_path / "checkpoints" / "checkpoint_0"))
     assert r.accelerator.save_state().name == "checkpoint_3"  # the last one is the newest
-    assert _numbered(tmp_path).accelerator.save_state().name == "checkpoint_4"  # a run that began anew
+    assert (
+        make_numbered_run(tmp_path).accelerator.save_state().name == "checkpoint_4"
+    )  # a run that began anew
 
 
 def _stopped_apart(rank: int, folder: str) -> dict[str, Any]:
@@ -47,7 +45,7 @@ def _stopped_apart(rank: int, folder: str) -> dict[str, Any]:
     host = f"host{rank // 2}"
     socket.gethostname = lambda: host
     mine = Path(folder) / host
-    r = _numbered(mine)
+    r = make_numbered_run(mine)
     states = []
     for _ in range(3):
         r.train(1)

@@ -35,7 +35,7 @@ from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.sharding import take_processors_for_accelerators
 from tests.trainer import runs
-from tests.trainer.test_sharded_workers import weights
+from tests.trainer.sharded_runs import weights
 
 pytestmark = pytest.mark.processes
 FEW_BYTES = 60_000  # the messages of a save; the trained weights have 0.2 MB and more

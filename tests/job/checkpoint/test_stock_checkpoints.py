@@ -46,7 +46,7 @@ def test_the_plugin_loads_stock_checkpoints_and_the_other_way_is_refused(tmp_pat
         _refuse_decentralized_checkpoint([], str(tmp_path / "ours"))
 
 
-def _numbered(rank, folder):
+def make_numbered_run(rank, folder):
     def prepared(seed, make=torch.optim.Adam):
         accelerator = loops.accelerator()
         accelerator.project_configuration.set_directories(folder)
@@ -72,4 +72,4 @@ def _numbered(rank, folder):
 
 
 def test_the_newest_numbered_checkpoint_may_be_a_stock_one(tmp_path):
-    run(1, _numbered, str(tmp_path))
+    run(1, make_numbered_run, str(tmp_path))

@@ -24,7 +24,7 @@ from hf_decentral.utils.log import warn_once
 from tests.plugin import loops
 from tests.processes import run
 from tests.trainer import runs
-from tests.trainer.test_signal_checkpoints import Signal
+from tests.trainer.signals import Signal
 
 pytestmark = pytest.mark.processes
 

@@ -13,7 +13,7 @@ from hf_decentral.errors import CheckpointError, LaunchError, MismatchError
 from hf_decentral.job.elastic import transfer
 from hf_decentral.job.elastic.group import GroupBrokenError
 from tests.job.elastic import hosts
-from tests.job.elastic.test_training import Model, prepared, take_step, weights
+from tests.job.elastic.loops import Model, prepared, take_step, weights
 
 pytestmark = pytest.mark.processes
 STEPS = 100_000  # the hosts agree on an earlier end

@@ -13,9 +13,9 @@ from hf_decentral import DecentralizedTrainer, DecentralizedTrainingArguments
 from hf_decentral.errors import PeerLost
 from hf_decentral.job.checkpoint.folder import read_manifest
 from tests.job.elastic import hosts
-from tests.job.elastic.test_restarts import COMMON, DATA, Scored
-from tests.job.elastic.test_training import weights
-from tests.job.elastic.test_two_hosts import Crash
+from tests.job.elastic.launched import Crash
+from tests.job.elastic.loops import weights
+from tests.job.elastic.trainers import COMMON, DATA, Scored
 from tests.launch.rig import wait_until
 
 pytestmark = pytest.mark.processes

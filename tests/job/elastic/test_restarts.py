@@ -23,24 +23,11 @@ from hf_decentral.tools.experiments.run_folder import RunFolder, get_host_output
 from hf_decentral.trainer import elastic
 from tests import processes
 from tests.job.elastic import hosts
-from tests.job.elastic.test_training import ROWS, Model, StopAtOnce, prepared, take_step, weights
+from tests.job.elastic.loops import ROWS, Model, StopAtOnce, prepared, take_step, weights
+from tests.job.elastic.trainers import COMMON, DATA, Scored, trainer
 from tests.plugin import loops
 
 pytestmark = pytest.mark.processes
-DATA = [{"x": row} for row in ROWS]
-COMMON = {"use_cpu": True, "disable_tqdm": True, "per_device_train_batch_size": 1, "learning_rate": 0.05}
-
-
-class Scored(Model):
-    def forward(self, x, return_loss=True):
-        return super().forward(x)
-
-
-def trainer(folder, callbacks=(), held_out=None, **settings):
-    args = DecentralizedTrainingArguments(folder, **COMMON, **settings)
-    return DecentralizedTrainer(
-        Scored(0), args, train_dataset=DATA, eval_dataset=held_out, callbacks=list(callbacks)
-    )
 
 
 def _again(rank, store, folder):

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import CheckpointError
-from tests.job.balance.test_trainer import make_trainer, train
+from tests.job.balance.trainers import make_trainer, train
 from tests.job.elastic import hosts
-from tests.job.elastic.test_training import ROWS, Model, take_step
-from tests.job.elastic.test_two_hosts import as_launched, lora_model, meet
+from tests.job.elastic.launched import as_launched, lora_model, meet
+from tests.job.elastic.loops import ROWS, Model, take_step
 from tests.plugin import loops
 from tests.trainer import runs
 

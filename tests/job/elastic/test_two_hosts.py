@@ -4,41 +4,21 @@ import os
 from functools import partial
 from pathlib import Path
 
-import peft
 import pytest
 import torch
 from transformers import TrainerCallback
 
 from hf_decentral.job.elastic.config import RUN_FINISHED_FILE
-from hf_decentral.utils.launched import FOLDER_VARIABLE, LaunchInfo
+from hf_decentral.utils.launched import FOLDER_VARIABLE
 from tests import processes
-from tests.job.balance.test_trainer import make_trainer, train
+from tests.job.balance.trainers import make_trainer, train
 from tests.job.elastic import hosts
-from tests.job.elastic.test_training import Model, prepared, take_step, wait_for_newcomer, weights
+from tests.job.elastic.launched import Crash, as_launched, lora_model, meet
+from tests.job.elastic.loops import Model, prepared, take_step, wait_for_newcomer, weights
 from tests.trainer import runs
 
 pytestmark = pytest.mark.processes
 STEPS = {"max_steps": 8, "gradient_accumulation_steps": 2}
-
-
-def lora_model():
-    config = peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True, task_type="CAUSAL_LM")
-    return peft.get_peft_model(runs.model(n_embd=64), config)
-
-
-def as_launched(rank, store, **more):
-    hosts.start_lighthouse(rank, store, heartbeat_timeout=2)
-    info = LaunchInfo(["alpha", "beta"], [1, 1], rank, **more)
-    os.environ.update(info.to_environment(), DECENTRAL_SLOTS="2")
-
-
-def meet(rank, store, name):
-    store.set(f"{name} {rank}", "")
-    store.wait([f"{name} 0", f"{name} 1"])
-
-
-class Crash(Exception):
-    pass
 
 
 class CrashIn(TrainerCallback):

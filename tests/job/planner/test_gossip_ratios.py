@@ -16,7 +16,7 @@ from hf_decentral.job.planner.gossip_ratios import (
 )
 from hf_decentral.job.planner.prices import get_steps_to_loss_ratio
 from hf_decentral.tools.experiments import paper
-from tests.cli.test_plan import typed  # noqa: F401
+from tests.cli.plan_command import typed  # noqa: F401
 from tests.manual import read_page
 
 JOB = "--model gpt2 --hosts 4 --workers-per-host 4 --link 100gbit --step-seconds 0.178"

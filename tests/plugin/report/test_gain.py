@@ -14,8 +14,8 @@ from hf_decentral.sync.handlers import job_clock, tally
 from hf_decentral.sync.handlers.base import SyncConfig
 from hf_decentral.sync.handlers.job_clock import JobClock, Lap, estimate_pass_seconds
 from tests.job.elastic import hosts
-from tests.job.elastic.test_training import Model, prepared, take_step
-from tests.plugin.report.test_report import Loop, listen
+from tests.job.elastic.loops import Model, prepared, take_step
+from tests.plugin.report.loops import Loop, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
 

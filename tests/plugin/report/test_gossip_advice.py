@@ -21,7 +21,7 @@ from hf_decentral.sync.handlers import job_clock
 from hf_decentral.sync.handlers.job_clock import JobClock, JobTimes
 from hf_decentral.sync.handlers.tally import TrainingTotals
 from hf_decentral.sync.transport.link_test import LinkBandwidth
-from tests.plugin.report.test_report import Loop, listen
+from tests.plugin.report.loops import Loop, listen
 from tests.processes import OUR_LAUNCHER, run
 from tests.trainer import runs
 

@@ -7,20 +7,17 @@ import ctypes
 import logging
 import os
 import sys
-import time
-from logging.handlers import BufferingHandler
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from accelerate.tracking import GeneralTracker
 from accelerate.utils import ProjectConfiguration
 from torch import nn
 from tqdm import tqdm
 from transformers import TrainerCallback
 
-from hf_decentral import AccumAdamW, DecentralizedPlugin
+from hf_decentral import AccumAdamW
 from hf_decentral.errors import MismatchError
 from hf_decentral.job.checkpoint.disks import warn_if_disks_not_shared
 from hf_decentral.job.config.sources import resolve_settings
@@ -29,7 +26,6 @@ from hf_decentral.plugin.elastic import ElasticRunReport
 from hf_decentral.plugin.report.figures import RunSummary, add_row_shares, compute_run_metrics, format_report
 from hf_decentral.plugin.report.start_line import describe_loop_optimizer, describe_run
 from hf_decentral.script_patches import plain_loop
-from hf_decentral.script_patches.plain_loop import PlainDDPLoopPatches
 from hf_decentral.sync.allreduce import reduction
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.handlers.base import SyncConfig, SyncHandler
@@ -39,7 +35,7 @@ from hf_decentral.sync.transport.collectives import WorkerPosition
 from hf_decentral.sync.transport.link_test import LinkBandwidth
 from hf_decentral.utils.launched import VARIABLE, LaunchInfo
 from hf_decentral.utils.log import print_status
-from tests.plugin.loops import accelerator
+from tests.plugin.report.loops import Loop, listen
 from tests.processes import run
 from tests.trainer import runs
 
@@ -209,53 +205,6 @@ def test_compiling_the_quantizer_is_announced_once(caplog, monkeypatch):
             {"weight": [512, 512]}, build_format("int4"), WorkerPosition(0, 2), torch.device("cpu")
         ).compile_quantizers()
     assert caplog.text.count("Compiling the quantizer") == 1
-
-
-class Tracker(GeneralTracker):
-    name, requires_logging_directory, tracker = "test", False, None
-
-    def __init__(self):
-        super().__init__()
-        self.logged = []
-
-    def log(self, values, step=None):
-        self.logged.append(values)
-
-
-class Loop:
-    def __init__(self, project=None, **settings):
-        self.tracker = Tracker()
-        self.accelerator = accelerator(log_with=self.tracker, project_config=project)
-        self.accelerator.init_trackers("test")
-        if settings:
-            self.plugin = DecentralizedPlugin(**settings).attach(self.accelerator)
-        else:
-            PlainDDPLoopPatches(self.accelerator, resolve_settings({"topology": "allreduce"}))
-        torch.manual_seed(0)
-        model = nn.Linear(256, 256, bias=False)
-        self.model, self.optimizer = self.accelerator.prepare(model, torch.optim.Adam(model.parameters()))
-
-    def train(self, steps=4, pause=0.0):
-        for _ in range(steps):
-            time.sleep(pause)
-            self.accelerator.backward(self.model(torch.randn(2, 256)).square().mean())
-            self.optimizer.step()
-            self.optimizer.zero_grad()
-        return runs.weights(self.model)
-
-    def figures(self):
-        report.finish_reports()
-        report.finish_reports()
-        assert len(self.tracker.logged) == self.accelerator.is_main_process
-        return self.tracker.logged[0] if self.tracker.logged else {}
-
-
-def listen():
-    log = BufferingHandler(1000)
-    log.flush = lambda: None  # logging empties the buffer at exit
-    logging.getLogger("hf_decentral").addHandler(log)
-    logging.getLogger("hf_decentral").setLevel(logging.INFO)
-    return log
 
 
 class Logs(TrainerCallback):

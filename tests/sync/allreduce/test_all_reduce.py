@@ -15,7 +15,8 @@ from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.allreduce.reduction import SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED
 from tests.processes import run
-from tests.sync.allreduce.test_all_reduce_faults import Given, mean_of, noise, wrapped
+from tests.sync.allreduce.given_gradients import Given, mean_of, noise, wrapped
+from tests.sync.allreduce.partly_used import Partly
 from tests.sync.launches import run_among
 
 pytestmark = pytest.mark.processes
@@ -185,19 +186,6 @@ def test_a_checkpoint_keeps_the_residuals():
     results = run(2, resumed)
     (mine, due), (other, also_due) = results
     torch.testing.assert_close((mine + other) / 2, (due + also_due) / 2, rtol=1e-4, atol=1e-4)
-
-
-class Partly(nn.Module):
-    """Worker 0 leaves out a layer, and one is used twice."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        torch.manual_seed(0)
-        self.first, self.some, self.last = nn.Linear(32, 32), nn.Linear(32, 32), nn.Linear(32, 1)
-
-    def forward(self, x: torch.Tensor, rank: int) -> torch.Tensor:
-        x = self.first(self.first(x))
-        return self.last(self.some(x) if rank else x)
 
 
 def awkward(rank: int) -> dict[str, float]:

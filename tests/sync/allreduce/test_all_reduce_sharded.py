@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from hf_decentral.errors import ParameterError
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from tests.processes import run
-from tests.sync.allreduce.test_all_reduce import Partly
+from tests.sync.allreduce.partly_used import Partly
 from tests.sync.launches import run_among
 
 pytestmark = pytest.mark.processes

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from tests.processes import run
-from tests.sync.allreduce.test_all_reduce_faults import Given, mean_of, noise, wrapped
+from tests.sync.allreduce.given_gradients import Given, mean_of, noise, wrapped
 
 # Small integers and a rate of 1/4 keep float32 exact, so what is not quantized must equal the float64 oracle.
 STEPS, LR, SHAPES = 4, 0.25, [(1001,), (256, 256)]

@@ -12,7 +12,7 @@ from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAll
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
 from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
 from hf_decentral.sync.transport.collectives import WorkerPosition
-from tests.sync.allreduce.test_all_reduce_faults import noise
+from tests.sync.allreduce.given_gradients import noise
 
 
 def rounded(tile, bits):

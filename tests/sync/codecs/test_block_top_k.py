@@ -7,15 +7,7 @@ import pytest
 import torch
 
 from hf_decentral.sync.codecs.block_top_k import BlockTopK
-
-
-def top_k_in_two_bits(block, density):
-    flat, result = block.ravel(), np.zeros(block.size)
-    kept = np.argsort(-np.abs(flat))[: math.ceil(density * block.size)]
-    large = np.abs(flat[kept]) > np.abs(flat[kept]).mean()
-    for part in filter(len, (kept[large], kept[~large])):
-        result[part] = np.sign(flat[part]) * float(torch.tensor(np.abs(flat[part]).mean()).bfloat16())
-    return result.reshape(block.shape)
+from tests.sync.codecs.top_k_oracle import top_k_in_two_bits
 
 
 def round_trip(x, layout, density=1 / 32):

@@ -6,18 +6,9 @@ import torch
 
 from hf_decentral.sync.codecs.gradients.low_bit import LowBitQuantizer
 from hf_decentral.sync.codecs.gradients.low_bit_format import LowBitFormat
+from tests.sync.codecs.matrices import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 
 pytestmark = pytest.mark.parametrize("bits", [1, 2])
-RANK, HEIGHT, WIDTH = 4, 48, 32
-
-
-def noise(seed, *shape):
-    return torch.randn(shape or (HEIGHT, WIDTH), generator=torch.Generator().manual_seed(seed))
-
-
-def gradient(seed):
-    sizes = torch.logspace(-12, 6, HEIGHT)[:, None] * torch.logspace(-4, 0, WIDTH)
-    return (noise(seed, HEIGHT, 3) @ noise(seed + 1, 3, WIDTH) + noise(seed + 2) / 5) * sizes
 
 
 class Sender:
@@ -107,13 +98,6 @@ def test_a_number_that_is_not_finite_arrives_and_shows_in_the_scales(bits, value
     send, x = Sender(bits), noise(1)
     x[3, 4] = value
     assert not send(x)[3, 4].isfinite() and not send.codec.view_scales(send.message).sum().isfinite()
-
-
-without_leading_directions = pytest.mark.parametrize(
-    "draw",
-    [noise, lambda _: noise(1), lambda t: noise(t) * (noise(t) > 2), lambda _: torch.eye(HEIGHT, WIDTH)],
-    ids=["noise", "constant", "sparse", "diagonal"],
-)
 
 
 @without_leading_directions

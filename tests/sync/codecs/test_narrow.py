@@ -18,7 +18,7 @@ from hf_decentral.sync.codecs.gradients.tiles import (
     split_gradients_into_chunks,
 )
 from hf_decentral.sync.transport.collectives import WorkerPosition
-from tests.virtual_gpu.test_kernels import Kernels
+from tests.virtual_gpu.kernel_counter import Kernels
 
 CPU, RANK, COLUMNS, WIDTHS = torch.device("cpu"), 16, 1024, (3, 3, 2, 1, 1)
 BUDGETS = {"int2": 2.3, "int1": 1.3, "subbit": 0.65, "subbit(2)": 0.65}

@@ -10,7 +10,7 @@ from hf_decentral.sync.codecs.gradients import subbit
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.subbit import SubBitFormat
 from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element, split_gradients_into_chunks
-from tests.sync.codecs.test_low_bit import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
+from tests.sync.codecs.matrices import HEIGHT, RANK, WIDTH, gradient, noise, without_leading_directions
 
 CPU, K = torch.device("cpu"), 4
 

@@ -7,17 +7,11 @@ import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 
 from hf_decentral import QuantizedAllReduce
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, stand_in_gpu
-
-
-def release_hook_buffers():
-    """Make FSDP2 free the hook's buffer early, as torch 2.13 does. torch 2.16 holds it through backward."""
-    state = _fsdp_param_group.AllReduceState
-    return patch.object(_fsdp_param_group, "AllReduceState", lambda buffer, event: state(None, event))
+from tests.sync.transport.hook_buffers import release_hook_buffers
 
 
 def early_frees():

@@ -15,6 +15,7 @@ import pytest
 from hf_decentral.errors import DecentralizedError, LaunchError, SettingsError
 from tests.launch.rig import wait_until
 from tests.tools.bench.hosts import left_by, shaped
+from tests.tools.bench.result_keys import KEYS
 from tests.tools.bench.typed import run
 from tests.warm import PYTHON, find_fork
 
@@ -22,10 +23,6 @@ ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = [PYTHON, str(ROOT / "benchmarks" / "benchmark.py")]
 VERB = [PYTHON, "-m", "hf_decentral.cli", "bench"]
 SHORT = ["--step-seconds", "0.005", "--parameter-bytes", "2e5", "--steps", "2", "--blocks", "2"]
-KEYS = {
-    "variant", "step_seconds", "low", "high", "ratio_to_ddp", "ratio_to_limit", "ratio_to_compute",
-    "sent_bytes", "waited_seconds", "hidden_share", "extra_memory_bytes",
-}  # fmt: skip
 
 
 def environment(**more: str) -> dict[str, str]:

@@ -7,7 +7,7 @@ from hf_decentral.tools.bench.report import COLUMNS
 from hf_decentral.tools.bench.settings import MODELS
 from hf_decentral.tools.bench.variants import TABLE, parse_variants
 from tests.manual import read_commands
-from tests.tools.bench.test_app import KEYS
+from tests.tools.bench.result_keys import KEYS
 from tests.tools.bench.typed import read
 
 

@@ -18,7 +18,7 @@ from hf_decentral.tools.bench.models import WorkerContext
 from hf_decentral.tools.bench.verify import CASES, COMPILED, NO_COMPILER, run_accuracy_checks
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
-from tests.sync.transport.test_cuda_fsdp import release_hook_buffers
+from tests.sync.transport.hook_buffers import release_hook_buffers
 
 
 def verified(rank):

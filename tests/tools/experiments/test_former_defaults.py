@@ -13,7 +13,7 @@ from hf_decentral.errors import CheckpointError
 from hf_decentral.tools.experiments.catalog import TASKS
 from hf_decentral.tools.experiments.former_defaults import choose_size_preset
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
-from tests.cli.test_reproduce import commands, reproduce
+from tests.cli.reproduce_command import commands, reproduce
 from tests.fixtures.write_paper_runs import COMMAND, SCRIPT_FLAGS
 from tests.scripts.launches import ROOT, begin, summary_of, torchrun
 

@@ -6,7 +6,7 @@ from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.tools.experiments import paper, report
 from hf_decentral.tools.experiments.results import FinishedRun, MethodRuns
 from hf_decentral.tools.experiments.runner import ExperimentRunner
-from tests.tools.experiments.test_report import gpt2, translation
+from tests.tools.experiments.run_folders import gpt2, translation
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,9 @@ from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.tools.experiments.revisions import REVISIONS
 from hf_decentral.tools.text import load_pairs, load_text
 from hf_decentral.tools.text.hub import load_splits
-from tests.cli.test_reproduce import commands, in_empty_folder, reproduce  # noqa: F401
+from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
 from tests.scripts import launches, test_translation
-from tests.tools.experiments.test_separate_jobs import make_state, save
+from tests.tools.experiments.saved_states import make_state, save
 
 NAME = "someone/words"
 FIRST, SECOND, THIRD = "a" * 40, "b" * 40, "c" * 40

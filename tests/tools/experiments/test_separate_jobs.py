@@ -11,30 +11,19 @@ from pathlib import Path
 import pytest
 from datasets import Dataset, DatasetDict, load_from_disk
 
-from hf_decentral.cli.reproduce import ReproduceCommand
 from hf_decentral.errors import CheckpointError, DecentralizedError, LaunchError
 from hf_decentral.launch.slurm.job import SlurmJob, StepResult, count_requested_gpus
 from hf_decentral.tools.experiments import resume
 from hf_decentral.tools.experiments.locks import lock_folder
 from hf_decentral.tools.experiments.slurm import SlurmTrainer
-from tests.cli.test_reproduce import commands, in_empty_folder, reproduce  # noqa: F401
+from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
+from tests.tools.experiments.saved_states import make_state, save
 
 TINY_RECIPE = Path(__file__).parents[3] / "scripts/recipes/gpt2_tiny.yaml"
 
 
 def list_folders(flags):
     return [Path(run[-1]).name for run in commands(f"gpt2 --variants aer --output-dir out {flags}")]
-
-
-def make_state(task="gpt2", **flags):
-    experiment = ReproduceCommand(task, variants="aer", output_dir=Path("out"), **flags).build_experiment()
-    return experiment, resume.RunFolderState(experiment, experiment.list_jobs()[0], "2 hosts")
-
-
-def save(step):
-    folder = Path(f"out/aer/checkpoints/step_{step:08d}")
-    folder.mkdir(parents=True)
-    (folder / "decentral.json").write_text("{}")
 
 
 def finish():

@@ -14,7 +14,7 @@ from hf_decentral.errors import DecentralizedError, SettingsError
 from hf_decentral.job.planner import Cluster
 from hf_decentral.tools.simulator import Problem, problems, simulate
 from hf_decentral.tools.simulator.shards import split_samples_among_workers
-from tests.tools.simulator.test_shards import get_indices
+from tests.tools.simulator.batch_indices import get_indices
 
 
 def quadratic() -> Problem:

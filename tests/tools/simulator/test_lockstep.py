@@ -15,7 +15,7 @@ from hf_decentral.tools.simulator.lockstep import LockstepSimulation
 from hf_decentral.tools.simulator.members import Members
 from hf_decentral.tools.simulator.results import SimulationSettings
 from hf_decentral.tools.simulator.shards import split_samples_among_workers
-from tests.tools.simulator.test_shards import get_indices
+from tests.tools.simulator.batch_indices import get_indices
 
 WORKERS, STEPS, RATE = 6, 8, 0.3
 

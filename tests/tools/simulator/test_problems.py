@@ -11,8 +11,8 @@ import torch
 from hf_decentral.errors import DataError, SettingsError
 from hf_decentral.tools.simulator import Problem, problems
 from hf_decentral.tools.simulator.networks import MNIST_VARIABLE
+from tests.tools.simulator.digits import DIGITS
 
-DIGITS = Path(__file__).resolve().parents[4] / "shared" / "data" / "mnist" / "mnist10k.npz"
 needs_digits = pytest.mark.skipif(not DIGITS.is_file(), reason="../shared/data is absent")
 
 

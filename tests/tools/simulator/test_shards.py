@@ -10,10 +10,7 @@ from torch import Tensor, nn
 from hf_decentral.errors import SettingsError
 from hf_decentral.tools.simulator import Problem, problems
 from hf_decentral.tools.simulator.shards import get_sample_group_labels, split_samples_among_workers
-
-
-def get_indices(shards, worker):
-    return shards.order[shards.starts[worker] : shards.starts[worker + 1]]
+from tests.tools.simulator.batch_indices import get_indices
 
 
 def with_targets(targets: Tensor, groups: Tensor | None = None) -> Problem:

@@ -32,7 +32,7 @@ from hf_decentral.tools.text.batches import (
     read_validation_tokens,
 )
 from hf_decentral.tools.text.corpus import Corpus, open_corpus
-from tests.tools.text.test_packing import Bytes
+from tests.tools.text.byte_tokenizer import Bytes
 
 
 def row(contexts: int, block: int = 4) -> np.ndarray[Any, Any]:

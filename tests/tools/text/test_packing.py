@@ -20,21 +20,7 @@ from hf_decentral.tools.text import corpus, packing
 from hf_decentral.tools.text import tokenizer as tokenizers
 from hf_decentral.tools.text.pretraining import load_text
 from tests.characters import CHARACTERS
-
-
-class Bytes:
-    """A tokenizer as simple as can be: bytes, and 256 for end-of-text."""
-
-    eos_token_id = 256
-
-    def __call__(self, texts: list[str], **_: Any) -> dict[str, list[list[int]]]:
-        return {"input_ids": [list(text.encode()) for text in texts]}
-
-    def __len__(self) -> int:
-        return 257
-
-    def get_vocab(self) -> dict[str, int]:
-        return {str(k): k for k in range(257)}
+from tests.tools.text.byte_tokenizer import Bytes
 
 
 def made_of(texts: list[str]) -> corpus.Corpus:

@@ -2,11 +2,11 @@
 
 import subprocess
 
-import datasets
 import pytest
 
 from hf_decentral.tools.text import load_pairs, tokenize_pairs
 from tests.scripts.launches import environment
+from tests.tools.text.pair_files import save_pairs
 from tests.warm import PYTHON
 
 # A reader that reports each batch that it computes, and then the file that it has mapped.
@@ -26,12 +26,6 @@ train = load_pairs("en", "de", dataset_name=sys.argv[1])["train"]
 tokens = encoding.tokenize_pairs(train, load_or_train_joint_bpe(train, 300))
 print(len(tokens), os.stat(tokens.cache_files[0]["filename"]).st_ino)
 """
-
-
-def save_pairs(folder, word="Taste", splits=("train",)):
-    rows = [{"translation": {"en": f"Key {k}.", "de": f"{word} {k}." * (k != 7)}} for k in range(300)]
-    datasets.DatasetDict(dict.fromkeys(splits, datasets.Dataset.from_list(rows))).save_to_disk(folder)
-    return str(folder)
 
 
 @pytest.mark.processes

@@ -12,7 +12,7 @@ from datasets import Dataset
 from tokenizers.pre_tokenizers import WhitespaceSplit
 
 from hf_decentral.trainer.trainers import DecentralizedTrainerMixin
-from tests.job.balance.test_heads import build, make_tokenizer, trl
+from tests.job.balance.tiny_models import build, make_tokenizer, trl
 from tests.trainer import runs
 
 ARGUMENTS = {

@@ -12,6 +12,7 @@ from hf_decentral.job.balance import token_sharing
 from hf_decentral.job.balance.heads import HEADS
 from tests import processes
 from tests.job.balance.fallbacks import record_fallback_warnings
+from tests.job.balance.faults import Faults
 from tests.job.balance.lengths import scripts
 from tests.job.balance.lengths.scripts import (
     Script,
@@ -22,8 +23,7 @@ from tests.job.balance.lengths.scripts import (
     pad_texts,
     train,
 )
-from tests.job.balance.test_heads import build_with_peft, make_tokenizer
-from tests.job.balance.test_lighthouse import Faults
+from tests.job.balance.tiny_models import build_with_peft, make_tokenizer
 from tests.job.elastic import hosts
 
 pytestmark = pytest.mark.processes

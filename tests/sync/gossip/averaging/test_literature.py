@@ -7,8 +7,8 @@ import torch
 from hf_decentral import averaging, decentralize, topology
 from hf_decentral.errors import MismatchError, SettingsError
 from hf_decentral.optimizers import algorithms
-from hf_decentral.sync.codecs.blockwise import StochasticBlockwise
 from hf_decentral.sync.transport import InMemoryTransport
+from tests.sync.gossip.averaging.rounding import rounded
 
 N, SIZE = 8, 32
 CURVATURE, CENTRE = np.random.default_rng(0).uniform(0.2, 1, (2, N, SIZE))
@@ -105,13 +105,6 @@ def sesgd(x):
         for group in map(list, rounds(t - 1).groups):
             x[group] = x[group].sum(0) / 4
         yield x
-
-
-def rounded(row, seed, bits=8):
-    codec, x = StochasticBlockwise(bits), torch.from_numpy(row)
-    message = torch.zeros(codec.size(len(x)), dtype=torch.uint8)
-    codec.encode(x, message, seed)
-    return codec.add_(torch.zeros_like(x), message, 1.0).numpy()
 
 
 def quantimed(x):

@@ -17,7 +17,7 @@ from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology
 from hf_decentral.topology import build as build_topology
 from tests.sync.cases import works
-from tests.sync.gossip.averaging.test_literature import rounded
+from tests.sync.gossip.averaging.rounding import rounded
 
 WORKERS = 6
 # An outer step goes on in the direction in which the workers went: it keeps no mean, but a common point.

@@ -17,43 +17,20 @@ from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.topology import Topology, build, without
 from tests.processes import run
 from tests.sync.cases import parameters, train_one, train_stacked
+from tests.sync.gossip.averaging.outer_problem import (
+    RATE,
+    SIZE,
+    START,
+    WORKERS,
+    Array,
+    H,
+    engine,
+    gradient,
+    local,
+    nesterov,
+    same,
+)
 from tests.sync.launches import shared_transport
-
-WORKERS, SIZE, RATE, H = 6, 8, 0.05, 4  # eight numbers fill a bucket: fragments are equal parts of it
-Array = np.ndarray
-START = np.random.default_rng(3).normal(size=SIZE)
-
-
-def gradient(x: Array) -> Array:
-    """Every worker has a quadratic of its own."""
-    curvature = np.random.default_rng(1).uniform(0.2, 1.0, (WORKERS, SIZE))
-    return curvature * (x - np.arange(WORKERS)[:, None])
-
-
-def local(x: Array, steps: int = H) -> Array:
-    for _ in range(steps):
-        x = x - RATE * gradient(x)
-    return x
-
-
-def engine(
-    steps: int, topology: str | Topology = f"every({H}, complete)", start: Array | None = None, **how: Any
-) -> Array:
-    how = {"order": "atc", **how}
-    x = torch.nn.Parameter(torch.from_numpy(np.tile(START, (WORKERS, 1))))
-    optimizer = torch.optim.SGD([x], lr=RATE)
-    decentralize(optimizer, topology, transport=InMemoryTransport(WORKERS), **how)
-    if start is not None:
-        with torch.no_grad():
-            x.copy_(torch.from_numpy(start))
-    for _ in range(steps):
-        x.grad = torch.from_numpy(gradient(x.detach().numpy()))
-        optimizer.step()
-    return x.detach().numpy()
-
-
-def same(result: Array, expected: Array) -> None:
-    np.testing.assert_allclose(result, np.broadcast_to(expected, result.shape), rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -100,11 +77,6 @@ def test_slowmo_in_every_step_is_the_centralized_heavy_ball() -> None:
         velocity = 0.7 * velocity + gradient(np.tile(x, (WORKERS, 1))).mean(0)
         x = x - RATE * velocity
     same(engine(20, "complete", averaging="slowmo(0.7, 1)"), x)
-
-
-def nesterov(x: Array, way: Array, velocity: Array, rate: float, momentum: float) -> tuple[Array, Array]:
-    velocity = momentum * velocity + way
-    return x - rate * (way + momentum * velocity), velocity
 
 
 def test_diloco() -> None:

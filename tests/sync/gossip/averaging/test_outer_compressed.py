@@ -13,8 +13,8 @@ from hf_decentral.optimizers import algorithms
 from hf_decentral.sync.transport import InMemoryTransport
 from hf_decentral.tools.simulator import simulate
 from tests.processes import run
-from tests.sync.codecs.test_block_top_k import top_k_in_two_bits
-from tests.sync.gossip.averaging.test_outer import SIZE, START, WORKERS, H, engine, local, nesterov, same
+from tests.sync.codecs.top_k_oracle import top_k_in_two_bits
+from tests.sync.gossip.averaging.outer_problem import SIZE, START, WORKERS, H, engine, local, nesterov, same
 
 UNCOMPRESSED = ["diloco", "slowmo", "noloco", "palsgd", "pullback(1)"]
 METHODS = ["diloco(int4)", "streaming_diloco(int4, 1, 0.7, 0.9, 0)", "sparseloco"]
