@@ -26,36 +26,48 @@ import datasets
 from transformers import DataCollatorForSeq2Seq, IntervalStrategy, set_seed
 from transformers.utils.import_utils import is_torch_tf32_available
 
+from hf_decentral import DecentralizedSeq2SeqTrainingArguments
 from hf_decentral.errors import DataError, SettingsError, exit_without_traceback
-from hf_decentral.job.checkpoint.directory import TRAINER_PREFIX, CheckpointDir
-from hf_decentral.job.checkpoint.folder import lacks_averaged_weights
-from hf_decentral.job.checkpoint.rescue import RESUME_VARIABLE
-from hf_decentral.plugin.elastic import make_unsupported_error
-from hf_decentral.sync.transport import messages
-from hf_decentral.tools.bench.baseline import tune_ddp
-from hf_decentral.tools.experiments import identity, kept_flags, step_timing
-from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
-from hf_decentral.tools.experiments.recipe import check_minimums, option, parse_flags_and_recipe
-from hf_decentral.tools.experiments.script_output import describe_preparation
-from hf_decentral.tools.experiments.trainer_log import MetricsLogCallback
-from hf_decentral.tools.experiments.translation_scores import SCORES, TranslationScorer, check_scoring
-from hf_decentral.tools.experiments.translation_trainer import TranslationTrainer
+from hf_decentral.tools.experiments import (
+    RESUME_LATEST,
+    RESUME_VARIABLE,
+    SCORES,
+    TRAINER_PREFIX,
+    CheckpointDir,
+    MetricsLogCallback,
+    TranslationScorer,
+    TranslationTrainer,
+    check_minimums,
+    check_scoring,
+    describe_preparation,
+    gather,
+    identity,
+    kept_flags,
+    lacks_averaged_weights,
+    make_unsupported_error,
+    option,
+    parse_flags_and_recipe,
+    resolve_training_settings,
+    step_timing,
+    to_jsonable,
+    tune_ddp,
+    wait_for_data_preparation,
+    warn_once,
+    write_json,
+)
 from hf_decentral.tools.text import (
+    VALIDATION_STRIDE,
     average_checkpoints,
     build_transformer,
     get_language_id,
+    get_task_prefix,
+    hold_out_training_pairs,
     load_or_train_joint_bpe,
     load_pairs,
     load_seq2seq_model_and_tokenizer,
+    read_attention_ffn_dropout,
     tokenize_pairs,
 )
-from hf_decentral.tools.text.models import get_task_prefix, read_attention_ffn_dropout
-from hf_decentral.tools.text.paper_protocol import VALIDATION_STRIDE, hold_out_training_pairs
-from hf_decentral.trainer import DecentralizedSeq2SeqTrainingArguments
-from hf_decentral.trainer.arguments import resolve_training_settings
-from hf_decentral.trainer.checkpoints.saving import RESUME_LATEST
-from hf_decentral.utils import files
-from hf_decentral.utils.log import warn_once
 
 # Defaults from scratch (the paper's), and with --model.
 DEFAULTS = {
@@ -212,8 +224,8 @@ def read_pairs(s: Settings) -> dict[str, Any]:
 
 def adopt_resume_variable(s: Settings) -> None:
     """Take the checkpoint that any machine's environment names, as the Trainer will. Collective."""
-    own = os.environ.get(RESUME_VARIABLE)
-    asked = messages.gather(own) if s.world_size > 1 else [own]
+    requested = os.environ.get(RESUME_VARIABLE)
+    asked = gather(requested) if s.world_size > 1 else [requested]
     s.resume_from_checkpoint = next(filter(None, asked), s.resume_from_checkpoint)
 
 
@@ -381,7 +393,7 @@ def save_results(trainer: TranslationTrainer, data: dict[str, Any], timer: Metri
         about |= trainer.scorer.save_and_score(predictions, folder)
         if about["meteor"] is None:
             print("METEOR is left out: no WordNet found; give --wordnet, or set NLTK_DATA")
-    files.write_json(folder / "summary.json", files.to_jsonable(about))
+    write_json(folder / "summary.json", to_jsonable(about))
     shown = (*SCORES, "bleu_signature", "val_loss", "tokens", "step_seconds")
     print("\n".join(f"{name}: {about[name]}" for name in shown if name in about))
 

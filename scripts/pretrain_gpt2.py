@@ -32,33 +32,36 @@ from transformers.optimization import get_cosine_with_min_lr_schedule_with_warmu
 
 from hf_decentral import DecentralizedPlugin
 from hf_decentral.errors import LeftBehind, exit_without_traceback, out_of_range_error, unknown_name_error
-from hf_decentral.job.config.settings import SettingFlags, get_settings_from_flags
-from hf_decentral.optimizers import table
-from hf_decentral.plugin.devices import should_use_cpu
-from hf_decentral.plugin.meter import ThroughputMeter, estimate_consensus_distance
-from hf_decentral.sync.allreduce.reducer.wrapper import restore_torch_reducer
-from hf_decentral.sync.codecs.gradients.formats import is_quantized
-from hf_decentral.tools.bench.allocator import keep_freed_memory
-from hf_decentral.tools.bench.baseline import tune_ddp
-from hf_decentral.tools.bench.cores import pin_to_one_core
-from hf_decentral.tools.experiments import identity, kept_flags, run_folder
-from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
-from hf_decentral.tools.experiments.recipe import check_minimums, option, parse_flags_and_recipe
-from hf_decentral.tools.experiments.results import read_run
-from hf_decentral.tools.experiments.run_folder import (
+from hf_decentral.tools.experiments import (
     RunFolder,
+    SettingFlags,
+    ThroughputMeter,
+    TrainingDuration,
     can_resume,
-    get_hyperparameters,
-    mark_unfinished,
-)
-from hf_decentral.tools.experiments.run_length import TrainingDuration
-from hf_decentral.tools.experiments.script_output import (
+    check_minimums,
     complete_summary,
     create_progress_bar,
     describe_preparation,
+    estimate_consensus_distance,
+    get_host_output_folder,
+    get_hyperparameters,
+    get_optimizer_entry,
+    get_settings_from_flags,
+    identity,
+    is_quantized,
+    keep_freed_memory,
+    kept_flags,
+    mark_unfinished,
+    option,
+    parse_flags_and_recipe,
+    pin_to_one_core,
+    read_run,
+    restore_torch_reducer,
+    should_use_cpu,
+    tune_ddp,
+    wait_for_data_preparation,
 )
-from hf_decentral.tools.text.gpt2 import build_gpt2, copy_to_device
-from hf_decentral.tools.text.pretraining import TextData, load_text
+from hf_decentral.tools.text import TextData, build_gpt2, copy_to_device, load_text
 
 
 @dataclass
@@ -168,7 +171,7 @@ def check_settings(s: Settings) -> None:
             "--streaming", True, "tokens that --prepare_only can store", "leave one of them out"
         )
     if s.optim:
-        table.get_optimizer_entry(s.optim)
+        get_optimizer_entry(s.optim)
     if s.baseline and not s.prepare_only:
         read_run(Path(s.baseline))
 
@@ -247,7 +250,7 @@ def create_plugin(s: Settings) -> DecentralizedPlugin:
             raise out_of_range_error(
                 "--max_seconds", s.max_seconds, "no time limit with a lighthouse", "leave it out"
             )
-        s.output_dir = run_folder.get_host_output_folder(s.output_dir, plugin.settings.slot)
+        s.output_dir = get_host_output_folder(s.output_dir, plugin.settings.slot)
         s.resume, s.auto_resume = False, True
     trackers = [] if s.report_to == "none" else s.report_to.split(",")
     accelerator = Accelerator(

@@ -12,7 +12,8 @@ def make_lazy_getattr(package: str, submodules: Mapping[str, str]) -> Callable[[
 
     Args:
         package: the package's ``__name__``.
-        submodules: the submodule that defines each name, or "" if the name is a submodule itself.
+        submodules: the submodule that defines each name, or "" if the name is a submodule itself. A module
+            outside the package has its full name, which starts with ``hf_decentral.``.
     """
 
     def import_name(name: str) -> Any:
@@ -20,6 +21,8 @@ def make_lazy_getattr(package: str, submodules: Mapping[str, str]) -> Callable[[
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if not submodules[name]:
             return import_module(f"{package}.{name}")
+        if submodules[name].startswith("hf_decentral."):
+            return getattr(import_module(submodules[name]), name)
         return getattr(import_module(f"{package}.{submodules[name]}"), name)
 
     return import_name

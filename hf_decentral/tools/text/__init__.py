@@ -27,19 +27,24 @@ if TYPE_CHECKING:
         set_languages,
         tokenize_pairs,
     )
+    from hf_decentral.tools.text.gpt2 import build_gpt2, copy_to_device
     from hf_decentral.tools.text.metrics import bleu, meteor
     from hf_decentral.tools.text.models import (
         SIZES,
         average_checkpoints,
         build_transformer,
+        get_task_prefix,
         load_seq2seq_model_and_tokenizer,
+        read_attention_ffn_dropout,
     )
     from hf_decentral.tools.text.pairs import load_pairs
+    from hf_decentral.tools.text.paper_protocol import VALIDATION_STRIDE, hold_out_training_pairs
     from hf_decentral.tools.text.pretraining import TextData, load_text
     from hf_decentral.tools.text.tokenizer import load_or_train_joint_bpe
 
 __all__ = [
     "SIZES",
+    "VALIDATION_STRIDE",
     "ContextBatches",
     "Corpus",
     "PackedSequenceBatches",
@@ -49,10 +54,14 @@ __all__ = [
     "TokenBudgetBatchSampler",
     "average_checkpoints",
     "bleu",
+    "build_gpt2",
     "build_transformer",
+    "copy_to_device",
     "encode",
     "get_language_id",
+    "get_task_prefix",
     "get_token_counts",
+    "hold_out_training_pairs",
     "language_id",
     "lengths",
     "load_model",
@@ -63,6 +72,7 @@ __all__ = [
     "load_vocabulary",
     "meteor",
     "open_corpus",
+    "read_attention_ffn_dropout",
     "resolve",
     "set_languages",
     "tokenize_pairs",
@@ -73,10 +83,12 @@ _EXPORTS = {
     "batches": "ContextBatches PackedSequenceBatches StreamBatches TokenBatches TokenBudgetBatchSampler",
     "corpus": "Corpus open_corpus resolve",
     "encoding": "encode get_language_id get_token_counts language_id lengths set_languages tokenize_pairs",
+    "gpt2": "build_gpt2 copy_to_device",
     "metrics": "bleu meteor",
-    "models": "SIZES average_checkpoints build_transformer load_model load_seq2seq_model_and_tokenizer "
-    "transformer",
+    "models": "SIZES average_checkpoints build_transformer get_task_prefix load_model "
+    "load_seq2seq_model_and_tokenizer read_attention_ffn_dropout transformer",
     "pairs": "load_pairs",
+    "paper_protocol": "VALIDATION_STRIDE hold_out_training_pairs",
     "pretraining": "TextData load_text",
     "tokenizer": "load_or_train_joint_bpe load_vocabulary",
 }

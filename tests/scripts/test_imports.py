@@ -1,0 +1,43 @@
+"""The two training scripts import from a few public modules, whose names are lazy."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from tests.scripts.launches import ROOT
+
+LAZY = ("hf_decentral.tools.experiments", "hf_decentral.tools.text")
+
+
+def list_package_imports(path):
+    nodes = ast.walk(ast.parse(Path(path).read_text(encoding="utf-8")))
+    return [n for n in nodes if isinstance(n, ast.ImportFrom) and n.module.startswith("hf_decentral")]
+
+
+@pytest.mark.parametrize("script", ["pretrain_gpt2.py", "finetune_translation.py"])
+def test_a_script_imports_only_from_public_modules(script):
+    modules = {node.module for node in list_package_imports(ROOT / "scripts" / script)}
+    assert modules == {"hf_decentral", "hf_decentral.errors", *LAZY}
+
+
+@pytest.mark.parametrize("package", LAZY)
+def test_a_lazy_name_is_what_type_checkers_see(package):
+    module = import_module(package)
+    declared = {
+        item.name: node.module for node in list_package_imports(module.__file__) for item in node.names
+    }
+    del declared["make_lazy_getattr"]
+    assert declared and declared.keys() <= set(module.__all__)
+    for name, origin in declared.items():
+        assert getattr(module, name) is getattr(import_module(origin), name)
+
+
+def test_the_lazy_modules_load_no_framework():
+    program = f"import sys, {', '.join(LAZY)}; sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
