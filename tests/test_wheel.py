@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from hf_decentral import __version__
+from hf_decentral.tools.experiments import bundled
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -35,6 +36,7 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
         "_accelerate_configs/decentralized_aer.yaml",
         "tools/text/tiny/text.txt",
         "tools/text/tiny/NOTICE.md",
+        "text/tiny/text.txt",  # the released path
         "tools/text/decentral_bleu.py",
         "tools/text/decentral_meteor.py",
         "py.typed",
@@ -42,6 +44,15 @@ def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
 )
 def test_it_holds(unpacked: Path, name: str):
     assert (unpacked / "hf_decentral" / name).is_file()
+
+
+def test_its_scripts_are_those_that_init_copies_from_a_clone(unpacked: Path, tmp_path: Path):
+    copied = bundled.copy_bundled_files(tmp_path, include_research=True, force=False)["copied"]
+    folder = unpacked / "hf_decentral" / "_scripts"
+    shipped = {f"scripts/{path.relative_to(folder)}": path for path in folder.rglob("*") if path.is_file()}
+    assert shipped.keys() == {name for name in copied if name.startswith("scripts/")}
+    assert all(path.read_bytes() == (ROOT / name).read_bytes() for name, path in shipped.items())
+    assert not (unpacked / "benchmarks").exists()
 
 
 def test_it_holds_its_license_and_no_tests(unpacked: Path):

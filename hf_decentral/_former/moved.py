@@ -29,7 +29,7 @@ PATHS: dict[str, str] = {
     "plugin.stream_gain": "plugin.report.stream_gain",
     "run": "script_patches",
     "simulator": "tools.simulator",
-    "text": "tools.text",
+    "text": "tools.text",  # the folder text/tiny/ stays, with links to the bundled data
     "timing": "job.planner",
     "transport": "sync.transport",
     "workers": "sync.replicas",
