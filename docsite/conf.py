@@ -70,7 +70,7 @@ NAVIGATION = {
         "docs/reference/failures.md",
         "docs/reference/files.md",
     ],
-    "Results": ["docs/results.md"],
+    "Results": ["docs/results.md", "benchmarks/RESULTS.md"],
     "Development": [
         "docs/architecture.md",
         "CONTRIBUTING.md",

@@ -23,7 +23,13 @@ from hf_decentral.utils.network import JOIN_TIMEOUT, LIGHTHOUSE_COMM_TIMEOUT
 from tests.manual import DOCS, ROOT, read_blocks, read_commands, read_page, read_table
 
 BENCHMARKS = ROOT / "benchmarks"
-PAGES = [ROOT / "README.md", *sorted(DOCS.rglob("*.md")), ROOT / "CONTRIBUTING.md", BENCHMARKS / "README.md"]
+PAGES = [
+    ROOT / "README.md",
+    *sorted(DOCS.rglob("*.md")),
+    ROOT / "CONTRIBUTING.md",
+    BENCHMARKS / "RESULTS.md",
+    BENCHMARKS / "README.md",
+]
 
 
 def make_anchor(heading: str) -> str:

@@ -49,7 +49,8 @@ def test_the_first_command_prints_what_the_page_shows():
 def test_the_other_commands_run_after_its_calibration(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text((ROOT / "scripts/examples/train.py").read_text())
-    [line] = re.findall(r"^torchrun (.* calibrate .*)", "".join(read_blocks("planner.md", "bash")), re.M)
+    commands = "".join(read_blocks("planner.md", "bash")).replace("\\\n", " ")
+    [line] = re.findall(r"^torchrun (.* calibrate .*)", commands, re.M)
     words = [warm.PYTHON, "-m", "torch.distributed.run", "--standalone", *shlex.split(line)]
     ended = subprocess.run(words, env=environment(), capture_output=True, text=True, timeout=150)
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -27,7 +27,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 COMMANDS = [
     shlex.split(line, comments=True)
     for block in re.findall(r"```bash\n(.*?)```", README, flags=re.S)
-    for line in block.splitlines()
+    for line in block.replace("\\\n", " ").splitlines()
     if not line.startswith("#")
 ]
 EXAMPLES = ("DecentralizedPlugin", "DecentralizedTrainer")

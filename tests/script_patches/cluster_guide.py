@@ -6,6 +6,10 @@ from tests.manual import ROOT, read_blocks
 
 PAGE = "cluster.md"
 TWO_LINES, DDP_FILE = read_blocks(PAGE, "yaml")
-COMMANDS = [shlex.split(line) for block in read_blocks(PAGE, "bash") for line in block.splitlines()]
+COMMANDS = [
+    shlex.split(line)
+    for block in read_blocks(PAGE, "bash")
+    for line in block.replace("\\\n", " ").splitlines()
+]
 LAUNCHES = [words for words in COMMANDS if words[:2] == ["accelerate", "launch"]]
 EXAMPLE = (ROOT / "scripts/examples/train.py").read_text()
