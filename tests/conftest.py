@@ -1,24 +1,30 @@
-"""What all tests share: a mark for those that start processes, their order, no needless skips in CI."""
+"""What all tests share: which of them are slow, their order, and no needless skips in CI."""
 
 from __future__ import annotations
 
-import dis
 import gc
 import os
 import signal
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import suppress
-from functools import cache
 from itertools import groupby
-from pathlib import Path
-from types import CodeType, FunctionType
 
 import pytest
 
 from tests import warm
+
+# These support modules assert. Registered, their failures show the values, as those of a test module do.
+pytest.register_assert_rewrite(
+    "tests.cli.plan_command",
+    "tests.cli.reproduce_command",
+    "tests.job.balance.trainers",
+    "tests.launch.listeners",
+    "tests.launch.rescue",
+    "tests.plugin.report.loops",
+    "tests.trainer.evaluation_cases",
+    "tests.trainer.sharded_runs",
+    "tests.trainer.signals",
+)
 
 # A test may be skipped for these reasons and for no other one, or CI would be green without having looked.
 NEEDED_SKIPS = (
@@ -43,82 +49,11 @@ def shared_cache():
         yield
 
 
-def may_start(value: object) -> bool:
-    """Whether it is worth a closer look."""
-    return value is subprocess or str(getattr(value, "__module__", None)).startswith("tests.")
-
-
-def mentioned(code: CodeType) -> set[str]:
-    """All names in a function's code, also those of attributes: quick, and never too few."""
-    inner = (mentioned(part) for part in code.co_consts if isinstance(part, CodeType))
-    return set(code.co_names).union(*inner)
-
-
-@cache
-def names(code: CodeType) -> set[str]:
-    """The names of its module that a function's code uses, also in the functions inside it."""
-    inner = (names(part) for part in code.co_consts if isinstance(part, CodeType))
-    found, high = set(), 0
-    for operation, low in zip(code.co_code[::2], code.co_code[1::2], strict=True):  # dis takes seconds
-        if operation == dis.opmap["LOAD_GLOBAL"]:
-            found.add(code.co_names[(high | low) >> (sys.version_info >= (3, 11))])  # bit 0 became a flag
-        high = (high | low) << 8 if operation == dis.EXTENDED_ARG else 0
-    return found.union(*inner)
-
-
-def starts_processes(value: object, seen: set[object]) -> bool:
-    """Whether a function or class under tests/, or a helper that it names, uses subprocess or its like."""
-    if value is subprocess or getattr(value, "__module__", None) == "tests.processes":
-        return True
-    if isinstance(value, type) and value.__module__.startswith("tests."):
-        return any(starts_processes(method, seen) for method in vars(value).values())
-    if not isinstance(value, FunctionType) or not value.__module__.startswith("tests.") or value in seen:
-        return False
-    seen.add(value)
-    if not any(may_start(value.__globals__.get(name)) for name in mentioned(value.__code__)):
-        return False
-    return any(starts_processes(value.__globals__.get(name), seen) for name in names(value.__code__))
-
-
-@cache
-def needs_processes(value: object) -> bool:
-    """The same for a test or fixture; thousands of tests share some hundred functions."""
-    return starts_processes(value, set())
-
-
-def functions(item: pytest.Item) -> list[object]:
-    """A test and the fixtures that it takes."""
-    fixtures = item._fixtureinfo.name2fixturedefs.values() if isinstance(item, pytest.Function) else ()
-    return [getattr(item, "function", None), *(fixture.func for result in fixtures for fixture in result)]
-
-
-def compile_share_of_tests(config: pytest.Config) -> None:
-    """Rewrite the asserts of this lane's share of the test files, so that the other lanes find them compiled.
-
-    In a new checkout, every lane would otherwise compile every file, all at the same time. This uses pytest's
-    internals; where they have changed, collection compiles the files as usual.
-    """
-    lane, lanes = int(config.workerinput["workerid"].removeprefix("gw")), config.workerinput["workercount"]
-    if sys.dont_write_bytecode or config.getoption("assertmode") != "rewrite":
-        return
-    with suppress(Exception):  # collection also reports a file that does not compile
-        from _pytest.assertion import rewrite
-
-        for path in sorted(Path(__file__).parent.rglob("test_*.py"))[lane::lanes]:
-            compiled = rewrite.get_cache_dir(path) / (path.stem + rewrite.PYC_TAIL)
-            if not compiled.exists():
-                compiled.parent.mkdir(parents=True, exist_ok=True)
-                stamp, code = rewrite._rewrite_test(path, config)
-                rewrite._write_pyc(config.stash[rewrite.assertstate_key], code, stamp, compiled)
-
-
 @pytest.hookimpl(wrapper=True)
-def pytest_collection(session: pytest.Session) -> Iterator[None]:
+def pytest_collection() -> Iterator[None]:
     """Keep the garbage collector away from the million objects that the imports create."""
     gc.disable()
     try:
-        if hasattr(session.config, "workerinput"):
-            compile_share_of_tests(session.config)
         return (yield)
     finally:
         gc.freeze()
@@ -148,19 +83,31 @@ def order_for_lanes(items: list[pytest.Item], lanes: int) -> list[pytest.Item]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
-    """Mark the tests that start processes. They count as slow, so a new one keeps `make test` quick."""
+    """Count the tests marked ``processes`` as slow, unless they are marked ``quick``."""
     for item in items:
-        if item.get_closest_marker("processes") or any(map(needs_processes, functions(item))):
-            item.add_marker(pytest.mark.processes)
-            if not item.get_closest_marker("quick"):
-                item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("processes") and not item.get_closest_marker("quick"):
+            item.add_marker(pytest.mark.slow)
     yield  # -m and -k select here
     if hasattr(config, "workerinput"):
         items[:] = order_for_lanes(items, config.workerinput["workercount"])
 
 
+def report_forgotten_marks(terminalreporter: pytest.TerminalReporter) -> None:
+    """Name the tests that forked warm workers without the mark ``processes``."""
+    forking = {test for test, _ in warm.read_records("forks")}
+    unmarked = [
+        report.nodeid
+        for report in terminalreporter.stats.get("passed", [])
+        if report.nodeid in forking and "processes" not in report.keywords
+    ]
+    if unmarked:
+        terminalreporter.section("These tests start processes: add pytest.mark.processes", yellow=True)
+        terminalreporter.line("\n".join(sorted(unmarked)))
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """With ``--durations``, add the workers' CPU time, which unlike wall time ignores the other lanes."""
+    """Report forgotten marks, and with ``--durations`` the workers' CPU time, which ignores other lanes."""
+    report_forgotten_marks(terminalreporter)
     if config.option.durations is None:
         return
     seconds: Counter[str] = Counter()

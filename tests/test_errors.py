@@ -101,6 +101,7 @@ def get_exit_message(worker: int) -> str:
     return str(ended.value.code)
 
 
+@pytest.mark.processes
 def test_a_shared_message_is_printed_by_one_worker() -> None:
     own, *same = run(4, get_exit_message)
     assert own.startswith("SettingsError (worker 0): A word of its own.")

@@ -37,6 +37,7 @@ def ended(python: str, words: list[str], folder: Path, **more: str) -> tuple[int
     return done.returncode, done.stdout, done.stderr
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "words",
     [
@@ -57,6 +58,7 @@ def test_it_ends_as_python_does(tmp_path: Path, words: list[str]) -> None:
     assert ended(PYTHON, words, tmp_path, **more) == ended(sys.executable, words, tmp_path, **more)
 
 
+@pytest.mark.processes
 def test_only_what_a_fork_can_do_is_forked(tmp_path: Path) -> None:
     ask = ["-c", "import sys; print('torch' in sys.modules)"]
     assert ended(PYTHON, ask, tmp_path)[1] == "True\n"
@@ -64,6 +66,7 @@ def test_only_what_a_fork_can_do_is_forked(tmp_path: Path) -> None:
     assert ended(PYTHON, ask, tmp_path, HF_HOME=str(tmp_path))[1] == "False\n"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("module", ["helpers", "sitecustomize", "tabulate", "torch_xla"])
 def test_a_fork_follows_a_pythonpath_that_changes_no_earlier_import(tmp_path: Path, module: str) -> None:
     (tmp_path / "src").mkdir()
@@ -72,6 +75,7 @@ def test_a_fork_follows_a_pythonpath_that_changes_no_earlier_import(tmp_path: Pa
     assert ended(PYTHON, ask, tmp_path, PYTHONPATH="src")[1] == f"{module == 'helpers'} {file}\n"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_a_signal_ends_the_fork(number: signal.Signals) -> None:
     wait = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import time; time.sleep(5)'])"
@@ -90,6 +94,7 @@ def stuck(rank):
     time.sleep(60 * rank)
 
 
+@pytest.mark.processes
 def test_a_stuck_worker_is_named_and_killed() -> None:
     before = set(psutil.Process().children())
     with pytest.raises(TimeoutError, match=r"1\] of 2"):
@@ -101,6 +106,7 @@ def variable(rank):
     return os.environ.get("LEFT_BEHIND")
 
 
+@pytest.mark.processes
 def test_workers_do_not_see_what_a_test_left_in_the_environment(monkeypatch) -> None:
     monkeypatch.setenv("LEFT_BEHIND", "1")
     assert run(1, variable) == [None]

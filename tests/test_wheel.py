@@ -13,6 +13,8 @@ import pytest
 from hf_decentral import __version__
 from hf_decentral.tools.experiments import bundled
 
+pytestmark = pytest.mark.processes
+
 ROOT = Path(__file__).resolve().parent.parent
 
 

@@ -56,6 +56,7 @@ def test_a_ranking_is_wrong_only_beyond_the_quartiles(script: ModuleType):
     assert gossip.to_same_loss == script.Comparison("aer", 1.5, pytest.approx(1.65), 1.5, pytest.approx(1.8))
 
 
+@pytest.mark.processes
 def test_an_index_outside_the_list_is_refused(tmp_path: Path):
     output = checked("--output_dir", str(tmp_path), "--only", "99")
     assert output.returncode == 1 and "[99]" in output.stderr and "clusters 0 to" in output.stderr

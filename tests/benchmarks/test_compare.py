@@ -41,6 +41,7 @@ def compared(folder: Path, *words: str) -> str:
     return done.stdout
 
 
+@pytest.mark.processes
 def test_a_plan_becomes_a_table(tmp_path: Path) -> None:
     (tmp_path / "plan.yaml").write_text(PLAN)
     out = compared(tmp_path / "found", "--plan", str(tmp_path / "plan.yaml"), "--jobs", "2")
@@ -97,6 +98,7 @@ def test_a_plan_is_read_like_other_configuration_files(tmp_path: Path) -> None:
             script().read_plan(path)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("words", "key"),
     [
@@ -124,6 +126,7 @@ def test_the_benchmark_under_a_launcher(tmp_path: Path, words: tuple[str, ...], 
         assert case["sent_bytes"] > 0.9 * result["parameter_bytes"]
 
 
+@pytest.mark.processes
 def test_the_benchmark_compares_our_trainer_with_the_stock_one(tmp_path: Path) -> None:
     file = tmp_path / "trainer.json"
     variants = ["stock", "alone", "allreduce+int4", "aer"]

@@ -109,6 +109,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
     return run.stdout, folder
 
 
+@pytest.mark.processes
 def test_the_predicted_and_published_gains(told: tuple[str, Path]):
     lines, gains = told[0].splitlines(), [(9, 6), (48, 64), (14, 27)]
     rows = ("AER | float32; 200 and", "32 A40.*base.*one ring", "64 T4.*ResNet-50")
@@ -118,6 +119,7 @@ def test_the_predicted_and_published_gains(told: tuple[str, Path]):
         assert float(cells[-3].strip(" %")) == pytest.approx(published, abs=0.6)
 
 
+@pytest.mark.processes
 def test_the_file_has_what_the_table_has(script: ModuleType, told: tuple[str, Path]):
     rows = json.loads((told[1] / "times.json").read_text(encoding="utf-8"))["rows"]
     assert [row["assumed"] for row in rows] == [item.words for item in script.CASES]

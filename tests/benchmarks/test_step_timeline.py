@@ -3,9 +3,13 @@
 import re
 import subprocess
 
+import pytest
+
 from tests.scripts.launches import ROOT, environment
 from tests.tools.bench.hosts import shaped
 from tests.warm import PYTHON
+
+pytestmark = pytest.mark.processes
 
 
 @shaped

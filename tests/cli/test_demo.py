@@ -84,6 +84,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output
 
 
+@pytest.mark.processes
 def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     runs = json.loads((finished / "demo.json").read_text())["runs"]
     assert [(run["topology"], run["averaging"]) for run in runs] == [
@@ -176,10 +177,12 @@ def test_the_picture_says_the_result_and_covers_nothing(tmp_path: Path, monkeypa
     assert one.get_color() != two.get_color()
 
 
+@pytest.mark.processes
 def test_the_picture_is_one(finished: Path):
     assert (finished / "demo.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.processes
 def test_the_models_load(finished: Path):
     from transformers import GPT2LMHeadModel
 
@@ -187,6 +190,7 @@ def test_the_models_load(finished: Path):
         assert GPT2LMHeadModel.from_pretrained(finished / topology / "model").num_parameters() > 0
 
 
+@pytest.mark.processes
 def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     folders = [finished / topology for topology in FOLDERS]
     report.ReportCommand(folders, png=tmp_path / "a.png").run()
@@ -197,6 +201,7 @@ def test_report_reads_the_same_runs(finished: Path, tmp_path: Path, capsys: pyte
     assert (tmp_path / "a.png").stat().st_size > 5000
 
 
+@pytest.mark.processes
 def test_a_run_that_fails_is_reported_with_its_own_words(tmp_path: Path):
     before = tmp_path / "allreduce" / "checkpoints" / "step_00000001"
     before.mkdir(parents=True)
@@ -208,6 +213,7 @@ def test_a_run_that_fails_is_reported_with_its_own_words(tmp_path: Path):
     assert "Traceback" not in output.stderr
 
 
+@pytest.mark.processes
 def test_ctrl_c_leaves_no_process_behind(tmp_path: Path):
     more = ("--steps", "100000", "--workers", "2", "--output-dir", str(tmp_path))
     process = subprocess.Popen(

@@ -50,6 +50,7 @@ def only(result) -> CheckResult:
     return check
 
 
+@pytest.mark.processes
 def test_a_healthy_machine(tmp_path: Path):
     output = run_doctor("--json", str(tmp_path / "sub" / "doctor.json"))
     written = json.loads((tmp_path / "sub" / "doctor.json").read_text())
@@ -93,6 +94,7 @@ def launched_doctor(program: list[str], path: Path, **environment: str) -> dict[
     return {check["name"]: check for check in json.loads(path.read_text())["checks"]}
 
 
+@pytest.mark.processes
 def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path: Path):
     script = tmp_path / "small_doctor.py"  # the start-up hook must not take it for a training script
     script.write_text(SMALL_DOCTOR)
@@ -107,6 +109,7 @@ def test_the_silent_trap_and_a_bad_setting_are_found_under_the_launcher(tmp_path
     assert "'ring'" in rows["settings"]["found"]
 
 
+@pytest.mark.processes
 def test_a_healthy_launch(tmp_path: Path):
     rows = launched_doctor(["-m", "hf_decentral.cli"], tmp_path / "x.json", ACCELERATE_USE_CPU="true")
     assert rows["world"]["found"] == "the launcher started 2 processes, Accelerate sees 2"

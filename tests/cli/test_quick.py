@@ -6,6 +6,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from hf_decentral.sync.gossip import Order
 from hf_decentral.tools.simulator import sweep_settings
 from hf_decentral.tools.simulator.engine import NAN
@@ -64,6 +66,7 @@ print("\\n" + json.dumps(answers))
 """
 
 
+@pytest.mark.processes
 def test_help_and_misspelt_words_import_nothing_slow():
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, json.dumps(MISSPELT)],

@@ -311,6 +311,7 @@ def test_a_run_resumes_from_its_checkpoint(typed: Typed, monkeypatch: pytest.Mon
     assert result()["runs"][0]["points"] == unbroken
 
 
+@pytest.mark.processes
 def test_ctrl_c_and_the_same_again(typed: Typed, tmp_path: Path):
     """A process of its own is interrupted in the second of three runs."""
     words = (*SMALL, "--algorithms", "dpsgd", "--workers", "2,4,8", "--json", "a.json", "--output-dir", "o")

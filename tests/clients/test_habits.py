@@ -6,7 +6,7 @@ from tests.clients.alone import EXACT, SCRIPTS, compare_exactly, require_none, r
 from tests.clients.downloads import write_downloads
 from tests.launch.rig import needs_namespaces
 
-pytestmark = needs_namespaces
+pytestmark = [needs_namespaces, pytest.mark.processes]
 QUICKEST = ["book_classifier", *(name for name in SCRIPTS if name.startswith("pitfall_"))]
 
 

@@ -16,6 +16,7 @@ FOLDERS = sorted((Path(__file__).parents[1] / "fixtures").glob("checkpoints_*"))
 pytestmark = [
     pytest.mark.parametrize("name", RUNS),
     pytest.mark.parametrize("version", FOLDERS, ids=lambda folder: folder.name),
+    pytest.mark.processes,
 ]
 
 

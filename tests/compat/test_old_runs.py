@@ -14,6 +14,8 @@ from tests.fixtures.write_moved_stream import train_on_stream
 from tests.fixtures.write_runs import run_script
 from tests.processes import run
 
+pytestmark = pytest.mark.processes
+
 STEPS_AFTER_RESUME = {
     "accumadam_gossip": [[7, 8, 9, 10, 11]],
     "second_call": [[1, 2, 3, 4, 5, 6], [3, 4]],

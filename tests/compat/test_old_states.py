@@ -103,6 +103,7 @@ def resume_on_own_disk(rank, root, step):
     return loaded[0]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("step", [5, 7], ids=["scheduled", "rescued"])
 def test_a_default_launch_resumes_with_its_weights_momentum_and_chosen_format(step, tmp_path):
     shutil.unpack_archive(Path(__file__).parents[1] / "fixtures/released_d699a13/rescued.zip", tmp_path)

@@ -44,6 +44,7 @@ def test_an_unknown_name_is_an_attribute_error():
         hf_decentral.gosip  # noqa: B018
 
 
+@pytest.mark.processes
 def test_importing_the_package_brings_no_framework():
     heavy = "[m for m in ('torch', 'transformers', 'datasets', 'accelerate') if m in sys.modules]"
     results = subprocess.run(

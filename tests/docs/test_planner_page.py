@@ -46,6 +46,7 @@ def test_the_first_command_prints_what_the_page_shows():
     assert all(shown) and extract_facts(plan(FIRST)) == shown
 
 
+@pytest.mark.processes
 def test_the_other_commands_run_after_its_calibration(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text((ROOT / "scripts/examples/train.py").read_text())

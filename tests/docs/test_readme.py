@@ -43,6 +43,7 @@ def measure_accuracy(model):
     return (predictions == tokens[:, -digits:]).float().mean().item()
 
 
+@pytest.mark.processes
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("folder", "python", "synchronization"),
@@ -102,6 +103,7 @@ def run_example(rank, folder, code):
     return "accum" in optimizer.param_groups[0]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("page", "name", "workers"),
     [
@@ -130,6 +132,7 @@ def test_the_first_screen_has_the_demo_the_tests_and_the_main_limit():
     assert "make demo" in screen and "make test" in screen and "Nothing has run on a GPU" in screen
 
 
+@pytest.mark.processes
 @pytest.mark.quick
 def test_every_make_target_exists():
     targets = [words[1] for words in COMMANDS if words[0] == "make"]

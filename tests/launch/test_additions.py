@@ -58,12 +58,14 @@ def apply(tmp_path):
         yield apply
 
 
+@pytest.mark.processes
 def test_packages_are_chosen_to_fit_the_mirrored_ones_and_leave_with_their_flag(apply):
     assert apply(["Server"]) == ["kernels-1", "server-1"]
     assert apply(["kernels", "torch[draw]"]) == ["kernels-1", "plots-1"]
     assert apply([]) == []
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("wanted", "reason"), [("server==2", "torch==2"), ("triton==2", "triton"), ("sevrer", "sevrer was not")]
 )
@@ -72,6 +74,7 @@ def test_a_conflict_or_a_typo_is_refused(apply, wanted, reason):
         apply([wanted], ["plots"])
 
 
+@pytest.mark.processes
 def test_a_dependency_that_fails_gives_a_warning_and_the_others_arrive(apply, capsys):
     assert apply(["kernels"], ["absent", "plots", "server; os_name == 'nt'"]) == ["kernels-1", "plots-1"]
     assert "dependency absent could not be installed" in capsys.readouterr().out

@@ -42,6 +42,7 @@ def test_nccls_watchdog_outlasts_the_wait_for_a_machine_and_the_save(monkeypatch
     assert make_watchdog_variables(10) == {dump: "5", heartbeat: "480"}
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("of_launcher", "of_worker", "expected"), [(None, "1", "3"), ("1", "1", "1"), (None, "2", "2")]
 )

@@ -12,6 +12,8 @@ from uv import find_uv_bin
 
 from tests.launch.images import PYTHON, write_wheel
 
+pytestmark = pytest.mark.processes
+
 INSTALLS = """
 import json, pathlib, sys
 from hf_decentral.launch.remote.agent.environment import Order, _Builder

@@ -91,12 +91,14 @@ def test_a_mac_that_would_train_is_refused(monkeypatch):
         launch(LaunchOptions(["train.py"], machines=2))
 
 
+@pytest.mark.processes
 def test_windows_is_pointed_to_wsl2():
     verbs = ["launch", "status", "logs", "attach", "stop", "fetch", "clean", "demo", "--help"]
     done = subprocess.run([PYTHON, "-c", WINDOWS, *verbs], capture_output=True, text=True)
     assert done.stdout.split() == ["2"] * len(verbs) and done.stderr.count("WSL2") == len(verbs), done.stderr
 
 
+@pytest.mark.processes
 def test_a_macs_packages_are_listed_for_linux(tmp_path):
     site, on_linux = tmp_path / "site", 'kernels>=1; sys_platform == "linux"'
     install(site, "tuner", [on_linux, "mlx; sys_platform == 'darwin'", "uninstalled"], is_compiled=True)

@@ -105,6 +105,7 @@ def test_a_mistyped_on_finish_is_refused_before_the_run(project, command, words)
         check_commands(LaunchOptions(["train.py"], ssh=["a"], on_finish=valid))
 
 
+@pytest.mark.processes
 def test_the_launcher_logs_in_before_it_imports_torch():
     script = "import sys, hf_decentral.launch.job.launcher; sys.exit('torch' in sys.modules)"
     subprocess.run([os.path.join(sys.prefix, "bin/python"), "-c", script], check=True)
@@ -255,6 +256,7 @@ def test_an_editable_package_is_sent_whole_but_for_its_credentials(project, tmp_
     assert list_code(InstalledPackages(folder=WorkingFolder([secret]))) == sorted(files)
 
 
+@pytest.mark.processes
 def test_an_editable_working_folder_is_imported_from_its_copy(project, tmp_path, monkeypatch):
     install_editable(tmp_path, monkeypatch, tmp_path / "project/src", {"mine/__init__.py": "print(__file__)"})
     wheel = InstalledPackages(folder=WorkingFolder()).wheels["mine"][1]
@@ -265,6 +267,7 @@ def test_an_editable_working_folder_is_imported_from_its_copy(project, tmp_path,
     assert found == f"{far}/src/mine/__init__.py\n"
 
 
+@pytest.mark.processes
 def test_a_package_without_a_recorded_origin_is_not_taken_from_the_index(tmp_path, monkeypatch):
     (info := tmp_path / "mine.egg-info").mkdir()
     (info / "PKG-INFO").write_text("Metadata-Version: 2.1\nName: mine\nVersion: 1\n")
@@ -287,6 +290,7 @@ def test_cuda_libraries_of_an_earlier_torch_are_not_mirrored(tmp_path, monkeypat
     assert [own.name for own in InstalledPackages().packages if "nvidia" in own.name] == ["nvidia-ml-py"]
 
 
+@pytest.mark.processes
 def test_a_terminals_gpu_settings_are_adopted(tmp_path):
     names = ["CUDA_VISIBLE_DEVICES", "CUDA_HOME", "LD_LIBRARY_PATH", "NCCL_DEBUG", "UNRELATED"]
     (tmp_path / ".bashrc").write_text("".join(f"export {name}=3\n" for name in names))
@@ -305,6 +309,7 @@ def test_an_environment_is_checked_again_on_other_gpus():
     assert not needs_check("550.1, 8.6", True) and not needs_check("580.1, 8.6", False)
 
 
+@pytest.mark.processes
 def test_a_bashrc_that_exits_is_named(tmp_path):
     (tmp_path / ".bashrc").write_text("exit")
     variables = {"HOME": tmp_path, "SHELL": shutil.which("bash"), "PATH": os.defpath}
@@ -319,6 +324,7 @@ def test_torchft_is_required_only_by_an_elastic_run(elastic):
     assert required["torchft"] == elastic and required["bitsandbytes"] and not required["pytest"]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("login", [*filter(shutil.which, ["sh", "bash", "tcsh", "zsh", "fish"])])
 def test_words_pass_any_login_shell(login):
     words = ["a!b", "two\nlines", "it's \\\\ %s", "$x `y`", ""]

@@ -12,6 +12,8 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.plugin.meter import estimate_consensus_distance
 from tests.processes import run
 
+pytestmark = pytest.mark.processes
+
 
 def distances(rank):
     os.environ["MASTER_ADDR"] = "127.0.0.1"

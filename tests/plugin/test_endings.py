@@ -15,6 +15,8 @@ from hf_decentral import DecentralizedPlugin
 from tests.plugin.loops import accelerator
 from tests.processes import run
 
+pytestmark = pytest.mark.processes
+
 
 def train(accelerate: Accelerator, prepare_optimizer: bool = True) -> tuple[Any, Any]:
     torch.manual_seed(0)

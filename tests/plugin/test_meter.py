@@ -11,6 +11,8 @@ from hf_decentral import DecentralizedPlugin
 from hf_decentral.plugin.meter import ThroughputMeter
 from tests.processes import run, run_cases
 
+pytestmark = pytest.mark.processes
+
 
 def train_and_validate(rank):
     os.environ["MASTER_ADDR"] = "127.0.0.1"

@@ -133,6 +133,7 @@ def _machines(rank, folder):
     _ddp_script(rank)
 
 
+@pytest.mark.processes
 def test_every_kind_of_script_names_other_hyperparameters(tmp_path):
     run(2, _machines, str(tmp_path))
 

@@ -2,6 +2,7 @@
 
 import gc
 
+import pytest
 import torch
 from accelerate.utils.operations import ConvertOutputsToFp32
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -10,6 +11,8 @@ from hf_decentral.plugin.plugin import DecentralizedPlugin
 from tests.plugin.loops import accelerator
 from tests.processes import run
 from tests.trainer import runs
+
+pytestmark = pytest.mark.processes
 
 
 def _collect_inside_a_step(rank):

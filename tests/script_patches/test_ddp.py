@@ -3,9 +3,12 @@
 import subprocess
 import sys
 
+import pytest
 import torch
 
 from tests.scripts.launches import environment, torchrun
+
+pytestmark = pytest.mark.processes
 
 SCRIPT = """
 import copy, os

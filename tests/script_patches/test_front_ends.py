@@ -10,6 +10,8 @@ from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, s
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
 
+pytestmark = pytest.mark.processes
+
 WORDS = ["end", "one", "two", "three"]
 
 

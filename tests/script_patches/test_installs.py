@@ -10,6 +10,8 @@ import pytest
 from hf_decentral.launch.sync.upload.packages import InstalledPackages
 from tests.scripts.launches import ROOT, environment
 
+pytestmark = pytest.mark.processes
+
 SCRIPT = "import os, sys; print(*sys.orig_argv[1:], flush=True); os._exit(0)"
 
 

@@ -173,6 +173,7 @@ accelerator.print(type(optimizer.optimizer).__name__, optimizer.param_groups[0][
 """
 
 
+@pytest.mark.processes
 def test_a_loop_with_its_own_flags_under_the_launch_file(tmp_path):
     (tmp_path / "loop.py").write_text(LOOP)
     words = [

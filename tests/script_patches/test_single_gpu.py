@@ -133,6 +133,7 @@ def two(tmp_path_factory):
 
 @pytest.mark.processes
 class TestTwoWorkers:
+    @pytest.mark.processes
     def test_they_draw_and_hash_alike(self, two):
         first, second = two.seen
         assert first["drawn"] == second["drawn"] and len(set(first["drawn"]["numpy"])) == 3
@@ -141,6 +142,7 @@ class TestTwoWorkers:
         assert first["hash"] == second["hash"] == expected
         assert two.output.count("script_seed=42") == 1
 
+    @pytest.mark.processes
     def test_a_later_run_of_one_worker_draws_the_same_unless_the_seed_differs(self, two, tmp_path):
         drawn, launcher = two.seen[0]["drawn"], [*LAUNCH, "--processes=1", "--same-batch"]
         later = run(tmp_path, launcher, DRAWS).seen[0]["drawn"]
@@ -150,6 +152,7 @@ class TestTwoWorkers:
         assert other.seen[0]["drawn"]["random"] == random.Random(0).random()
         assert str(random.Random(5).random()) in other.output  # the script's seed wins
 
+    @pytest.mark.processes
     def test_only_the_first_uploads_and_tracks(self, two):
         assert [name for name, _ in two.commits] == ["out", "model", "config", "saved", "files", "files"]
         trained = torch.load(two.folder / "results/model.pt")
@@ -159,6 +162,7 @@ class TestTwoWorkers:
         assert [seen["wandb"] for seen in two.seen] == [None, "disabled"]
         assert two.output.count("push_to_hub() is left to the first worker") == 1
 
+    @pytest.mark.processes
     def test_their_files_are_whole(self, two):
         files = {path.name: path.read_bytes() for path in (two.folder / "results").iterdir()}
         assert files.keys() == {"metrics.json", "all.jsonl", "guarded", "open", "dropped", "model.pt"}
@@ -169,6 +173,7 @@ class TestTwoWorkers:
         assert (two.folder / "final/model.safetensors").exists()
         assert two.output.count("Several workers append to results/all.jsonl") == 1
 
+    @pytest.mark.processes
     def test_a_late_error_of_the_second_is_shown(self, two):
         assert "only on the first machine" in two.output and "ended a worker after train()" in two.output
 

@@ -151,6 +151,7 @@ def test_the_launch_file_of_trl(tmp_path):
 MODULES = "import json, sys; print(json.dumps([name for name in sys.modules if 'decentral' in name]))"
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     "variables",
     [
@@ -167,6 +168,7 @@ def test_nothing_of_ours_is_imported_elsewhere(tmp_path, variables):
     assert json.loads(ended.stdout) == ["hf_decentral_startup"] and not ended.stderr
 
 
+@pytest.mark.processes
 def test_a_misplaced_setting_in_the_launch_file_is_an_error(tmp_path):
     text = (CONFIGS / "decentralized_aer.yaml").read_text().replace("decentral_topology", "topology")
     (tmp_path / "launch.yaml").write_text(text)
@@ -194,6 +196,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.processes
 def test_the_installed_hook_patches_after_the_scripts_first_lines(tmp_path):
     (tmp_path / "settings_of_mine.py").write_text("import os; os.environ['HF_HOME'] = 'my_cache'")
     (tmp_path / "train.py").write_text(SETS_VARIABLES)
@@ -205,6 +208,7 @@ def test_the_installed_hook_patches_after_the_scripts_first_lines(tmp_path):
     )
 
 
+@pytest.mark.processes
 def test_the_hook_needs_no_other_package_and_stops_the_worker_if_it_fails(tmp_path):
     venv.create(tmp_path / "venv", symlinks=True)
     [site] = tmp_path.glob("venv/lib/*/site-packages")

@@ -8,6 +8,8 @@ from tests.scripts.launches import accelerate, environment
 from tests.slurm.cluster import Cluster, needs_slurm
 from tests.slurm.saving_loop import LOOP, SAVING
 
+pytestmark = pytest.mark.processes
+
 
 @needs_slurm
 @pytest.mark.timeout(900)

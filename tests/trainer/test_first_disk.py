@@ -19,6 +19,8 @@ from tests.processes import run_cases
 from tests.trainer.custom_saves import WORST, after_save, check, train, was_logged
 from tests.trainer.runs import weights
 
+pytestmark = pytest.mark.processes
+
 NO_SAVES = {"save_strategy": "no"}
 
 

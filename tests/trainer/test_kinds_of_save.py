@@ -15,6 +15,8 @@ from hf_decentral.job.checkpoint.preemption import Preempted
 from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
 
+pytestmark = pytest.mark.processes
+
 PLAIN, GOSSIP = {"topology": "allreduce"}, {"topology": "ring"}
 INT4 = {**PLAIN, "averaging": "int4", "hosts": "1,1"}
 ALWAYS = {"config.json", "trainer_state.json", "rng_state_0.pth", "rng_state_1.pth"}

@@ -22,6 +22,8 @@ from tests.trainer.custom_saves import SAVES, WORST, after_save, check, log, tra
 from tests.trainer.runs import weights
 from tests.trainer.saved_steps import list_steps
 
+pytestmark = pytest.mark.processes
+
 
 def train_until_signal(mode, stop, resume=None, **how):
     with pytest.raises(Preempted):

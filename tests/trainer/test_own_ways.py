@@ -74,6 +74,7 @@ def train_with_events_on_one_worker(rank, folder, kind, mode):
     return trainer.train().global_step, Path(folder, "checkpoint-4/decentral.json").exists()
 
 
+@pytest.mark.processes
 def test_events_of_one_worker_stop_all_and_hang_none(tmp_path):
     kinds = (EvaluatesForTheFirstWorker, LogsOnTheFirstWorker, EndsStepsItself, SchedulesEvaluationsItself)
     cases = {(k.__name__, m): (str(tmp_path / k.__name__ / m), k, m) for k in kinds for m in MODES}
@@ -93,6 +94,7 @@ def count_warnings_of_a_save(rank, folder, event, mode, averages):
     return sum(f"{event} took one worker's weights" in record.getMessage() for record in log.buffer)
 
 
+@pytest.mark.processes
 def test_a_callback_that_saves_gets_the_mean_or_a_warning(tmp_path):
     expected = {(event, "gossip", False): 1 for event in ("on_epoch_end", "on_step_end")}
     with_mean = ("on_train_begin", "on_evaluate", "on_save", "on_train_end")

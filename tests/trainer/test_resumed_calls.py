@@ -13,6 +13,8 @@ from tests.processes import run_cases
 from tests.trainer.runs import shallow_trainer, weights
 from tests.trainer.signals import Steps
 
+pytestmark = pytest.mark.processes
+
 
 def build(folder, stop=0, **changed):
     settings = {"max_steps": 4, "save_strategy": "steps", "save_steps": 1, "save_total_limit": 1} | changed

@@ -21,6 +21,8 @@ from tests.trainer import runs
 from tests.trainer.custom_saves import build, log, train, was_logged
 from tests.trainer.runs import weights
 
+pytestmark = pytest.mark.processes
+
 
 def load(folder):
     return weights(GPT2LMHeadModel.from_pretrained(folder))

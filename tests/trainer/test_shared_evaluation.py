@@ -195,6 +195,7 @@ def _evaluate_on_one_worker(rank, folder):
         torch.distributed.barrier()
 
 
+@pytest.mark.processes
 def test_an_evaluation_without_stock_collectives_may_run_on_one_worker(tmp_path):
     run(2, _evaluate_on_one_worker, str(tmp_path))
 

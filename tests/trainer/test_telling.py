@@ -5,8 +5,12 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+import pytest
+
 from tests.scripts.launches import environment
 from tests.warm import PYTHON
+
+pytestmark = pytest.mark.processes
 
 SCRIPT = """
 import logging, sys

@@ -38,6 +38,7 @@ def test_expressions() -> None:
             parse_call_expression(text)
 
 
+@pytest.mark.processes
 def test_names_are_checked_without_torch_and_numpy() -> None:
     program = """
 import sys
@@ -61,6 +62,7 @@ assert not {"torch", "numpy"} & {*sys.modules}
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
+@pytest.mark.processes
 def test_topologies_load_on_demand_and_submodules_do_not_hide_functions() -> None:
     program = """
 import sys

@@ -116,6 +116,7 @@ def _change_two_machines(rank, root):
     assert torch.equal(weights(train("plain", True, max_steps=3, **best).model), expected)
 
 
+@pytest.mark.processes
 def test_a_trainers_machines_are_added_removed_replaced_and_swapped(tmp_path):
     shutil.unpack_archive(RELEASED, tmp_path)
     assert run(3, _add_a_machine, str(tmp_path))[0] == (3, 2)
@@ -153,5 +154,6 @@ def _loop(rank, root):
     assert same(state, loop.state())
 
 
+@pytest.mark.processes
 def test_load_state_gets_a_copy_and_unpickles_no_received_object(tmp_path):
     run(2, _loop, str(tmp_path))

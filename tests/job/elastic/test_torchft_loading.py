@@ -19,6 +19,7 @@ with serve_lighthouse("127.0.0.1:0", 1.0) as address:
 """
 
 
+@pytest.mark.processes
 def test_a_lighthouse_runs_without_opentelemetry():
     command = [Path(sys.prefix, "bin", "python"), "-c", WITHOUT_OPENTELEMETRY]
     address, imported = subprocess.check_output(command, text=True).split()

@@ -101,6 +101,7 @@ def probed(rank: int, hosts: tuple[int, ...], seconds: float) -> tuple[LinkProbe
     return result, messages
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("hosts", [(0, 1, 2), (0, 0, 1, 1)])
 def test_all_workers_find_the_same(hosts: tuple[int, ...]):
     # Ample time: the repeats have a limit, and a slow first transfer would shrink the largest message.
@@ -118,6 +119,7 @@ def test_all_workers_find_the_same(hosts: tuple[int, ...]):
     assert {"links between hosts", "one way", "all-reduce"} <= set(output)
 
 
+@pytest.mark.processes
 def test_one_host_has_links_inside_even_with_little_time():
     result, _ = run(2, probed, (3, 3), 0.01)[0]
     assert result.between is None and result.inside is not None and not result.half_duplex
@@ -144,6 +146,7 @@ def leave(rank: int) -> str:
     return ""
 
 
+@pytest.mark.processes
 def test_a_killed_worker_is_named():
     first, _, last = outcomes(3, leave)
     for item in (first, last):
@@ -158,6 +161,7 @@ def wrong_hosts(rank: int) -> str:
     return str(caught.value)
 
 
+@pytest.mark.processes
 def test_hosts_of_other_workers_are_refused():
     assert all("[0, 1, 2]" in output for output in run(2, wrong_hosts))
 

@@ -18,6 +18,7 @@ from tests.launch.lifecycle.rig import REFUSED
 pytestmark = pytest.mark.quick
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("has_saved", [True, False])
 def test_a_stopped_runs_file_takes_its_place_if_the_workers_have_finished_it(project, has_saved):
     def stop(run):
@@ -32,12 +33,14 @@ def test_a_stopped_runs_file_takes_its_place_if_the_workers_have_finished_it(pro
     assert ("last.pt may be incomplete" in outcome.text) != has_saved
 
 
+@pytest.mark.processes
 def test_a_run_without_a_known_result_is_not_safe_until_the_user_names_one(project):
     assert not project.launch(script=lambda run: run.write("../model.npy", "weights")).says_safe
     assert not project.read_status()["safe_to_stop"] and not project.fetch().says_safe
     assert project.fetch("../model.npy").says_safe and project.read_status()["safe_to_stop"]
 
 
+@pytest.mark.processes
 def test_a_machine_that_lacks_the_runs_disk_is_not_safe(project):
     run = project.start()
     run.torch_save("best.pt", "weights")
@@ -54,6 +57,7 @@ def save_model(run):
     run.torch_save("best.pt", f"weights of {run.id}")
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("is_disk_gone", [False, True])
 def test_a_later_launch_does_not_settle_a_doubt_but_forget_does(project, is_disk_gone):
     earlier = [project.start(folder=f"volume/{name}") for name in "ab"]
@@ -77,6 +81,7 @@ def test_a_later_launch_does_not_settle_a_doubt_but_forget_does(project, is_disk
     assert project.clean("volume/a").status == 0
 
 
+@pytest.mark.processes
 def test_a_named_path_settles_only_the_runs_of_one_command(project):
     for name in "abb":
         project.launch(f"--name={name}", script=lambda run, name=name: run.write(f"../{name}.npy", "weights"))
@@ -84,6 +89,7 @@ def test_a_named_path_settles_only_the_runs_of_one_command(project):
     assert project.fetch("../a.npy").says_safe
 
 
+@pytest.mark.processes
 def test_a_launch_that_never_trained_leaves_no_doubt(project):
     run = project.launch(script=save_model).run
     error = LaunchError("the scripts differ", "expected the same", "copy it")
@@ -93,6 +99,7 @@ def test_a_launch_that_never_trained_leaves_no_doubt(project):
     assert project.launch(script=save_model).has_run_on_finish
 
 
+@pytest.mark.processes
 def test_fetch_and_attach_say_that_on_finish_was_not_run(project):
     run = project.start()
     run.torch_save("best.pt", "weights")
@@ -100,6 +107,7 @@ def test_fetch_and_attach_say_that_on_finish_was_not_run(project):
     assert all("may still be rented" in outcome.text for outcome in (project.fetch(), project.attach(run)))
 
 
+@pytest.mark.processes
 def test_a_new_port_is_remembered(project):
     project.launch(script=lambda run: run.torch_save("best.pt", "weights"))
     new = shutil.move(project.machine.ssh, f"{project.machine.ssh}-new")
@@ -107,6 +115,7 @@ def test_a_new_port_is_remembered(project):
     assert project.read_status()["safe_to_stop"]
 
 
+@pytest.mark.processes
 def test_a_launch_is_the_latest_run_during_its_setup_and_none_if_that_fails(project):
     earlier, folder = project.start(), LaunchFolder()
     with folder.keep_output(["train.py"]):

@@ -67,6 +67,7 @@ def trained_in(worker: int, bucket_mb: float, averaging: str) -> tuple[list[Tens
     return [p.detach().clone() for p in params], lanes
 
 
+@pytest.mark.processes
 def test_processes_agree_with_one_bucket() -> None:
     for results in run(3, trained):
         for averaging in ("plain", "bf16"):

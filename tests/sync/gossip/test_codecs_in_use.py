@@ -65,6 +65,7 @@ def one_worker(worker: int) -> dict[tuple[str, str], list[Tensor]]:
     return values
 
 
+@pytest.mark.processes
 def test_processes_equal_the_simulator_to_the_last_bit() -> None:
     there = run(WORKERS, one_worker)
     for averaging in CODED:
@@ -104,6 +105,7 @@ def interrupted(worker: int) -> dict[str, list[Tensor]]:
     return values
 
 
+@pytest.mark.processes
 def test_resume_is_bitwise() -> None:
     results = run(3, interrupted)
     for averaging in CODED:
@@ -216,6 +218,7 @@ def joined(worker: int, averaging: str) -> float:
     return distance
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("averaging", ["bf16", "int4"])
 def test_parameters_may_come_later(averaging: str) -> None:
     floor = {"bf16": 0.05, "int4": 1e-5}[averaging]
@@ -227,6 +230,7 @@ def other_codec(worker: int) -> None:
     decentralize(torch.optim.SGD([p], lr=0.1), "ring", averaging="int8" if worker else "int4")
 
 
+@pytest.mark.processes
 def test_workers_with_different_codecs_raise() -> None:
     with pytest.raises(Exception, match=r"MismatchError[\s\S]*the averaging method"):
         run(2, other_codec)

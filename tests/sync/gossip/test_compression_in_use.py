@@ -107,6 +107,7 @@ def compare_with_the_simulator(there: list[dict[str, list[Tensor]]], bucket_mb: 
                     assert torch.equal(result, p.detach()[w]), (case, w)
 
 
+@pytest.mark.processes
 def test_processes_equal_the_simulator() -> None:
     there = run(WORKERS, on_processes, list(CASES), WHOLE, False)
     for other in there[1:]:  # ScaleCom gives all processes one model
@@ -120,6 +121,7 @@ def resumed(worker: int) -> tuple[dict[str, list[Tensor]], dict[str, list[Tensor
     return on_processes(worker, list(CASES), TINY, True), on_processes(worker, summed, TINY, False)
 
 
+@pytest.mark.processes
 def test_resume_is_bitwise_and_many_buckets_equal_the_simulator() -> None:
     results = run(WORKERS, resumed)
     compare_with_the_simulator([again for again, _ in results], TINY)
@@ -137,6 +139,7 @@ def far(worker: int) -> None:
         optimizer.step()
 
 
+@pytest.mark.processes
 def test_moniqua_stops_all_processes_where_workers_are_too_far_apart() -> None:
     messages = [outcome.error for outcome in outcomes(WORKERS, far)]
     assert all(messages)

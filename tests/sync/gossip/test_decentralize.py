@@ -48,6 +48,7 @@ def start_values(worker: int) -> list[torch.Tensor]:
     return [*(p.detach() for p in model.parameters()), *model.buffers()]
 
 
+@pytest.mark.processes
 def test_all_workers_start_from_the_weights_of_worker_0() -> None:
     values = run(4, start_values)
     for other in values[1:]:
@@ -81,6 +82,7 @@ MISMATCHES = {
 }
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("what", "said"), MISMATCHES.items())
 def test_a_mismatch_raises_on_every_worker(what: str, said: str) -> None:
     for text in run_among(product([different_models], MISMATCHES), 4, refusal, different_models, what):
@@ -124,6 +126,7 @@ def conserved(worker: int, kind: str) -> tuple[torch.Tensor, torch.Tensor]:
 KINDS = ["sgd", "adamw foreach", "adamw fused", "muon", "nested"]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_exchange_keeps_the_mean(kind: str) -> None:
     results = run_among(KINDS, 4, conserved, kind)
@@ -162,6 +165,7 @@ def odd_parameters(worker: int) -> dict[str, Any]:
     }  # fmt: skip
 
 
+@pytest.mark.processes
 def test_tied_frozen_late_and_gradless_parameters() -> None:
     results = run(4, odd_parameters)
     weights = ring(4)(0).matrix().float()
@@ -202,6 +206,7 @@ def misuse(worker: int, what: str) -> str:
 MISUSES = {"closure": "without a closure", "averaged": "inside averaged", "twice": "gossips already"}
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("what", "said"), MISUSES.items())
 def test_misuse_raises(what: str, said: str) -> None:
     for text in run_among(MISUSES, 4, misuse, what):
@@ -269,6 +274,7 @@ def resumed(worker: int, stop: bool, flush: bool) -> torch.Tensor:
     return _everything(model)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("flush", [False, True])
 def test_resume_is_bitwise(flush: bool) -> None:
     cases = list(product([False, True], repeat=2))
@@ -288,6 +294,7 @@ def with_a_nan(worker: int) -> tuple[int, bool, int]:
     return gossip(optimizer).skipped, bool(_everything(model).isfinite().all()), gossip(optimizer).step
 
 
+@pytest.mark.processes
 def test_a_nan_stays_where_it_arose() -> None:
     assert run(4, with_a_nan) == [(0, True, 4), (0, True, 4), (1, True, 4), (0, True, 4)]
 
@@ -311,6 +318,7 @@ def with_a_scaler(worker: int) -> tuple[int, float, torch.Tensor]:
     return gossip(optimizer).step, optimizer.param_groups[0]["lr"], _everything(model)
 
 
+@pytest.mark.processes
 def test_an_overflow_on_one_worker_keeps_rounds_and_rates_in_step() -> None:
     results = run(4, with_a_scaler)
     assert [f[:2] for f in results] == [(4, 0.1 * 0.5**4)] * 4
@@ -335,6 +343,7 @@ def consensus(worker: int) -> tuple[float, float, list[torch.Tensor], list[torch
     return distance, gossip(optimizer).distance(), own, mean
 
 
+@pytest.mark.processes
 def test_the_consensus_is_the_mean_and_goes_away_again() -> None:
     results = run(4, consensus)
     keys = [*nn.Sequential(_net(), nn.BatchNorm1d(3)).state_dict(), "wide"]
@@ -372,6 +381,7 @@ def alone_in_a_talk(worker: int, topology: str) -> str:
     return ""
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("topology", ["complete", "ring"])
 def test_a_mean_that_one_worker_asks_for_alone_is_never_taken_for_a_round(topology: str) -> None:
     for outcome in outcomes(3, alone_in_a_talk, topology):
@@ -395,6 +405,7 @@ def joins(worker: int, order: str, when: int, alone: bool) -> float:
     return float(late[0])
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("order", ["awc", "atc", "cta"])
 @pytest.mark.parametrize("when", [0, 1])
 def test_an_added_parameter_gets_the_values_of_worker_0(order: str, when: int) -> None:
@@ -402,6 +413,7 @@ def test_an_added_parameter_gets_the_values_of_worker_0(order: str, when: int) -
     assert run_among(cases, 4, joins, order, when, False) == [5.0] * 4
 
 
+@pytest.mark.processes
 def test_a_parameter_that_joins_on_one_worker_ends_all() -> None:
     for outcome in outcomes(3, joins, "awc", 0, True):
         assert "MismatchError" in outcome.error
@@ -421,6 +433,7 @@ def freezes(worker: int, everything: bool) -> tuple[list[torch.Tensor], list[tor
         return [p.detach().clone() for p in model.parameters()], [p.grad for p in model.parameters()]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("everything", [False, True])
 def test_a_parameter_that_is_frozen_stays_one_model(everything: bool) -> None:
     results = run_among([False, True], 4, freezes, everything)
@@ -435,6 +448,7 @@ def different_buffers(worker: int, what: str) -> None:
     decentralize(torch.optim.SGD(model[0].parameters(), lr=0.1), pairs(4), model=model)
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("what", "said"), [("buffer", "'seen'"), ("frozen", "'tail.weight'")])
 def test_tensors_that_are_only_broadcast_must_match_too(what: str, said: str) -> None:
     cases = product([different_buffers], ["buffer", "frozen"])
@@ -455,6 +469,7 @@ def evaluates_first(worker: int, order: str) -> bool:
     return bool(_everything(model).isfinite().all())
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("order", ["awc", "cta"])
 def test_an_evaluation_in_inference_mode_may_come_first(order: str) -> None:
     assert all(run_among(["awc", "cta"], 3, evaluates_first, order))
@@ -473,6 +488,7 @@ def nested(worker: int) -> str:
     return ""
 
 
+@pytest.mark.processes
 def test_a_step_between_two_averaged_contexts_is_refused() -> None:
     assert all("inside averaged" in text for text in run(3, nested))
 
@@ -489,6 +505,7 @@ def tied_later(worker: int) -> bool:
     return torch.equal(one, other)
 
 
+@pytest.mark.processes
 def test_weights_that_are_tied_later_stay_tied() -> None:
     assert all(run(3, tied_later))
 

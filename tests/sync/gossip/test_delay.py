@@ -117,6 +117,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
     return results
 
 
+@pytest.mark.processes
 def test_four_processes_equal_the_simulator() -> None:
     there = run(4, one_worker)
     for k, (order, delay) in enumerate((("awc", TAU), ("atc", 2), ("atc", TAU))):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import cycle, groupby, product
 
 import numpy as np
+import pytest
 import torch
 from torch import Tensor
 
@@ -15,6 +16,8 @@ from hf_decentral.topology import build as build_topology
 from tests.processes import run
 from tests.sync.cases import OPTIMIZERS, pairs, parameters, train_one, train_stacked
 from tests.sync.launches import shared_transport
+
+pytestmark = pytest.mark.processes
 
 WORKERS = 4
 ORDERS = ("awc", "atc", "cta")

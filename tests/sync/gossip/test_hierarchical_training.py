@@ -15,6 +15,8 @@ from tests.processes import run
 from tests.sync.cases import OPTIMIZERS, parameters, train_one, train_stacked
 from tests.sync.launches import shared_transport
 
+pytestmark = pytest.mark.processes
+
 STEPS = 6
 HOSTS = {"2x2": [0, 0, 1, 1], "3x2": [0, 0, 1, 1, 2, 2], "2x3": [0, 0, 0, 1, 1, 1], "uneven": [0, 0, 0, 1, 1]}
 ORDERS = ("awc", "atc")

@@ -9,6 +9,8 @@ from hf_decentral import decentralize, gossip
 from tests import allocations
 from tests.sync.launches import run_among
 
+pytestmark = pytest.mark.processes
+
 SIZE = 1 << 19  # more than one chunk of the weighted sum and of the codecs
 BUFFERS = {"aer": 1, "complete": 1, "one_peer_exponential": 1, "ring": 2}
 CODECS = ["bf16", "fp16", "int8", "int4"]

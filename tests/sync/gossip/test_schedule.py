@@ -115,6 +115,7 @@ def one_worker(worker: int) -> list[Tensor]:
     return [p.detach().clone() for p in params]
 
 
+@pytest.mark.processes
 def test_processes_equal_the_simulator_to_the_last_bit() -> None:
     params = [torch.nn.Parameter(p.expand(WORKERS, *p.shape).clone()) for p in parameters()]
     optimizer = torch.optim.Adam(params, lr=0.05)

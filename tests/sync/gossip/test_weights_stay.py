@@ -66,6 +66,7 @@ def clips_in_a_hook(worker: int) -> list[int]:
     return seen
 
 
+@pytest.mark.processes
 def test_a_hook_sees_all_parameters() -> None:
     assert run(2, clips_in_a_hook) == [[12] * 3] * 2
 
@@ -119,6 +120,7 @@ WRITES: dict[str, Callable[[nn.Module], None]] = {
 }
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("averaging", ["plain", "int8"])
 @pytest.mark.parametrize("name", sorted(WRITES))
 def test_writes_during_an_exchange_are_kept(name: str, averaging: str) -> None:
@@ -158,6 +160,7 @@ def two_points(worker: int) -> tuple[Tensor, float]:
     return model[0].weight.detach(), gossip(optimizer).distance()
 
 
+@pytest.mark.processes
 def test_an_optimizer_may_hold_two_points() -> None:
     first, second = run(2, two_points)
     start = layers()[0].weight.detach()
@@ -186,6 +189,7 @@ def resumed_after_a_write(worker: int, stop: bool) -> Tensor:
     return torch.cat([p.detach().flatten() for p in model.parameters()])
 
 
+@pytest.mark.processes
 def test_resume_is_bitwise_after_a_write_too() -> None:
     through, stopped = run(3, resumed_after_a_write, False), run(3, resumed_after_a_write, True)
     assert all(torch.equal(a, b) for a, b in zip(through, stopped, strict=True))
@@ -262,6 +266,7 @@ def saves(worker: int, folder: str) -> tuple[int, bool]:
     return file.tell(), torch.equal(load_file(path)["0.weight"], model[0].weight)
 
 
+@pytest.mark.processes
 def test_saving_sees_ordinary_tensors(tmp_path: Path) -> None:
     for size, same in run(2, saves, str(tmp_path)):
         assert same
@@ -303,6 +308,7 @@ def goes_on(worker: int) -> dict[str, Tensor]:
     return ends
 
 
+@pytest.mark.processes
 def test_all_go_on_from_what_all_have() -> None:
     for ends in run(2, goes_on):
         assert ends["another optimizer"].tolist() == [[0.5] * 4]
@@ -336,6 +342,7 @@ def learns_inside(worker: int) -> bool:
     return inputs.grad is not None
 
 
+@pytest.mark.processes
 def test_gradients_can_be_taken_inside_averaged() -> None:
     assert all(run(2, learns_inside))
 
@@ -352,6 +359,7 @@ def forks(worker: int) -> int:
     return os.waitpid(child, 0)[1]
 
 
+@pytest.mark.processes
 def test_a_fork_that_ends_waits_for_nobody() -> None:
     assert run(2, forks, timeout=60) == [0, 0]
 
@@ -374,6 +382,7 @@ def removed(worker: int) -> tuple[Tensor, Tensor, str]:
     return common, common, ""
 
 
+@pytest.mark.processes
 def test_an_optimizer_can_be_made_ordinary_again() -> None:
     first, second = run(2, removed)
     assert torch.equal(first[0], second[0])

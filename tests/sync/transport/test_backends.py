@@ -41,6 +41,7 @@ def _found(rank: int) -> tuple[str, str]:
     return get_backend(CPU), get_backend(CPU, dist.new_group())
 
 
+@pytest.mark.processes
 def test_a_real_group():
     assert run(2, _found) == [("gloo", "gloo")] * 2
 
@@ -56,6 +57,7 @@ def _without_a_cpu_backend(rank):
         transport.broadcast_(torch.ones(1))
 
 
+@pytest.mark.processes
 def test_gloo_is_added_to_nccl_only_where_it_connects():
     run(2, _without_a_cpu_backend)
 
@@ -83,6 +85,7 @@ def _released(rank):
     return counts
 
 
+@pytest.mark.processes
 def test_a_released_transport_keeps_no_threads_files_or_groups():
     for counts in run(2, _released):
         assert counts == [(counts[0][0], counts[0][1], 1)] * 4

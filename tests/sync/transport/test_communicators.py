@@ -22,6 +22,8 @@ from tests.processes import run
 from tests.streams import stand_in_gpu
 from tests.warm import PYTHON
 
+pytestmark = pytest.mark.processes
+
 
 def count_communicators(train):
     """Count the groups of this process that may carry GPU tensors, with the script's default group."""
@@ -132,7 +134,6 @@ dist.barrier()
 
 
 @needs_namespaces
-@pytest.mark.processes
 def test_host_names_on_loopback_cost_no_failed_trial_of_gloo(tmp_path):
     with Machines(tmp_path) as machines:
         machines.write("worker.py", GLOO_BESIDE_NCCL)

@@ -23,6 +23,8 @@ from tests.cases import each
 from tests.processes import run
 from tests.streams import COLLECTIVE_SECONDS, Gpu, Stream, stand_in_gpu
 
+pytestmark = pytest.mark.processes
+
 WIDTH, APART, PAIRED = 32, [0, 1, 2, 3], [0, 0, 1, 1]
 CASES = {
     "pairs": ("one_peer_exponential", "plain", APART, torch.bfloat16),

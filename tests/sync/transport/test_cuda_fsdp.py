@@ -3,6 +3,7 @@
 from functools import partial
 from unittest.mock import patch
 
+import pytest
 import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -12,6 +13,8 @@ from hf_decentral import QuantizedAllReduce
 from tests.processes import run
 from tests.streams import Event, Gpu, Stream, stand_in_gpu
 from tests.sync.transport.hook_buffers import release_hook_buffers
+
+pytestmark = pytest.mark.processes
 
 
 def early_frees():

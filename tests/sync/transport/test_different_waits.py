@@ -14,6 +14,8 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.sync.gossip import decentralize, gossip
 from tests.processes import outcomes, run
 
+pytestmark = pytest.mark.processes
+
 
 def differ(worker: int, topology: str, what: str) -> str:
     """Worker 1 leaves out its last step, or freezes a layer alone, which all workers must agree on."""

@@ -6,6 +6,7 @@ import os
 import re
 import time
 
+import pytest
 import torch
 import torch.distributed as dist
 
@@ -13,6 +14,8 @@ from hf_decentral import topology
 from hf_decentral.errors import LaunchError, PeerLost
 from hf_decentral.sync.transport import ProcessTransport, Send
 from tests.processes import run
+
+pytestmark = pytest.mark.processes
 
 
 def in_a_hurry(worker: int) -> list[tuple[float, str]]:

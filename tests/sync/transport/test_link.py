@@ -58,6 +58,7 @@ def _run_collectives(rank, workers):
     transport.gather(None)  # other links still work
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("workers", [[1, 1], [2, 1, 1]])
 def test_collectives_gossip_and_abort_on_several_connections(workers):
     run(sum(workers), _run_collectives, workers)

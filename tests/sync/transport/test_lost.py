@@ -19,6 +19,8 @@ from hf_decentral.sync.transport.lost import WorkerStatusStore
 from tests.processes import outcomes, run
 from tests.sync.launches import run_among, shared_transport
 
+pytestmark = pytest.mark.processes
+
 
 def train(worker: int, topology: str, odd_one: int, what: str) -> tuple[tuple[int, ...], str, float]:
     x = torch.nn.Parameter(torch.zeros(1000))

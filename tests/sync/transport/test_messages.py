@@ -94,5 +94,6 @@ def _gathers(rank):
     dist.barrier()
 
 
+@pytest.mark.processes
 def test_gather_returns_all_values_or_fails_on_every_rank():
     run(3, _gathers)

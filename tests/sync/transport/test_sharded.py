@@ -110,6 +110,7 @@ def watched(worker: int, hosts: tuple[int, ...], length: int) -> dict[int, int]:
     return to
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(("layout", "length"), [("2x2", 37), ("2x3", 37), ("2x3", 4)])
 def test_one_copy_of_the_parameters_leaves_a_host(layout: str, length: int) -> None:
     hosts = LAYOUTS[layout]
@@ -136,6 +137,7 @@ def equal_half(worker: int, dtype: torch.dtype) -> Tensor:
     return x.detach()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_equal_workers_in_half_precision_do_not_drift(dtype: torch.dtype) -> None:
     for x in run_among([torch.bfloat16, torch.float16], 6, equal_half, dtype):
@@ -152,6 +154,7 @@ def allocated(worker: int, size: int) -> tuple[int, float]:
     return allocations.of_exchanges(handle), allocations.held(handle) / x.nbytes
 
 
+@pytest.mark.processes
 def test_it_keeps_a_copy_and_a_shard_and_allocates_nothing_later() -> None:
     size = 1 << 18
     for fresh, held in run(4, allocated, size):
@@ -165,6 +168,7 @@ def collectives(worker: int, hosts: tuple[int, ...]) -> list[tuple[int, ...]]:
     return sorted(transport._groups)
 
 
+@pytest.mark.processes
 def test_groups_are_opened_only_where_a_collective_is_used() -> None:
     assert run(5, collectives, (0, 0, 0, 1, 1))[0] == [(0, 1, 2, 3, 4)]
     assert run(6, collectives, LAYOUTS["3x2"])[0] == [tuple(range(6))]
@@ -213,6 +217,7 @@ def train(worker: int, phase: int, what: str) -> tuple[tuple[int, ...], str]:
     return (), ""
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("what", ["kill", "slow"])
 @pytest.mark.parametrize("phase", [1, 2, 3])
 def test_a_worker_lost_in_any_phase_is_named_by_all_others(phase: int, what: str) -> None:
@@ -234,6 +239,7 @@ def other_hosts(worker: int) -> str:
     return ""
 
 
+@pytest.mark.processes
 def test_workers_that_disagree_on_the_hosts_raise() -> None:
     for text in run(4, other_hosts):
         assert "hosts" in text

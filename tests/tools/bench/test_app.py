@@ -40,6 +40,7 @@ def measured(words: list[str], file: Path) -> tuple[dict, str]:
     return json.loads(file.read_text()), done.stdout
 
 
+@pytest.mark.processes
 @shaped
 def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
     (tmp_path / "decent_dp").mkdir()
@@ -62,6 +63,7 @@ def test_on_shaped_hosts_without_the_rival(tmp_path: Path):
     assert not [name for name in os.listdir(tmp_path) if ".part" in name]
 
 
+@pytest.mark.processes
 def test_time_only_reports_no_memory(tmp_path: Path):
     words = [*VERB, *SHORT, "--hosts", "2", "--variants", "ddp_powersgd:2", "--time-only"]
     _, case = measured(words, tmp_path / "step.json")[0]["cases"]
@@ -70,6 +72,7 @@ def test_time_only_reports_no_memory(tmp_path: Path):
         run("bench", ["--memory", "--time-only"])
 
 
+@pytest.mark.processes
 def test_on_loopback_with_everything(tmp_path: Path):
     words = [*VERB, "--hosts", "2", "--workers_per_host", "1", "--model", "gpt2-nano", "--block_size", "8"]
     words += ["--warmup", "0", "--steps", "1", "--blocks", "1", "--variants", "ddp_tuned,ring,decent_dp:aer"]
@@ -86,6 +89,7 @@ def test_on_loopback_with_everything(tmp_path: Path):
     assert json.loads((tmp_path / "traces" / "ring.json").read_text())["traceEvents"]
 
 
+@pytest.mark.processes
 @shaped
 def test_an_interrupted_benchmark_leaves_nothing(tmp_path: Path):
     (tmp_path / "temporary").mkdir()
@@ -166,6 +170,7 @@ def test_flags_that_contradict_the_launcher(monkeypatch: pytest.MonkeyPatch):
         run("bench", ["--hosts", "4"])
 
 
+@pytest.mark.processes
 def test_errors_have_no_traceback():
     done = subprocess.run(
         [*SCRIPT, "--link", "quick"], capture_output=True, text=True, env=environment(), timeout=120
@@ -175,6 +180,7 @@ def test_errors_have_no_traceback():
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.processes
 def test_help_explains_the_flags():
     done = subprocess.run([*VERB, "--help"], capture_output=True, text=True, env=environment(), timeout=120)
     assert done.returncode == 0
@@ -183,6 +189,7 @@ def test_help_explains_the_flags():
     )
 
 
+@pytest.mark.processes
 def test_accumadam_is_compared_with_adamw_and_the_rival(tmp_path: Path):
     pytest.importorskip("decent_dp")
     variants = "decent_dp:complete,complete,complete+unfused"

@@ -18,6 +18,7 @@ def test_two_threads_of_one_core_count_once(tmp_path, monkeypatch):
     assert cores.list_cores() == [1, 2, 4]
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("surplus", [0, 1])
 def test_a_worker_is_pinned_unless_there_are_more_workers_than_cores(surplus):
     available = cores.list_cores()

@@ -19,7 +19,7 @@ from hf_decentral.errors import LaunchError
 from hf_decentral.tools.bench import launch
 from tests.tools.bench.hosts import left_by, shaped
 
-pytestmark = pytest.mark.processes  # the package starts them, where tests/conftest.py does not look
+pytestmark = pytest.mark.processes
 
 TELL = """
 import json, os, sys

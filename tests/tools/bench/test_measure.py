@@ -13,6 +13,8 @@ from hf_decentral.tools.bench.models import WorkerContext
 from hf_decentral.tools.bench.settings import BenchmarkSettings
 from tests.processes import run
 
+pytestmark = pytest.mark.processes
+
 PARAMETER_BYTES = 100_000
 SETTINGS = BenchmarkSettings(
     step_seconds=4e-3, parameter_bytes=PARAMETER_BYTES, steps=2, warmup=1, slow_worker="1=3",

@@ -15,7 +15,7 @@ from hf_decentral.tools.bench import launch, namespaces
 from hf_decentral.tools.bench.namespaces import NamespaceHosts, RootlessNamespaceHosts
 from tests.tools.bench.hosts import left_by, shaped
 
-pytestmark = pytest.mark.processes  # the package starts them, where tests/conftest.py does not look
+pytestmark = pytest.mark.processes
 
 SEND = """
 import socket, sys

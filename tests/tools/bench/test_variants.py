@@ -84,6 +84,7 @@ def trained(rank: int, names: tuple[str, ...], each: int = 1) -> dict[str, list[
     return values
 
 
+@pytest.mark.processes
 def test_every_variant_trains_and_keeps_what_it_promises():
     names = (*RIVALS, *OURS, *DECENT)
     first, second = run(2, trained, names)
@@ -115,10 +116,12 @@ def sent_from_the_start(rank: int) -> float:
     return sent / model.weight.nbytes
 
 
+@pytest.mark.processes
 def test_compressing_variants_never_send_a_whole_model():
     assert all(0 < share < 0.2 for share in run(2, sent_from_the_start))
 
 
+@pytest.mark.processes
 def test_fsdp_inside_a_host_trains_as_whole_models_do():
     first, mate, other, _ = run(4, trained, ("none", "ddp", *SHARDED), 2)
     torch.testing.assert_close(torch.tensor(first["hsdp"]), torch.tensor(first["ddp"]))

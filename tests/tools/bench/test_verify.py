@@ -20,6 +20,8 @@ from tests.processes import run
 from tests.streams import Event, Gpu, Stream, reusing_freed_memory, stand_in_gpu
 from tests.sync.transport.hook_buffers import release_hook_buffers
 
+pytestmark = pytest.mark.processes
+
 
 def verified(rank):
     """Verify while half of each message with weights or gradients arrives as zeros."""

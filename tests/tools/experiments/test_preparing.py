@@ -10,6 +10,8 @@ from hf_decentral.errors import PeerLost
 from hf_decentral.tools.experiments.preparing import wait_for_data_preparation
 from tests.processes import outcomes
 
+pytestmark = pytest.mark.processes
+
 TIMEOUT = 2.0
 
 

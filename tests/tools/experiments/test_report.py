@@ -120,6 +120,7 @@ def test_runs_that_differ_get_a_warning(tmp_path, part, key):
     ]
 
 
+@pytest.mark.processes
 def test_bleu_p_value_is_that_of_sacrebleus_command(tmp_path):
     folders = [translation(tmp_path / "a", 0.2), translation(tmp_path / "b", 0.21)]
     command = [sys.executable, "-m", "sacrebleu", folders[0] / "references.txt", "--paired-bs", "-f", "text"]

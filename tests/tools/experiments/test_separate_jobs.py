@@ -65,6 +65,7 @@ def test_a_run_that_is_training_is_left_alone(flags):
     assert Path("out/aer/metrics.jsonl").read_text() == "kept"
 
 
+@pytest.mark.processes
 def test_a_killed_job_leaves_no_lock():
     code = "import pathlib; from hf_decentral.tools.experiments.locks import lock_folder as lock\n"
     code += "with lock(pathlib.Path('run')): print(flush=True); input()"
@@ -77,6 +78,7 @@ def test_a_killed_job_leaves_no_lock():
         pass
 
 
+@pytest.mark.processes
 def test_the_written_commands_refuse_a_locked_or_finished_run():
     def start():
         variables = os.environ | {"MACHINE_RANK": "0", "MASTER_ADDR": "127.0.0.1"}

@@ -62,6 +62,7 @@ def command_line(folder: Path, predictions: list[str], references: list[list[str
     return content
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("flags", "options"),
     [
@@ -82,6 +83,7 @@ def test_score_and_signature_are_the_command_lines(tmp_path, flags, options):
     assert scored.signature == expected["signature"]
 
 
+@pytest.mark.processes
 def test_two_references_and_chinese_are_the_command_lines(tmp_path):
     predictions, first, second = prose(40)
     expected = command_line(tmp_path, predictions, [first, second])

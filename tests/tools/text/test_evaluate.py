@@ -119,6 +119,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return content
 
 
+@pytest.mark.processes
 def test_loaded_from_a_path_they_are_our_functions(told):
     scored = bleu(PREDICTIONS, REFERENCES, target_lang="de", lowercase=True)
     assert told["bleu"]["score"] == scored.score > 1
@@ -128,21 +129,25 @@ def test_loaded_from_a_path_they_are_our_functions(told):
     assert told["names"] == {"bleu": "decentral_bleu", "meteor": "decentral_meteor"}
 
 
+@pytest.mark.processes
 def test_imported_and_fed_in_batches_it_is_the_same(told):
     assert told["imported"] == told["bleu"]
 
 
+@pytest.mark.processes
 def test_three_processes_one_without_sentences_give_the_score_of_one(told):
     assert told["three"]["0"] == {"bleu": told["bleu"], "meteor": told["meteor"]}
     assert told["three"]["1"] == told["three"]["2"] == {"bleu": None, "meteor": None}
 
 
+@pytest.mark.processes
 def test_wrong_sentences_are_named(told):
     assert told["null"][0] == told["unequal"][0] == "DataError"
     assert "'None', a NoneType, was given as predictions[0]" in told["null"][1]
     assert "0 predictions and 1 entries" in told["unequal"][1]
 
 
+@pytest.mark.processes
 def test_the_functions_need_neither_evaluate_nor_torch(tmp_path):
     place = small_wordnet.unpacked(tmp_path)
     ask = (

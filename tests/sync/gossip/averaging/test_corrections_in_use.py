@@ -81,6 +81,7 @@ def one_worker(worker: int) -> list[list[Tensor]]:
     return [results[case] for case in CASES]
 
 
+@pytest.mark.processes
 def test_four_processes_equal_the_simulator() -> None:
     """To the last bit where workers talk in pairs; a mean over three and more is summed in another order."""
     there = run(WORKERS, one_worker)
@@ -134,6 +135,7 @@ def interrupted(worker: int) -> dict[str, list[list[Tensor]]]:
         return {method: [trained(worker, method, stop, **how) for stop in (False, True)] for method in ROWS}
 
 
+@pytest.mark.processes
 def test_resume_is_bitwise() -> None:
     for result in run(3, interrupted):
         for method, (whole, resumed) in result.items():
@@ -182,6 +184,7 @@ def joined(worker: int) -> dict[str, tuple[float, bool]]:
     return values
 
 
+@pytest.mark.processes
 def test_parameters_may_come_later() -> None:
     for result in run(3, joined):
         for method, (distance, moved) in result.items():

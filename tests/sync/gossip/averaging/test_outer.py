@@ -235,6 +235,7 @@ def one_worker(worker: int) -> dict[str, list[Tensor]]:
     return values
 
 
+@pytest.mark.processes
 def test_four_processes_equal_the_simulator() -> None:
     there = run(4, one_worker)
     for name in ("diloco(int4)", "sparseloco(0.5)"):  # the last step had a round
