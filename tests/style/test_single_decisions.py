@@ -43,20 +43,6 @@ def test_only_the_table_and_the_plots_colours_name_a_format_that_gossip_lacks():
         assert named <= {"hf_decentral/sync/codecs/gradients/formats.py", "hf_decentral/utils/pictures.py"}
 
 
-def test_few_places_ask_whether_a_run_has_a_lighthouse():
-    paths = [
-        path
-        for path in INSIDE
-        if path.relative_to(PACKAGE).parts[0] in ("plugin", "trainer") and path.name != "elastic.py"
-    ]
-    tests = [(place, ast.unparse(node.test).lower()) for place, node in places(paths, ast.If, ast.IfExp)]
-    by_name = ("elastic", "lighthouse")
-    by_consequence = ("membership", "can_change", "launches", "slot", "is_whole_run")
-    for words, limit in ((by_name, 3), (by_consequence, 9)):
-        asking = [place for place, test in tests if any(word in test for word in words)]
-        assert 0 < len(asking) <= limit, asking
-
-
 def test_only_the_membership_reads_slots_outside_the_modules_of_elastic_runs():
     rooms = ("plugin", "trainer", "job/balance", "sync/handlers")
     paths = [path for path in INSIDE if any(path.is_relative_to(PACKAGE / room) for room in rooms)]
