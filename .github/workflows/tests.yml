@@ -14,6 +14,29 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"  # that of constraints.txt
+
+      - name: Install the CPU build of torch
+        run: |
+          python -m venv .venv
+          .venv/bin/python -m pip install --quiet --constraint constraints.txt uv
+          .venv/bin/uv pip install --quiet --no-cache --compile-bytecode --python .venv/bin/python \
+              --constraint constraints.txt --torch-backend cpu torch
+
+      # With CI set, a test skipped for lack of a system program would fail the run. test-all installs those.
+      - name: Lint, check types and run the quick tests
+        run: env -u CI make test
+
   test-all:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
