@@ -38,7 +38,7 @@ failures: dict[torch.device, str] = {}
 
 
 class _Variant(NamedTuple):
-    """What is fixed in a compiled kernel."""
+    """The device, dtypes and options for which a kernel is compiled."""
 
     device: torch.device
     dtype: torch.dtype

@@ -167,9 +167,13 @@ class TopologyChooser:
         known = next((plan for plan in plans if not is_auto_topology(plan[0])), None)
 
         def make() -> list[tuple[str, str]]:
-            own = self._settings.averaging
-            if known is not None and self._settings.is_explicitly_set("averaging") and known[1] != own:
-                raise checkpoint_mismatch_error(f"averaging {known[1]!r}", f"averaging {own!r}")
+            given_averaging = self._settings.averaging
+            if (
+                known is not None
+                and self._settings.is_explicitly_set("averaging")
+                and known[1] != given_averaging
+            ):
+                raise checkpoint_mismatch_error(f"averaging {known[1]!r}", f"averaging {given_averaging!r}")
             return plans
 
         transport = self._trials[0].handle.transport

@@ -71,7 +71,7 @@ class Plugin(Protocol):
 
     @property
     def lifecycle(self) -> RunLifecycle:
-        """What starts and checks the run."""
+        """The object that starts and checks the run."""
 
     @property
     def gossips(self) -> bool:

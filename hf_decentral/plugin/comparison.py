@@ -92,7 +92,9 @@ class MachineComparison:
         if firsts := self._state.machines.first_ranks:
             every = gather(self._describe_machine(describe) if self._describes_machine else {})
             self._state.differences.pop("data", None)  # a second train() may have other data
-            self._state.has_other_data = self._record({name: every[rank] for rank, name in firsts.items()})
+            self._state.has_other_data = self._record_differences(
+                {name: every[rank] for rank, name in firsts.items()}
+            )
 
     def publish_prepared(self, key: str, loaders: Sequence[Any], describe: Describe) -> None:
         """Publish once for each key what a loop has prepared after its model, for :meth:`poll` to compare."""
@@ -100,7 +102,7 @@ class MachineComparison:
             self._pending.discard(self._prepared_key)
             self._prepared_key = key
             self._fingerprint_loaders(loaders)
-            self._publish(key, self._describe_machine(describe))
+            self._publish_topics(key, self._describe_machine(describe))
 
     def poll(self) -> None:
         """Publish the code now and then, since training imports more, and compare what all have published.
@@ -116,7 +118,7 @@ class MachineComparison:
     def compare_code(self) -> None:
         """Publish the code that is imported by now, and compare what all have published. It does not wait."""
         if self._describes_machine:
-            self._publish("code", {"script": self._encode_code()})
+            self._publish_topics("code", {"script": self._encode_code()})
             self._compare_published()
 
     def _compare_published(self) -> None:
@@ -127,9 +129,11 @@ class MachineComparison:
                     list(keys.values())
                 ):
                     self._pending.remove(key)
-                    self._record({name: json.loads(store.get(where)) for name, where in keys.items()})
+                    self._record_differences(
+                        {name: json.loads(store.get(where)) for name, where in keys.items()}
+                    )
 
-    def _publish(self, key: str, topics: Topics) -> None:
+    def _publish_topics(self, key: str, topics: Topics) -> None:
         machines = self._state.machines
         with suppress(dist.DistError):  # the store ended with its machine, which backward will name
             machines.open_store().set(f"{key}/{machines.rank}", json.dumps(topics))
@@ -174,7 +178,7 @@ class MachineComparison:
             named = {f"the data of loader {k}": dataset for k, dataset in enumerate(datasets, 1)}
             self._fingerprint_data(named, [getattr(loader, "collate_fn", None) for loader in loaders])
 
-    def _record(self, by_machine: Mapping[str, Topics]) -> bool:
+    def _record_differences(self, by_machine: Mapping[str, Topics]) -> bool:
         """Record how the machines differ from the first, warn of news, and return whether any data differ."""
         compare = {"script": self._compare_code, "data": _compare_data, "arguments": self._compare_arguments}
         (first_name, first), *others = by_machine.items()

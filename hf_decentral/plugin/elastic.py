@@ -159,11 +159,13 @@ class ElasticRunReport(RunReport):
 
     def _collect_summary(self, stage: str) -> RunSummary:
         tally, slot = self._tally, self._settings.slot or 0
-        own = tally.get_totals()
-        seconds = tally.others | {slot: own.compute_seconds}
+        local_totals = tally.get_totals()
+        seconds = tally.others | {slot: local_totals.compute_seconds}
         names = {k: describe_host(k) for k in range(self._settings.slots or 1)}
         note = f", on {names[slot]}" + ("" if read_launch_info().names else f" ({socket.gethostname()})")
-        return RunSummary("machine", [[own]], seconds, names, self._state.link, tally.faults, note, own=slot)
+        return RunSummary(
+            "machine", [[local_totals]], seconds, names, self._state.link, tally.faults, note, own=slot
+        )
 
 
 class ElasticRunLifecycle(RunLifecycle):

@@ -119,7 +119,7 @@ class GradientSyncPatches:
         if outside and self._accelerator.is_fsdp2:
             raise make_outside_weights_error(outside)
         if not self._handler.reduces_gradients or get_sharding_backend_name(self._accelerator):
-            for model in models:  # they will get no wrapper that could replace an earlier one
+            for model in models:  # these models get no new wrapper to replace an earlier one
                 retire_owners(model)
         prepared = original(*args, **kwargs)
         if optimized and type(self._handler) is AllReduceHandler:

@@ -135,7 +135,7 @@ class RunLifecycle:
         state = self._state
         if not (state.has_trainer and state.shares.is_balanced):  # no Trainer shares out this step
             refuse_same_batch_in_loop(self._settings, accelerator.num_processes)
-        if not state.has_trainer:  # which has compared everything
+        if not state.has_trainer:  # a Trainer has compared the machines already
             key = f"prepared/{self._starts},{len(accelerator._optimizers)},{len(accelerator._schedulers)}"
             describe = partial(self._describe_loop, accelerator)
             self.comparison.publish_prepared(key, accelerator._dataloaders, describe)

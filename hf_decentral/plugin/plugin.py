@@ -288,8 +288,10 @@ class DecentralizedPlugin(TrainingLoopHelpersMixin):
             same: whether the checkpoint has the same number of workers.
         """
         if self.auto is not None:
-            own = [prepared.optimizer for prepared in self.accelerator._optimizers]
-            self.auto.restore_auto_topology(own, [state.get(STATE_KEY, {}) for state in optimizers], same)
+            prepared_optimizers = [prepared.optimizer for prepared in self.accelerator._optimizers]
+            self.auto.restore_auto_topology(
+                prepared_optimizers, [state.get(STATE_KEY, {}) for state in optimizers], same
+            )
 
     @property
     def gossips(self) -> bool:

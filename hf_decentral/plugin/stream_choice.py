@@ -68,7 +68,7 @@ def copy_initial_weights(handle: Gossip) -> SharedModel | None:
 
 
 class _Measurement(NamedTuple):
-    """What one process contributes to the choice."""
+    """One process's times and sizes, from which the stream is chosen."""
 
     step_seconds: float
     model_bytes: int
@@ -171,7 +171,7 @@ class StreamReview:
         self._step_ended = now
         if stream.schedule != self._schedule:
             self._schedule = stream.schedule
-            self._restart(stream)
+            self._restart_timing(stream)
         is_due = handle.step in _EARLY_REVIEWS or handle.step % _REVIEW_EVERY == 0
         if not is_due or len(self._durations) < _MIN_REVIEWED_STEPS:
             return None
@@ -179,14 +179,14 @@ class StreamReview:
         # The slowest machine waits only for the link, and only a machine's first worker receives from it.
         receives = stream.machines.is_first_worker(handle.worker)
         gathered = gather_from_all_processes(handle.transport, (receives, waited, median(self._durations)))
-        self._restart(stream)
-        return self._judge(stream.schedule, *min(times for receives, *times in gathered if receives))
+        self._restart_timing(stream)
+        return self._judge_schedule(stream.schedule, *min(times for receives, *times in gathered if receives))
 
-    def _restart(self, stream: Stream) -> None:
+    def _restart_timing(self, stream: Stream) -> None:
         self._durations = []
         self._waited_before = stream.stopwatch.seconds
 
-    def _judge(self, schedule: StreamSchedule, waited: float, step: float) -> StreamChoice | None:
+    def _judge_schedule(self, schedule: StreamSchedule, waited: float, step: float) -> StreamChoice | None:
         share, before, self._share_at_change = waited / step, self._share_at_change, math.inf
         if share > _CLEARLY_LESS * before:  # sending less did not help, so the link is not the cause
             self._tolerated_share = share / _CLEARLY_LESS

@@ -182,15 +182,15 @@ class AcceleratorPatches:
             self._clear_already_prepared_flag(model)
         if accelerator.native_amp and not getattr(model, "_is_accelerate_prepared", False):
             _remove_autocast_wrapper(model)
-        own = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
+        script_kwargs = accelerator.ddp_handler  # only now: a user's Trainer may set one after attach()
         if wraps and not handler.uses_stock_all_reduce:
-            accelerator.ddp_handler = build_ddp_kwargs(handler, own, model)
+            accelerator.ddp_handler = build_ddp_kwargs(handler, script_kwargs, model)
         try:
             # evaluation_mode skips only DDP: device placement, autocast and compilation stay.
             with replace_ddp_broadcast():
                 prepared = original(model, device_placement=device_placement, evaluation_mode=not wraps)
         finally:
-            accelerator.ddp_handler = own
+            accelerator.ddp_handler = script_kwargs
         if not evaluation_mode:
             self._new_models.append(prepared)
             # Loops written for DDP call no_sync().

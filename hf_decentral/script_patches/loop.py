@@ -151,18 +151,18 @@ class UnmodifiedScriptPlugin(DecentralizedPlugin):
             other_plugins: the plugins of the script's other Accelerators, whose models may train on these
                 batches.
         """
-        own = LoaderIteration.from_calling_generator()
+        iteration = LoaderIteration.from_calling_generator()
         refs = weakref.ref(self), *other_plugins  # an epoch must not keep the earlier models of a sweep alive
-        begun = list(self._begin_loader_iteration(own, refs))
+        begun = list(self._begin_loader_iteration(iteration, refs))
         try:
             yield from batches
             # All workers step together, so all get here.
             for ref, first_step in begun:
                 if (plugin := ref()) is not None:
-                    plugin._average_if_epoch_ended(own, first_step)
+                    plugin._average_if_epoch_ended(iteration, first_step)
         finally:
             for plugin in filter(None, (ref() for ref, _ in begun)):
-                plugin._passes.remove(own)
+                plugin._passes.remove(iteration)
 
     def _begin_loader_iteration(
         self, iteration: LoaderIteration, plugin_refs: Iterable[_Ref]

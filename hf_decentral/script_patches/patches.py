@@ -200,7 +200,9 @@ class ScriptPatches:
             return batches
         # skip_first_batches() returns a loader that no Accelerator lists.
         owners = (
-            p for p in self._list_live_plugins() if any(loader is own for own in p.accelerator._dataloaders)
+            p
+            for p in self._list_live_plugins()
+            if any(loader is prepared for prepared in p.accelerator._dataloaders)
         )
         owner = next(owners, self._latest)
         return owner.iterate_loader_with_averaging(

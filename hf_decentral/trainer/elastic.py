@@ -160,12 +160,12 @@ class ElasticTrainerPatches:
             *(describe_host(config.slot), config.slots),
         )
         whole = trainer.train_dataset
-        own = trainer.train_dataset = shard_dataset(whole, config.slot, config.slots)
+        local_dataset = trainer.train_dataset = shard_dataset(whole, config.slot, config.slots)
         try:
             loader = original()
         finally:
             trainer.train_dataset = whole
-        if trainer.num_examples(loader) > len(own):
+        if trainer.num_examples(loader) > len(local_dataset):
             raise make_elastic_refusal("a training loader with other data")
         return loader
 
@@ -267,10 +267,10 @@ class ElasticTrainerPatches:
         If it saved only a final model, return 1. Each host has its own subfolder, so a script that looks for
         checkpoints directly in ``output_dir`` does not find these.
         """
-        own = Path(self._slot_folder)
-        if self._slot_folder in _trained_in or not own.is_dir():
+        slot_folder = Path(self._slot_folder)
+        if self._slot_folder in _trained_in or not slot_folder.is_dir():
             return 0
-        has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (own, self._output))
+        has_model = any(Path(folder, TRAINING_ARGS_NAME).exists() for folder in (slot_folder, self._output))
         return max(self._slot_checkpoints.list_complete_checkpoints(), default=int(has_model))
 
     @wraps_method(TrainerLayer.ELASTIC, "get_batch_samples")

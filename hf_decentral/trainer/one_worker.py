@@ -99,7 +99,7 @@ class OneWorkerRegrouping:
             backward = partial(_run_weighted_backward, accelerator.backward, weight)
             stack.enter_context(temporarily_set_attributes(accelerator, backward=backward))
             if self._sums is not None:
-                stack.enter_context(self._sums.watch_pass(model, group.sample_batches))
+                stack.enter_context(self._sums.watch_pass(model, group.batch_indices))
             loss = training_step(build_inputs(group, self._collated, self._batches, self._rule))
         if self._sums is not None and not self._queue:
             logged, means = cast(Any, self._trainer)._metrics["train"], self._sums.compute_means().values()

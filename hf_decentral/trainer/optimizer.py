@@ -94,7 +94,7 @@ def _name_other_optimizer(trainer: PluginTrainer) -> str | None:
     row = table.get_optimizer_entry(arguments.parse_optimizer_name(trainer.args.optim))
     kind: Any = MuonAdamW if row.factory_taking_whole_model else row.make
     wrapped = _list_wrapped(trainer.optimizer)
-    return None if any(isinstance(own, kind) for own in wrapped) else type(wrapped[-1]).__name__
+    return None if any(isinstance(layer, kind) for layer in wrapped) else type(wrapped[-1]).__name__
 
 
 def _warn_if_flags_unused(trainer: PluginTrainer) -> None:

@@ -193,8 +193,10 @@ class DecentralizedTrainerMixin(upstream.TrainerMixin):
     @_skip_override_under_plain_ddp
     def set_initial_training_values(self, args: TrainingArguments, dataloader: Any) -> tuple[Any, ...]:
         """Compute the numbers of epochs and steps from the worker with the fewest batches."""
-        own: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
-        return data.sync_step_counts_to_shortest_loader(self._make_desync_detecting_gather("the steps"), own)
+        local_values: tuple[Any, ...] = super().set_initial_training_values(args, dataloader)
+        return data.sync_step_counts_to_shortest_loader(
+            self._make_desync_detecting_gather("the steps"), local_values
+        )
 
     def _init_training_state(
         self, max_steps: int, per_epoch: int, epochs: int, checkpoint: str | None, trial: Any

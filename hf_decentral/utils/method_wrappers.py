@@ -30,7 +30,7 @@ class TrainerLayer(IntEnum):
     TRL_METRICS = auto()
     BALANCE = auto()
     ELASTIC = auto()  # it chooses the position in the data that balancing reads from
-    SAME_BATCH = auto()  # it takes back how the loader was dealt
+    SAME_BATCH = auto()  # it undoes the loader's sharding among the workers
     STREAM_END = auto()
     TIMING = auto()
 
@@ -106,10 +106,10 @@ class _ClassMethod:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         method = _find_in_class(self._target, self._name)
         with nullcontext() if method is self._unpatched else self._enter_later_patch():
-            return _bind(method, self._target)(*args, **kwargs)
+            return _bind_method(method, self._target)(*args, **kwargs)
 
     def call_unpatched(self, /, *args: Any, **kwargs: Any) -> Any:
-        return _bind(self._unpatched, self._target)(*args, **kwargs)
+        return _bind_method(self._unpatched, self._target)(*args, **kwargs)
 
     @contextmanager
     def _enter_later_patch(self) -> Iterator[None]:
@@ -177,7 +177,7 @@ def _build_chain(original: Method, wrappers: dict[Layer, Method], name: str, wra
 
 def call_class_method(target: object, name: str, /, *args: Any, **kwargs: Any) -> Any:
     """Call a method as Python would if the instance had no attribute of that name."""
-    return _bind(_find_in_class(target, name), target)(*args, **kwargs)
+    return _bind_method(_find_in_class(target, name), target)(*args, **kwargs)
 
 
 def _find_in_class(target: object, name: str) -> Any:
@@ -187,6 +187,6 @@ def _find_in_class(target: object, name: str) -> Any:
     return vars(kind)[name]
 
 
-def _bind(method: Any, target: object) -> Any:
+def _bind_method(method: Any, target: object) -> Any:
     # A mock, or another object's bound method, gets no ``self``.
     return method.__get__(target, type(target)) if hasattr(method, "__get__") else method

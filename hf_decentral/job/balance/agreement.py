@@ -221,7 +221,7 @@ class RowAgreement:
         for part in passes:
             # Where micro-batches share a pass, only their total counts, or each sample has as many labels.
             count = self._count_labels(step, part)
-            for batch, samples in Counter(part.sample_batches).items():
+            for batch, samples in Counter(part.batch_indices).items():
                 labels[batch] += count * (samples / part.size)
         state = sorted(self._speeds.items()), self._single_pass, self._steps - self._policy_began
         view = zlib.crc32(repr((*state, *map(int, self.limits), *self._sharing.view)).encode())

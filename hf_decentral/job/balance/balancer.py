@@ -210,10 +210,10 @@ class BatchBalancer:
                 rows = RowRange(rows.batch, 0, len(step.batches[rows.batch]))
                 reader.load_missing_row_ranges(step, [rows])
             first = rows.batch // accumulation * accumulation
-            own = sum(labels if is_local else labels[first : first + accumulation])
-            rounds = [batch % accumulation for batch in rows.sample_batches]
+            step_labels = sum(labels if is_local else labels[first : first + accumulation])
+            rounds = [batch % accumulation for batch in rows.batch_indices]
             place = inputs_counted, rounds, index == 0, index == len(ranges) - 1
-            yield WeightedMicroBatch(step.loaded[rows], scale * weight, own, sum(labels), *place)
+            yield WeightedMicroBatch(step.loaded[rows], scale * weight, step_labels, sum(labels), *place)
 
     def _compute_loss_weight(self, step: GlobalBatch, rows: Pass, labels: Sequence[float]) -> float:
         """Return the factor that makes a range's loss its part of its micro-batch's loss."""

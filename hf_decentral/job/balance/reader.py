@@ -68,7 +68,7 @@ class GlobalBatch(NamedTuple):
 
 def join_rounds(rounds: Iterable[Sequence[Rows]]) -> list[Rows]:
     """Return a step's micro-batches, worker by worker, from rounds that hold one for each worker."""
-    return [rows for own in zip(*rounds, strict=True) for rows in own]
+    return [rows for worker_batches in zip(*rounds, strict=True) for rows in worker_batches]
 
 
 class _RowRangeCollator(Dataset[GlobalBatch]):

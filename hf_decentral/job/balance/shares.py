@@ -54,7 +54,7 @@ class RowRange(NamedTuple):
         return self.stop - self.start
 
     @property
-    def sample_batches(self) -> list[int]:
+    def batch_indices(self) -> list[int]:
         """The micro-batch of each sample."""
         return [self.batch] * self.size
 

@@ -183,16 +183,16 @@ def share_checkpoint(plugin: CheckpointablePlugin, folder: Path, compares: bool 
     if any(needed):
         _send_needed_files(plugin, folder, held, needed)
     if 0 in held and held[0].contents:  # the disks are compared
-        if compares and (own := held.get(plugin.accelerator.process_index)):
-            _set_aside_deleted_files(folder, own, held[0])
-        gather(None)  # before another rank on that disk reads them
+        if compares and (local_copy := held.get(plugin.accelerator.process_index)):
+            _set_aside_deleted_files(folder, local_copy, held[0])
+        gather(None)  # no rank may read the folder before its deleted files have been set aside
 
 
-def _set_aside_deleted_files(folder: Path, own: _LocalCopy, first: _LocalCopy) -> None:
+def _set_aside_deleted_files(folder: Path, local_copy: _LocalCopy, first: _LocalCopy) -> None:
     """Rename the optional files that were deleted on the first disk, so that no worker loads them."""
-    received = {*own.manifest.get(RECEIVED, ()), *list_received_files(folder)}
+    received = {*local_copy.manifest.get(RECEIVED, ()), *list_received_files(folder)}
     expected = {*first.manifest.get("files", ()), *received, edits.SCALER}
-    for name in expected.intersection(own.contents).difference(first.sizes, first.missing):
+    for name in expected.intersection(local_copy.contents).difference(first.sizes, first.missing):
         # Loading deals with missing weights and a missing optimizer.
         if name == edits.SCALER or not edits.is_loaded_by_trainer(name):
             (folder / name).replace(folder / (name + REPLACED_SUFFIX))

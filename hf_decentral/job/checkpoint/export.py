@@ -45,7 +45,7 @@ def export_checkpoint(
             f"{output} exists, or is inside the checkpoint", "expected a new folder", "name another one"
         )
     try:
-        _verify(folder)
+        _verify_checkpoint(folder)
         output.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=".export-", dir=output.parent) as temporary:
             staged = Path(temporary, "checkpoint")
@@ -63,7 +63,7 @@ def export_checkpoint(
     return [f"Wrote {output}.", *notes]
 
 
-def _verify(folder: Path) -> None:
+def _verify_checkpoint(folder: Path) -> None:
     """Raise UnusableCheckpointError if the checkpoint is unfinished, or a file on this disk is damaged."""
     if layout.was_written_by_hf_decentral(folder):
         present = [path.name for path in folder.glob(f"{layout.OWN_PREFIX}_*")]

@@ -116,9 +116,9 @@ def read_averaged_weights(folder: Path, handler: SyncHandler, accelerator: Accel
             "hosts, or name an earlier checkpoint",
         )
     everywhere = all(len(files) == len(names) for files in seen)
-    own = [k for k in here if everywhere or readers[k] == accelerator.process_index]
+    workers_to_read = [k for k in here if everywhere or readers[k] == accelerator.process_index]
 
-    add_files = partial(_add_weights, folder, min(here, default=0), own)
+    add_files = partial(_add_weights, folder, min(here, default=0), workers_to_read)
     sums = run_on_all_ranks(handler.gather, add_files, describe_unreadable_checkpoint(folder))
     with handler.translate_errors():
         return [

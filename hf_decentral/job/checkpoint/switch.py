@@ -95,7 +95,7 @@ class Switch(NamedTuple):
             converted = converted | {STATE_KEY: {name: rounds.get(name, 0) for name in ("step", "skipped")}}
             notes.append(f"Averaging {rounds['averaging']} continues as {handle.plan.averaging}.")
         if notes or self.saved.gossips != self.current.gossips:
-            before, after = _describe(self.saved, state), _describe(self.current, converted)
+            before, after = _describe_method(self.saved, state), _describe_method(self.current, converted)
             warn_once(" ".join([f"The checkpoint of {before} continues as {after}.", *notes]))
         return converted
 
@@ -124,7 +124,7 @@ def _changes_streaming(rounds: State, averaging: str) -> bool:
     return is_stream(rounds.get("averaging", averaging)) != is_stream(averaging)
 
 
-def _describe(method: Method, state: State) -> str:
+def _describe_method(method: Method, state: State) -> str:
     """Return a phrase such as "gossip on 4 workers with AccumAdam (accum=4, horizon=steps)"."""
     text, group = f"gossip on {method.workers} workers", state["param_groups"][0]
     if not method.gossips:

@@ -156,9 +156,9 @@ def list_saved_ranks(folder: Path) -> list[int]:
 def verify_worker_files(plugin: CheckpointablePlugin, folder: Path) -> None:
     """Raise UnusableCheckpointError if a file that this worker needs is missing or damaged."""
     worker = choose_rank_to_load_from(plugin, folder)
-    own = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
+    worker_files = (WORKER.format(worker), CUSTOM_OBJECTS.format(worker), RESIDUALS.format(worker))
     edited, deleted = sorted(edits.find_edited_files(folder)), edits.list_deleted_files(folder)
-    verify_file_checksums(folder, own, plugin.accelerator.is_local_main_process, [*edited, *deleted])
+    verify_file_checksums(folder, worker_files, plugin.accelerator.is_local_main_process, [*edited, *deleted])
     if edited:
         warn_once(f"{folder} was edited after its save, and is loaded as it is now: {', '.join(edited)}.")
     if deleted:
@@ -230,10 +230,10 @@ def agree_on_saved_formats(plugin: CheckpointablePlugin, folder: Path) -> list[s
     if given == plugin.averaging == AUTO_FORMAT:
         choices += ADAPTER_CHOICES
     elif has_adapter_format(plugin.averaging):
-        own = plugin.averaging, *choices
-        choices += tuple(name + DENSE for name in own)
+        base_formats = plugin.averaging, *choices
+        choices += tuple(name + DENSE for name in base_formats)
         if is_older and _trains_an_adapter(plugin):
-            saved = [name + DENSE if name in own else name for name in saved]
+            saved = [name + DENSE if name in base_formats else name for name in saved]
     for name in saved:
         if (
             list_choices(plugin.averaging)

@@ -105,11 +105,11 @@ def list_gossip_choices(settings: Settings) -> list[str]:
 
 def _read_environment_and_files(environment: Mapping[str, str]) -> list[tuple[str, dict[str, Any]]]:
     """Return the settings of the environment and of the files, highest precedence first."""
-    own = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
-    config = own.pop(f"{PREFIX}config", "")
-    own.pop(_DEFAULT_AVERAGING.lower(), None)
-    _check_setting_names("setting in the environment:", own, PREFIX, ("config",))
-    places = [("environment", {key.removeprefix(PREFIX): value for key, value in own.items() if value})]
+    variables = {key.lower(): value for key, value in environment.items() if key.startswith(PREFIX.upper())}
+    config = variables.pop(f"{PREFIX}config", "")
+    variables.pop(_DEFAULT_AVERAGING.lower(), None)
+    _check_setting_names("setting in the environment:", variables, PREFIX, ("config",))
+    places = [("environment", {key.removeprefix(PREFIX): value for key, value in variables.items() if value})]
     if config:
         places.append(
             (config, read_settings_from_file(Path(config), "DECENTRAL_CONFIG", NAMES, prefix_optional=True))

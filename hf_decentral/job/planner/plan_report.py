@@ -370,11 +370,11 @@ def plot_scaling(profile: ClusterProfile, points: Sequence[ScalingPoint], path: 
         for point in points
     }
     for number, (method, colour) in enumerate(pictures.assign_colours(labels).items()):
-        own = [point for point in points if format_method_name(point) == labels[method]]
-        workers = [point.workers for point in own]
+        method_points = [point for point in points if format_method_name(point) == labels[method]]
+        workers = [point.workers for point in method_points]
         style = {"marker": "osv^D<>"[number % 7], "markersize": 4, "color": colour, "label": labels[method]}
-        left.plot(workers, [1e3 * point.step_seconds for point in own], **style)
-        right.plot(workers, [point.efficiency for point in own], **style)
+        left.plot(workers, [1e3 * point.step_seconds for point in method_points], **style)
+        right.plot(workers, [point.efficiency for point in method_points], **style)
     left.set(yscale="log", xlabel="workers", ylabel="step, ms")
     right.set(ylim=(0, 1.05), xlabel="workers", ylabel="step of one worker alone / step")
     counts = sorted({point.workers for point in points})

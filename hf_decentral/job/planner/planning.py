@@ -208,17 +208,23 @@ def plan(
     if topologies is None and averagings is None:
         compared += list_automatic_stream(measured)
     compared = [replace(candidate, planned_steps=steps or 0) for candidate in compared]
-    own = validate_steps_to_loss_ratios(prices or {})
+    given_ratios = validate_steps_to_loss_ratios(prices or {})
     training = _describe_training(measured, steps, step_tokens, fine_tuning)
     rows = predict_candidate_performance(
-        measured, compared, steps=steps, global_batch=global_batch, price=price, prices=own, training=training
+        measured,
+        compared,
+        steps=steps,
+        global_batch=global_batch,
+        price=price,
+        prices=given_ratios,
+        training=training,
     )
     bounds = _make_step_time_range_estimator(measured, compared)
     return PlannerResult(
         sorted(rows, key=lambda row: row.loss_adjusted_step_seconds),
         _make_recommendation(measured, rows, bounds),
         left_out | repeated,
-        _find_gossip_break_even(measured, rows, bounds, own),
+        _find_gossip_break_even(measured, rows, bounds, given_ratios),
         predict_auto_choice(
             measured, {row.codec: row.step_seconds for row in rows if row.topology == ALLREDUCE}
         ),

@@ -395,22 +395,22 @@ def estimate_worker_drift(topology: Topology, hosts: tuple[int, ...], unmixed_fr
         unmixed_fraction: the share of a difference that survives a compressed exchange.
     """
     workers = topology.workers
-    own = (
+    step_noise = (
         np.eye(workers)
         if workers <= _MAX_EXACT_WORKERS
         else np.random.default_rng(0).standard_normal((workers, _RANDOM_DIRECTIONS))
     )
-    own -= own.mean(0)
-    begin = float(np.linalg.norm(own))
+    step_noise -= step_noise.mean(0)
+    begin = float(np.linalg.norm(step_noise))
     if begin == 0.0:
         return 0.0
     period = topology.period or 1
     average = lru_cache(maxsize=period)(lambda step: make_mixing_function(topology(step)))
-    differences, longest, before = np.zeros_like(own), 0.0, 0.0
+    differences, longest, before = np.zeros_like(step_noise), 0.0, 0.0
     block = period * -(-_CHECK_EVERY // period)
     for step in range(max(_MAX_STEPS * min(period, _MAX_PERIOD), 2 * block)):
         averaged = average(step % period if topology.period else step)(differences)
-        differences = (1 - unmixed_fraction) * averaged + unmixed_fraction * differences + own
+        differences = (1 - unmixed_fraction) * averaged + unmixed_fraction * differences + step_noise
         longest = max(longest, float(np.linalg.norm(differences)) / begin)
         if (step + 1) % block == 0:
             if longest <= (1 + _STEADY_GROWTH) * before or longest > _CUTOFF_FACTOR * MAX_DRIFT:

@@ -80,7 +80,7 @@ class MachineVerdict:
 
 
 def judge_machine(machine: RemoteMachine) -> MachineVerdict:
-    """Ask a machine for its runs, also in the folders that earlier launches from here have used."""
+    """List a machine's runs, also in the working folders of this machine's earlier launches."""
     launched = _list_launched_runs(machine.target)
     folders = sorted({run.remote_folder for run in launched if not run.launch.is_collected})
     try:

@@ -145,7 +145,7 @@ def read_status(run_id: str, way: Launch | None) -> Status:
     return Status([*summaries, *others], list(verdicts.values()))
 
 
-def _is_open(launch: Launch) -> bool:
+def _awaits_collection(launch: Launch) -> bool:
     return bool(launch.ssh) and not launch.is_collected
 
 
@@ -202,7 +202,7 @@ def _summarize_local(
     launch = run.launch
     remote = _summarize_remote(holders) if holders else None
     is_unknown = has_silent_machine and not launch.is_collected
-    is_missing = remote is None and _is_open(launch) and not launch.is_preparing
+    is_missing = remote is None and _awaits_collection(launch) and not launch.is_preparing
     pending = None if is_unknown or is_missing else remote.not_downloaded if remote else {}
     machines = list(map(str, launch.parse_targets()))
     if remote and launch.is_detached:

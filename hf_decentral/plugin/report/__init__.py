@@ -166,9 +166,11 @@ class RunReport:
 
     def _count_workers(self, handler: SyncHandler) -> tuple[float, int]:
         """Return how many processes as fast as this one its machine is worth, and the run's processes."""
-        own = [rank for rank, unit in enumerate(self._units) if unit == self._units[0]]
+        local_ranks = [rank for rank, unit in enumerate(self._units) if unit == self._units[0]]
         seconds = self._state.shares.equal_share_seconds
-        return sum(seconds[0] / seconds[rank] for rank in own) if seconds else len(own), len(self._units)
+        return sum(seconds[0] / seconds[rank] for rank in local_ranks) if seconds else len(local_ranks), len(
+            self._units
+        )
 
     def _end_step(self) -> None:
         """Estimate the step on this machine alone, and print the comparison once. It waits for no worker."""
@@ -179,11 +181,11 @@ class RunReport:
                 self._publish_totals("early")
         if (clock := tally.clock) is None or handler is None:
             return
-        own, workers = self._count_workers(handler)
+        machine_workers, workers = self._count_workers(handler)
         sizes = self._state.shares.pass_sizes if self._state.shares.is_balanced else ()
         before, self._format = self._format, "".join(self._state.chosen_formats)
         has_chosen = before != self._format or tally.get_totals().steps == 1  # a new topology resets them
-        scale = (1 / sum(sizes) if any(sizes) else workers) / own
+        scale = (1 / sum(sizes) if any(sizes) else workers) / machine_workers
         clock.end_step(scale, sizes, has_chosen, tally.tokens.latest)
         if clock.recent and scale > 1:
             self._pass_shares.append(compute_pass_share(clock.recent[-1], scale))
@@ -355,8 +357,8 @@ class RunReport:
     def _collect_summary(self, stage: str) -> RunSummary:
         from hf_decentral.plugin.report.figures import RunSummary, get_one_connection_bandwidth
 
-        own = self._tally.get_totals()
-        everybody = {0: own} | self._read_totals_of_other_ranks(stage)
+        local_totals = self._tally.get_totals()
+        everybody = {0: local_totals} | self._read_totals_of_other_ranks(stage)
         if stage == "end":
             self.on_end()
             self._warn_of_skipped_steps({rank: totals.steps for rank, totals in everybody.items()})

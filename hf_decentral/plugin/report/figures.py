@@ -115,8 +115,12 @@ class RunSummary:
     @property
     def baselines(self) -> Baselines:
         """The machines that the run is compared with."""
-        timed = {unit: own for unit, own in self.compute_seconds.items() if own > 0}
-        speeds = self.speeds or {unit: self.processes.get(unit, 1) / own for unit, own in timed.items()}
+        timed = {
+            unit: unit_seconds for unit, unit_seconds in self.compute_seconds.items() if unit_seconds > 0
+        }
+        speeds = self.speeds or {
+            unit: self.processes.get(unit, 1) / unit_seconds for unit, unit_seconds in timed.items()
+        }
         return Baselines(self.names, speeds, self.own, self.pass_share, self.tokens.saved_time_share)
 
 
@@ -125,7 +129,9 @@ def add_row_shares(run: RunSummary, rows: Sequence[dict[int, int]], units: Seque
     from hf_decentral.job.balance.shares import summarize_row_shares_by_host  # only a balanced run loads it
 
     shares, loads = summarize_row_shares_by_host(rows, units)
-    seconds = {unit: own / loads.get(unit, 1.0) for unit, own in run.compute_seconds.items()}
+    seconds = {
+        unit: unit_seconds / loads.get(unit, 1.0) for unit, unit_seconds in run.compute_seconds.items()
+    }
     is_ddp = run.is_ddp and set(loads.values()) == {1.0}
     return replace(run, shares=shares, loads=loads, compute_seconds=seconds, is_ddp=is_ddp)
 
@@ -136,10 +142,10 @@ def add_measured_speeds(summary: RunSummary, shares: Shares, units: Sequence[int
         return summary
     seconds: dict[int, float] = {}
     speeds: dict[int, float] = {}
-    for worker, own in shares.equal_share_seconds.items():
-        if (unit := units[worker]) in summary.names and own > 0:
-            seconds[unit] = max(own, seconds.get(unit, 0.0))
-            speeds[unit] = speeds.get(unit, 0.0) + 1 / own
+    for worker, worker_seconds in shares.equal_share_seconds.items():
+        if (unit := units[worker]) in summary.names and worker_seconds > 0:
+            seconds[unit] = max(worker_seconds, seconds.get(unit, 0.0))
+            speeds[unit] = speeds.get(unit, 0.0) + 1 / worker_seconds
     full = sorted({units[worker] for worker in shares.single_pass_workers} & set(summary.names))
     seconds = seconds or dict(summary.compute_seconds)
     return replace(
@@ -455,17 +461,17 @@ def _get_compute_seconds(summary: RunSummary) -> dict[int, float]:
 
 def _list_waits(summary: RunSummary, steps: int, has_faster_method: bool) -> list[tuple[float, str]]:
     """Return how long the slowest host and the link can have held up so many steps, each with its advice."""
-    waits, own = [], summary.totals[0]
+    waits, local_totals = [], summary.totals[0]
     computing = _get_compute_seconds(summary)
     slowest = max(computing, key=computing.__getitem__)
-    behind = computing[slowest] - own[0].compute_seconds
+    behind = computing[slowest] - local_totals[0].compute_seconds
     if summary.stream is not None:  # it is meant to fill the link, so its bytes explain no wait
         late = summary.stream.waited_seconds - behind
         waits.append((steps * late, advise_on_late_stream(summary.has_auto_topology)))
     elif summary.link is not None:
-        sent = sum(t.sent_bytes - t.averaged_bytes for t in own)
-        seconds = 8 * sent / (own[0].steps - 1) / summary.link.bits_per_second
-        is_compressed = sent < sum(t.ddp_bytes for t in own) / 3
+        sent = sum(t.sent_bytes - t.averaged_bytes for t in local_totals)
+        seconds = 8 * sent / (local_totals[0].steps - 1) / summary.link.bits_per_second
+        is_compressed = sent < sum(t.ddp_bytes for t in local_totals) / 3
         advice = advise_on_full_link(is_compressed, summary.has_smaller_format)
         waits.append((steps * seconds, "this run's bytes fill the link" if has_faster_method else advice))
     if summary.equal_reason:

@@ -38,7 +38,7 @@ class StreamOffer:
     planned_steps: int = 0
     with_accumadam: bool = True
 
-    def _predict(self, busy: float, alone: float) -> tuple[float, float]:
+    def _predict_gain(self, busy: float, alone: float) -> tuple[float, float]:
         """Return the gain over one machine to the same loss, and the step ratio that it counts."""
         conditions, steps = replace(self.conditions, step_seconds=busy), self.planned_steps
         if busy <= 0 or conditions.hides_plain_gossip:  # a run would take no stream
@@ -56,7 +56,7 @@ class StreamOffer:
             alone: the seconds of a step on this machine alone, or more.
         """
         transfer = 8 * sent / self.conditions.bandwidth
-        gain, ratio = self._predict(busy, alone)
+        gain, ratio = self._predict_gain(busy, alone)
         if transfer <= alone or gain < NOTICEABLE:
             return ""
         return (
@@ -68,7 +68,7 @@ class StreamOffer:
 
     def describe_gain(self, busy: float, alone: float, present_gain: float) -> str:
         """Return the advice to take the stream; nothing unless it beats both one machine and this run."""
-        gain, ratio = self._predict(busy, alone)
+        gain, ratio = self._predict_gain(busy, alone)
         if gain < NOTICEABLE * max(1.0, present_gain):
             return ""
         return (

@@ -47,13 +47,13 @@ class FilePatches:
         self._announced: set[str] = set()
         with suppress(OSError):
             tempfile.gettempdir()  # its first call writes a file, for which no worker should wait
-        _wrap_functions(os, "stat listdir scandir", self._look)
+        _wrap_functions(os, "stat listdir scandir", self._look_at_path)
         _wrap_functions(os, "mkdir", self._make_folder)
-        _wrap_functions(os, "remove unlink rmdir", self._delete)
-        _wrap_functions(shutil, "rmtree", self._delete)
-        _wrap_functions(os, "rename replace", self._move)
-        _wrap_functions(shutil, "move", self._move)
-        _wrap_functions(fcntl, "flock lockf", self._lock)
+        _wrap_functions(os, "remove unlink rmdir", self._delete_path)
+        _wrap_functions(shutil, "rmtree", self._delete_path)
+        _wrap_functions(os, "rename replace", self._move_path)
+        _wrap_functions(shutil, "move", self._move_path)
+        _wrap_functions(fcntl, "flock lockf", self._lock_file)
         _wrap_functions(tempfile, "mkdtemp", self._make_temporary_folder)
         _wrap_functions(io, "open", self._open)
         builtins.open = io.open
@@ -62,7 +62,7 @@ class FilePatches:
     def _patch_torch(self) -> None:
         wrap_function(sys.modules["torch"], "save", self._save)
         if (dist := sys.modules["torch.distributed"]).is_available():
-            wrap_method(dist.distributed_c10d, "_new_process_group_helper", self._meet)
+            wrap_method(dist.distributed_c10d, "_new_process_group_helper", self._end_stage_and_call)
 
     def watch_collectives(self) -> None:
         """Begin a stage at each call for which all workers meet. This imports transformers."""
@@ -77,12 +77,12 @@ class FilePatches:
             if is_for_all and self._is_in_script():
                 self._journal.record("stage")
 
-        wrap_method(DecentralizedTrainerMixin, "train", self._meet)
-        wrap_method(SyncHandler, "gather", self._meet)  # which may bypass torch's collectives
+        wrap_method(DecentralizedTrainerMixin, "train", self._end_stage_and_call)
+        wrap_method(SyncHandler, "gather", self._end_stage_and_call)  # which may bypass torch's collectives
         interception.wrap_process_group_methods()
         interception.observers.append(observe)
 
-    def _meet(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _end_stage_and_call(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if self._is_in_script():
             self._journal.record("stage")
         return original(*args, **kwargs)
@@ -124,12 +124,12 @@ class FilePatches:
         self._temporary_folders += (os.path.abspath(os.fsdecode(folder)) + os.sep,)
         return folder
 
-    def _lock(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _lock_file(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if self._is_in_script():  # or this worker might later wait for the first, which waits for the lock
             self._turns.wait_for_first()
         return original(*args, **kwargs)
 
-    def _look(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _look_at_path(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if path := self._find_shared_path(args[0] if args else kwargs.get("path", os.curdir), kwargs):
             with self._bypass_patches():
                 self._prepare_look(path)
@@ -138,7 +138,9 @@ class FilePatches:
     def _prepare_look(self, path: str) -> None:
         """Wait for a turn. The first worker makes the skipped changes for which it would wait forever."""
         for source, change in self._turns.find_awaited_changes(path).items():
-            self._announce(f"The first worker keeps looking at {path}, so another's change of it now counts.")
+            self._announce_once(
+                f"The first worker keeps looking at {path}, so another's change of it now counts."
+            )
             self._journal.record("change", source)
             if change.content is not None:
                 pathlib.Path(source).write_bytes(bytes.fromhex(change.content))
@@ -156,22 +158,22 @@ class FilePatches:
             changed = [] if os.path.lexists(path) else [path]
             if changed:
                 self._turns.wait_to_change(path)
-            return self._change(path, changed, partial(original, *args, **kwargs))
+            return self._change_in_place(path, changed, partial(original, *args, **kwargs))
 
-    def _delete(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+    def _delete_path(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         if not (path := self._find_shared_path(args[0] if args else kwargs.get("path"), kwargs)):
             return original(*args, **kwargs)
         with self._bypass_patches():
             self._turns.wait_to_change(path)
             if not self._turns.is_taken(path):
                 changed = [path] if os.path.lexists(path) else []
-                return self._change(path, changed, partial(original, *args, **kwargs))
+                return self._change_in_place(path, changed, partial(original, *args, **kwargs))
         self._turns.record_skip(path)
         self._turns.renew_excuses()
-        self._announce(f"A worker skips its deletion of {path}, since the first has just written there.")
+        self._announce_once(f"A worker skips its deletion of {path}, since the first has just written there.")
         return None
 
-    def _move(self, original: Method, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
+    def _move_path(self, original: Method, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
         call = partial(original, src, dst, *args, **kwargs)
         if not (target := self._find_shared_path(dst, kwargs)):
             return call()
@@ -187,7 +189,9 @@ class FilePatches:
             if self._turns.is_taken(source):
                 self._turns.record_skip(source, target)
             elif not self._turns.is_taken(target):
-                return self._change(source, [source, target] if os.path.lexists(source) else [], call)
+                return self._change_in_place(
+                    source, [source, target] if os.path.lexists(source) else [], call
+                )
             else:
                 with suppress(OSError), open(source, "rb") as copy:
                     self._record_skipped_write(copy, target)
@@ -195,7 +199,7 @@ class FilePatches:
         self._turns.renew_excuses()
         return dst if is_shutil else None
 
-    def _change(self, path: str, changed: list[str], call: Callable[[], Any]) -> Any:
+    def _change_in_place(self, path: str, changed: list[str], call: Callable[[], Any]) -> Any:
         """Create, move or delete a path in place. It is no error that another worker has done so already."""
         for entry in changed:  # first, so that no worker finds a change without its record
             self._journal.record("change", entry)
@@ -220,7 +224,7 @@ class FilePatches:
             if "w" in mode:
                 return self._open_for_writing(path, partial(original, file, mode, buffering, *args, **kwargs))
             if "a" in mode and "b" not in mode and self._turns.is_taken(path):
-                self._announce(
+                self._announce_once(
                     f"Several workers append to {file}, so it gets the lines of each. To write them once, "
                     "put that under `if trainer.is_world_process_zero():`."
                 )
@@ -266,7 +270,7 @@ class FilePatches:
         with open(f, "wb") as file:
             original(obj, file, *args, **kwargs)
 
-    def _announce(self, message: str) -> None:
+    def _announce_once(self, message: str) -> None:
         if message not in self._announced:
             self._announced.add(message)
             print_status(f"{PREFIX} {message}")

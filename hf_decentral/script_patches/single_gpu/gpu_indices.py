@@ -78,14 +78,14 @@ class GpuIndexPatches(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         if func is torch.device:  # Accelerate makes one from the local rank, which shows no need
-            return self._redirect(func(*args, **kwargs), shows_need=self._is_in_step)
+            return self._redirect_device(func(*args, **kwargs), shows_need=self._is_in_step)
         if "device" in kwargs:
-            kwargs = kwargs | {"device": self._redirect(kwargs["device"])}
+            kwargs = kwargs | {"device": self._redirect_device(kwargs["device"])}
         if len(args) > 1 and (func is torch.Tensor.to or func is torch.Tensor.cuda):
-            args = (args[0], self._redirect(args[1]), *args[2:])
+            args = (args[0], self._redirect_device(args[1]), *args[2:])
         return func(*args, **kwargs)
 
-    def _redirect(self, device: Any, shows_need: bool = True) -> Any:
+    def _redirect_device(self, device: Any, shows_need: bool = True) -> Any:
         if not self._is_redirected(device):
             return device
         if shows_need and not self._is_needed:

@@ -32,7 +32,7 @@ def find_shared_folder() -> Path | None:
 
 
 class SkippedChange(NamedTuple):
-    """What a worker has left undone at a path of the first: a deletion, unless another field says more."""
+    """A change that a worker has skipped at a path of the first worker: by default a deletion."""
 
     stage: int
     noticed_at: float  # by time.monotonic()
@@ -42,7 +42,7 @@ class SkippedChange(NamedTuple):
 
 @dataclass
 class WorkerProgress:
-    """What the journal says of one worker.
+    """One worker's stage and file operations, as the journal records them.
 
     Attributes:
         processes: the ids of its running processes, since a script may start another. None before the first.
@@ -102,10 +102,10 @@ class Journal:
             *lines, self._partial_line = (self._partial_line + added).split(b"\n")
             for line in lines:
                 with suppress(ValueError):  # a line that a full disk has cut short
-                    self._apply(*json.loads(line))
+                    self._apply_event(*json.loads(line))
         return self._workers[local_rank]
 
-    def _apply(self, local_rank: int, event: str, subject: Any) -> None:
+    def _apply_event(self, local_rank: int, event: str, subject: Any) -> None:
         worker = self._workers[local_rank]
         match event, subject:
             case "start", int(process):

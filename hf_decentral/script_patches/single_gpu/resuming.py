@@ -36,11 +36,11 @@ class ResumedDraws:
         self._folder = os.getcwd()
         self._seeded_state: object = random.getstate()
         self._has_drawn = False
-        wrap_function(random, "seed", self._seed)
+        wrap_function(random, "seed", self._seed_random)
         if RESTARTED_VARIABLE in os.environ:
             call_after_import("torch", _avoid_former_addresses)
 
-    def _seed(self, original: Method, *args: Any, **kwargs: Any) -> None:
+    def _seed_random(self, original: Method, *args: Any, **kwargs: Any) -> None:
         """Look at the state before the script or the Trainer first replaces it."""
         if self._seeded_state is not None:
             self._has_drawn = random.getstate() != self._seeded_state
@@ -72,9 +72,9 @@ class ResumedDraws:
                 f"{PREFIX} The script starts again, so that `random` draws what it drew for "
                 f"{call.checkpoint}. To save that time, put HF_DECENTRAL_RESUME=auto before the command."
             )
-        self._restart(saved_seed)
+        self._restart_script(saved_seed)
 
-    def _restart(self, seed: str) -> None:
+    def _restart_script(self, seed: str) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
         time.sleep(_DELIVERY_SECONDS)

@@ -123,7 +123,7 @@ class HostMean:
         """
         position = self._runner.position
         self.choose_place_of_residuals(numel)
-        self._reserve_solver(like.device)  # FSDP2 plans only during backward
+        self._reserve_solver_handles(like.device)  # FSDP2 plans only during backward
         if self._configured != formats.AUTO_FORMAT or position.hosts == 1:
             return
         row = like.new_tensor([[self._offloads]], dtype=torch.float32)
@@ -132,8 +132,11 @@ class HostMean:
             self._select_format(self.chosen or None)
             announce(f"auto begins in {self._initial}: a machine lacks the memory for the residuals of int4.")
 
-    def _reserve_solver(self, device: torch.device) -> None:
-        """Prepare for the formats below 4 bits. ``auto`` may time them even where it cannot choose them."""
+    def _reserve_solver_handles(self, device: torch.device) -> None:
+        """Reserve the GPU solver's handles, which the formats below 4 bits need.
+
+        ``auto`` may time those formats even where it cannot choose them.
+        """
         if formats.is_gradient_only(self.averaging):
             reserve_solver_handles(device, self._runner.position)
 
@@ -157,7 +160,7 @@ class HostMean:
         (shapes, device, numel), position = self._plans[unit], self._runner.position
         splits = not self._in_order and not unit  # FSDP2 hands over all of a unit at once
         self.reducers.pop(unit, None)  # frees its residuals first
-        self._reserve_solver(device)
+        self._reserve_solver_handles(device)
         kind = OffloadingReducer if self._offloads and device.type == "cuda" else QuantizedReducer
         reducer = kind(shapes, self._format, position, device, numel, self._dtype, splits)
         self.reducers[unit] = reducer

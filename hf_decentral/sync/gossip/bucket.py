@@ -328,8 +328,8 @@ def split_into_buckets(
             ),
             {},
         )
-        own = to_local(p)
-        tied.setdefault((own.data_ptr(), 0) if own.numel() else (0, k + 1), []).append(p)
+        local_tensor = to_local(p)
+        tied.setdefault((local_tensor.data_ptr(), 0) if local_tensor.numel() else (0, k + 1), []).append(p)
     buckets: list[list[list[Tensor]]] = []
     for tied in kinds.values():
         sizes = [to_local(same[0]).nbytes // workers for same in tied.values()]

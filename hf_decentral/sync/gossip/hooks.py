@@ -74,7 +74,9 @@ class GossipHooks:
             first,
             optimizer.register_step_pre_hook(self._run_gossip_before_step),
             optimizer.register_step_post_hook(self._run_gossip_after_step),
-            optimizer.register_state_dict_post_hook(lambda _, own: {**own, STATE_KEY: gossip.state_dict()}),
+            optimizer.register_state_dict_post_hook(
+                lambda _, optimizer_state: {**optimizer_state, STATE_KEY: gossip.state_dict()}
+            ),
             optimizer.register_load_state_dict_pre_hook(self._load_gossip_state),
         ]
         if model is not None:
@@ -120,7 +122,7 @@ class GossipHooks:
         saved, plan = state.get(STATE_KEY, {}), self._gossip.plan
         is_one_machine = len(group_by_host(self._gossip.workers, plan.hosts)) == 1
         if is_one_machine and plan.method.stream is None and is_stream(saved.get("averaging", "")):
-            saved = {**saved, "averaging": plan.averaging, "states": None}  # it needs no shared model
+            saved = {**saved, "averaging": plan.averaging, "states": None}  # one machine shares no model
         self._gossip.load_state_dict(saved)
 
     @_disable_dynamo

@@ -146,7 +146,7 @@ class SharedModel:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the values, and what decides how they are evaluated."""
-        edited = self.list_edited()  # which also waits for a GPU's writes to the values
+        edited = self.list_edited()  # this call also waits for a GPU's writes to the values
         return {"values": list(self.values), "progress": float(self.progress), "edited": edited}
 
     @classmethod

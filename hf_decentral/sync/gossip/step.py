@@ -125,9 +125,15 @@ class GossipStep:
         )
         # One period of rounds by rule, so that a step only looks its round up.
         plans = {0: plan, **plan.others}
-        self._periods = {rule: own.topology.rounds() for rule, own in plans.items() if own.topology.period}
+        self._periods = {
+            rule: rule_plan.topology.rounds()
+            for rule, rule_plan in plans.items()
+            if rule_plan.topology.period
+        }
         # A round may start late or be dropped, unless its start changes the weights or the schedule.
-        self._can_stop_early = not any(own.method.scales or own.topology.least for own in plans.values())
+        self._can_stop_early = not any(
+            rule_plan.method.scales or rule_plan.topology.least for rule_plan in plans.values()
+        )
         self._states = PerBucketAveragingStates(plan, self.transport.local)
         self._loads: LoadStateDictDetector | None = None
         schedule = plan.method.stream

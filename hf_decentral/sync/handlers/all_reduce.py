@@ -281,7 +281,7 @@ class AllReduceHandler(SyncHandler):
         sent, waited, share, averaged = super().read_traffic_counters()
         reducers = self.quantized_all_reduces
         sent += share * self._gradient_bytes + sum(
-            own.count_bytes_sent_to(self.tally.remote or ()) for own in reducers
+            reducer.count_bytes_sent_to(self.tally.remote or ()) for reducer in reducers
         )
         is_timed = self._times_ddp or (reducers and not self._gradient_bytes)
         return TrafficCounters(sent, waited if is_timed else None, share, averaged)

@@ -35,7 +35,9 @@ def declare_connections(store: Store) -> None:
     """Tell node 0 which connections to the store are this worker's, and so no launcher's."""
     if _uses_launchers_store():
         local = (item for item in _list_connections() if item.pid == os.getpid())
-        ends = [_format(item.laddr) for item in local if item.raddr.port == int(os.environ["MASTER_PORT"])]
+        ends = [
+            _format_address(item.laddr) for item in local if item.raddr.port == int(os.environ["MASTER_PORT"])
+        ]
         store.set(f"{_CONNECTIONS_KEY}/{os.environ['RANK']}", json.dumps(ends))
 
 
@@ -48,7 +50,7 @@ def has_another_launcher_failed(store: Store) -> bool:
         return False
     declared = [_read_declared(store, rank) for rank in range(int(os.environ["WORLD_SIZE"]))]
     port = int(os.environ["MASTER_PORT"])
-    clients = {_format(item.raddr) for item in _list_connections() if item.laddr.port == port}
+    clients = {_format_address(item.raddr) for item in _list_connections() if item.laddr.port == port}
     sees_store = not clients.isdisjoint(declared[0])  # a container may hide the launcher's sockets
     return sees_store and len(clients.difference(*declared)) < int(os.environ["GROUP_WORLD_SIZE"])
 
@@ -80,6 +82,6 @@ def _list_connections() -> list[Any]:
         return []
 
 
-def _format(address: Any) -> str:
+def _format_address(address: Any) -> str:
     """Return a connection's end in the same form on both sides, of which one may use IPv6 for IPv4."""
     return f"{address.ip.removeprefix('::ffff:')}:{address.port}"

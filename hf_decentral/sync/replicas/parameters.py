@@ -83,8 +83,8 @@ def get_trainable_shards(optimizer: Optimizer) -> list[Tensor]:
 
 def find_trained_models(optimizer: Optimizer, models: Sequence[nn.Module]) -> list[nn.Module]:
     """Return the models that have parameters of this optimizer."""
-    own = {id(p) for p in get_params(optimizer)}
-    return [model for model in models if any(id(p) in own for p in model.parameters())]
+    optimized_ids = {id(p) for p in get_params(optimizer)}
+    return [model for model in models if any(id(p) in optimized_ids for p in model.parameters())]
 
 
 def count_trained_bytes(optimizer: Optimizer) -> int:

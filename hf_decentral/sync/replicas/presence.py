@@ -45,7 +45,7 @@ class _Attendance:
         self._store = _unwrap(store)
         self._size = size
         self._closed = Event()
-        Thread(target=self._watch, daemon=True).start()
+        Thread(target=self._watch_for_absent_workers, daemon=True).start()
 
     def close(self) -> None:
         """End the thread, which holds the store."""
@@ -67,7 +67,7 @@ class _Attendance:
             f"start, read the output there, and {_ADVICE}."
         )
 
-    def _watch(self) -> None:
+    def _watch_for_absent_workers(self) -> None:
         """Name the absent workers after a while, from a thread, since torch blocks the main one."""
         if self._closed.wait(_PATIENCE_SECONDS):
             return

@@ -110,15 +110,15 @@ def _sum_in_order(terms: Sequence[Tensor], out: Tensor) -> Tensor:
     """Add up ``terms`` from first to last, and write the sum to ``out``. ``out`` may be any of the terms
     without changing the rounding.
     """
-    own = next((k for k, term in enumerate(terms) if term is out), None)
-    if own is None:
+    out_index = next((k for k, term in enumerate(terms) if term is out), None)
+    if out_index is None:
         out.copy_(terms[0])
-        own = 0
-    elif own:
-        for term in terms[1:own]:
+        out_index = 0
+    elif out_index:
+        for term in terms[1:out_index]:
             terms[0].add_(term)
         out.add_(terms[0])
-    for term in terms[own + 1 :]:
+    for term in terms[out_index + 1 :]:
         out.add_(term)
     return out
 
@@ -169,8 +169,8 @@ def sum_received_payloads(
         sum_decoded_messages(vectors, weights, codec.against(payload[0], 0), into[0])
         return into
     if into is payload:
-        own = next((v for v in vectors if v.data_ptr() == payload.data_ptr()), payload[0])
-        combine(vectors, weights, own)
+        local_vector = next((v for v in vectors if v.data_ptr() == payload.data_ptr()), payload[0])
+        combine(vectors, weights, local_vector)
         return payload
     # The payload must survive: its part of the sum is taken from a copy.
     copies = [v.clone() if v.data_ptr() == payload.data_ptr() else v for v in vectors]

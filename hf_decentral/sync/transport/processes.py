@@ -407,11 +407,15 @@ class ProcessTransport:
         The script may be using that group too. So this first checks that all workers have arrived here, with
         tensors of the same size and dtype.
         """
-        own = f"{tensor.numel()} elements of {tensor.dtype}"
-        if others := {worker: sent for worker, sent in enumerate(self.gather(own)) if sent != own}:
+        local_description = f"{tensor.numel()} elements of {tensor.dtype}"
+        if others := {
+            worker: sent
+            for worker, sent in enumerate(self.gather(local_description))
+            if sent != local_description
+        }:
             shown = join_worker_messages({worker: f"{sent!s:.80}" for worker, sent in others.items()})
             raise MismatchError(
-                f"this worker averages or broadcasts {own}, and others do not ({shown})",
+                f"this worker averages or broadcasts {local_description}, and others do not ({shown})",
                 "all workers make the same collective calls in the same order",
                 "evaluate, save and average on every worker, not only on the main one",
             )

@@ -283,8 +283,10 @@ def _run_accuracy_check_workers(
         logs = [stack.enter_context(TemporaryFile("w+", errors="replace")) for _ in range(num_processes)]
         workers = []
         for rank, log in enumerate(logs):
-            own = shared | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
-            workers.append(stack.enter_context(subprocess.Popen(command, env=own, stdout=log, stderr=log)))
+            worker_variables = shared | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
+            workers.append(
+                stack.enter_context(subprocess.Popen(command, env=worker_variables, stdout=log, stderr=log))
+            )
             stack.callback(workers[-1].kill)
         until = time.monotonic() + _EXCHANGE_TIMEOUT
         while None in (codes := [worker.poll() for worker in workers]) and not any(codes):

@@ -143,7 +143,7 @@ class _RepeatedVariantMeasurements:
     """
 
     def __init__(self, raw: Mapping[str, Any], name: str, rates: Sequence[str]) -> None:
-        samples = np.array([own[name][1] for own in raw["results"]], dtype=float)  # None becomes NaN
+        samples = np.array([worker[name][1] for worker in raw["results"]], dtype=float)  # None becomes NaN
         seconds, sent, waited = samples.transpose(2, 0, 1)  # each [workers, blocks]
         self.seconds = seconds.max(0)
         self.waited = None if np.isnan(waited).any() else waited.max(0)
@@ -157,14 +157,19 @@ class _RepeatedVariantMeasurements:
             self.sent = max(hosts)
             bits = [parse_bit_rate(rate) or math.inf for rate in rates]
             framing = 1.0 if raw["framed"] else WIRE_OVER_PAYLOAD
-            self.wire_seconds = framing * max(8 * own / rate for own, rate in zip(hosts, bits, strict=True))
+            self.wire_seconds = framing * max(
+                8 * host_bytes / rate for host_bytes, rate in zip(hosts, bits, strict=True)
+            )
 
 
 def _compute_extra_memory_bytes(raw_results: Mapping[str, Any], variant_name: str) -> int:
     """Return a method's peak memory above that of training without communication, on the worker where it is
     largest.
     """
-    return max(int(own[variant_name][0]) - int(own["none"][0]) for own in raw_results["results"])
+    return max(
+        int(worker_result[variant_name][0]) - int(worker_result["none"][0])
+        for worker_result in raw_results["results"]
+    )
 
 
 COLUMNS = (

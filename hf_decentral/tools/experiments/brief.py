@@ -30,7 +30,7 @@ class BriefComparison:
         reference = one_machine or methods[0]
         self._time_key = TIME_TO_ONE_MACHINE_LOSS if one_machine else TIME_TO_LOSS
         others = [method for method in methods if method is not reference]
-        self.methods = [_rename(method) for method in (reference, *others)]
+        self.methods = [_relabel_with_plain_name(method) for method in (reference, *others)]
 
     def build_table(self, estimated_times: bool) -> Table:
         """Return a table with one row for each method."""
@@ -73,7 +73,7 @@ def get_plain_name(label: str) -> str:
     return _PLAIN_NAMES.get(label, label)
 
 
-def _rename(method: MethodRuns) -> MethodRuns:
+def _relabel_with_plain_name(method: MethodRuns) -> MethodRuns:
     name = get_plain_name(method.label)
     return MethodRuns([run._replace(label=name) for run in method.runs])
 

@@ -361,7 +361,10 @@ def _list_skipped_methods(trainer: PluginTrainer) -> list[str]:
     """Return the script's own methods that may add to a checkpoint. They may communicate, so none runs."""
     saves = ("_save_checkpoint", "save_model")
     skipped = [name for name in saves if is_overridden(trainer, name, known=("trl.",))]
-    if not all(is_method_defined_in(own, "on_save", ("trl.",)) for own in trainer.callback_handler.callbacks):
+    if not all(
+        is_method_defined_in(callback, "on_save", ("trl.",))
+        for callback in trainer.callback_handler.callbacks
+    ):
         skipped.append("on_save")
     return skipped
 

@@ -136,8 +136,8 @@ def load_unaveraged_checkpoint(plugin: DecentralizedPlugin, folder: Path, model:
     Frozen weights are always loaded. Trainable ones are set to the average of the workers' files, except in
     an exact resume, where each worker loads its own afterwards.
     """
-    own = resuming and checkpoint.can_resume_exactly(plugin, read_manifest(folder))
-    means = [] if own else replicas.read_averaged_weights(folder, plugin.handler, plugin.accelerator)
+    is_exact = resuming and checkpoint.can_resume_exactly(plugin, read_manifest(folder))
+    means = [] if is_exact else replicas.read_averaged_weights(folder, plugin.handler, plugin.accelerator)
 
     def apply_state() -> None:
         plain = plugin.accelerator.unwrap_model(model, keep_torch_compile=False)
@@ -216,18 +216,18 @@ def list_checkpoints(output: Path) -> dict[int, Path]:
     return CheckpointDir(output, TRAINER_PREFIX).list_all_checkpoints()
 
 
-def rotate_checkpoints(output: str, limit: int | None, best: str | None, own: Sequence[Path] = ()) -> None:
+def rotate_checkpoints(output: str, limit: int | None, best: str | None, saved: Sequence[Path] = ()) -> None:
     """Delete the oldest checkpoints in the Trainer's order, but keep the latest with finite weights.
 
     Args:
-        own: this training's checkpoints, oldest first. All other numbered ones go before them, since coarse
+        saved: this training's checkpoints, oldest first. All other numbered ones go before them, since coarse
             file times would put an earlier training's higher steps last.
     """
     if limit is not None and limit > 0:
         directory = CheckpointDir(output, TRAINER_PREFIX)
-        earlier = set(directory.list_all_checkpoints().values()) - set(own) if own else set()
+        earlier = set(directory.list_all_checkpoints().values()) - set(saved) if saved else set()
         folders = [Path(path) for path in sort_checkpoints(output, use_mtime=True)]
-        folders.sort(key=lambda path: (path not in earlier, path in own[-1:]))
+        folders.sort(key=lambda path: (path not in earlier, path in saved[-1:]))
         directory.rotate_checkpoints(limit, None if best is None else Path(best), folders)
 
 

@@ -114,9 +114,9 @@ def _create_rounds(trainer: PluginTrainer, loader: Any) -> SharedRounds | None:
             data.gather_and_compare_eval_data(trainer, loader, None)
         return None
     trl_metrics, gather = trainer._deferred_metrics, trainer._make_desync_detecting_gather("an evaluation")
-    own = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
-    replica = describe_replica(trainer) if own.freedom is Freedom.ANYWHERE else None
-    report = get_machine(), tuple(own), replica, _describe_unchecked_samples(trainer, loader)
+    local_limit = find_limit(trainer, loader, trl_metrics is not None and trl_metrics.is_local_in_evaluation)
+    replica = describe_replica(trainer) if local_limit.freedom is Freedom.ANYWHERE else None
+    report = get_machine(), tuple(local_limit), replica, _describe_unchecked_samples(trainer, loader)
     reports = (
         gather(report)
         if trainer._is_plain_ddp
@@ -242,7 +242,9 @@ class _ReplayingLoader:
             prepare = self._trainer._prepare_input
             self._set(_prepare_input=lambda x: self._merge(main_inputs) if x is main else prepare(x))
         # The loop repeats a batch's loss for each of its rows.
-        loss = SimpleNamespace(repeat=lambda rows: self._merge([own.repeat(rows) for own in losses]))
+        loss = SimpleNamespace(
+            repeat=lambda rows: self._merge([part_loss.repeat(rows) for part_loss in losses])
+        )
         return None if losses[0] is None else loss, self._merge(logits), self._merge(labels)
 
     def _merge(self, parts: Sequence[Any]) -> Any:

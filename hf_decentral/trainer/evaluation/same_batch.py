@@ -64,7 +64,7 @@ def evaluate_as_one_process(
     if not is_method_defined_in(trainer, "evaluation_loop", ()):
         warn_of_repeated_passes("the trainer has a custom evaluation_loop()")
     elif is_stock_step or is_declared:
-        passes = _agree_on_sharing(trainer, loader, is_declared)
+        passes = _agree_on_shared_passes(trainer, loader, is_declared)
     else:
         warn_of_repeated_passes(limits.explain_side_effects(trainer, is_declared))
     local = _LocalCollectives(trainer.accelerator, Pacer(trainer) if passes is None else None)
@@ -88,7 +88,7 @@ def _reshard(model: nn.Module) -> None:
             module.reshard()
 
 
-def _agree_on_sharing(
+def _agree_on_shared_passes(
     trainer: PluginTrainer, loader: UnshardedLoader, is_declared: bool
 ) -> SharedPasses | None:
     """Return None if every worker must compute every batch. Collective."""

@@ -104,7 +104,9 @@ def _score_with_one_gather_of_texts(
         rewards, gather = trainer._calculate_rewards(inputs, prompts, completions, ids), module.gather_object
         texts = map(module.redact_secrets, (prompts, completions))
         gathered = gather([(*texts, list(trainer._pending_extra_logs), list(trainer._pending_metrics))])
-        *first, columns, names = ([x for own in part for x in own] for part in zip(*gathered, strict=True))
+        *first, columns, names = (
+            [x for worker_values in part for x in worker_values] for part in zip(*gathered, strict=True)
+        )
         answers = iter([*first, columns, *[None] * len(set(columns)), names])
 
         def answer(value: object) -> object:  # a reward function's own columns, and images, are still sent
@@ -170,6 +172,8 @@ def _warn_of_remote_vllm_server(trainer: TrlTrainer) -> None:
 
 def _is_this_machine(host: str) -> bool:
     with suppress(OSError):  # TRL reports a server that it cannot reach
-        own = network.get_local_address_for_host(host)
-        return network.is_loopback(own) or own in {found[4][0] for found in socket.getaddrinfo(host, None)}
+        local_address = network.get_local_address_for_host(host)
+        return network.is_loopback(local_address) or local_address in {
+            found[4][0] for found in socket.getaddrinfo(host, None)
+        }
     return False

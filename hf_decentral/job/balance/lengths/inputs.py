@@ -126,8 +126,8 @@ def build_inputs(
 ) -> Any:
     """Return the inputs of a pass; the collator's own object if the pass is one of its micro-batches."""
     first, stock, length = collated[group.batch], batches[group.batch], group.samples[0].length
-    is_resized = any(batches[batch].padded_length != length for batch in group.sample_batches)
-    if not is_resized and group.sample_batches == [group.batch] * len(stock.lengths):
+    is_resized = any(batches[batch].padded_length != length for batch in group.batch_indices)
+    if not is_resized and group.batch_indices == [group.batch] * len(stock.lengths):
         return first
     inputs, fillers = copy.copy(first), {_IDS: rule.pad_id or 0, _LABELS: IGNORED_LABEL}
     for name in first:

@@ -75,7 +75,7 @@ class SampleGroup(NamedTuple):
         return self.samples[0].batch
 
     @property
-    def sample_batches(self) -> list[int]:
+    def batch_indices(self) -> list[int]:
         """The micro-batch of each sample."""
         return [sample.batch for sample in self.samples]
 

@@ -104,7 +104,7 @@ class StoredRun:
         """Write the record of a new run."""
         run = cls(choose_runs_folder(record.folder) / record.id, record)
         run.path.mkdir(0o700, exist_ok=True)
-        run.status.write_text(" " * 8)  # which leaves room for it on a full disk
+        run.status.write_text(" " * 8)  # reserves space for the exit status, in case the disk fills up
         run.rewrite(record)
         with suppress(OSError):  # an index of this machine's working folders
             write_record(get_record_path("folders", record.folder), {"folder": record.folder})

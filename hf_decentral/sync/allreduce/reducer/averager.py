@@ -30,7 +30,7 @@ from hf_decentral.sync.transport.interception import leave_collectives_to_torch
 
 
 class _Usage(NamedTuple):
-    """What all workers together have found in a pass."""
+    """The unused parameters, and whether any worker had a new or late gradient."""
 
     has_new: bool
     has_late: bool
@@ -90,12 +90,16 @@ class BucketAverager:
         self._nested |= arrivals.nested
         self._was_presumed = self._is_presumed
         self._is_presumed = is_presumed
-        usage = self._exchange(late) if self.has_averaged else self._start_usage_exchange(late)()
+        usage = (
+            self._exchange_remaining_buckets(late)
+            if self.has_averaged
+            else self._start_usage_exchange(late)()
+        )
         if usage.has_new:
             self.parameters.agree_on_new()
             self._build_buckets()
         if usage.has_new or usage.has_late or not self.has_averaged:
-            self._exchange(late=set())
+            self._exchange_remaining_buckets(late=set())
         if self._needs_order and not usage.has_new:  # the arrivals of new parameters were not watched
             self._order_buckets(list(arrivals.reached))
         self.has_averaged = True
@@ -112,7 +116,7 @@ class BucketAverager:
             bucket.release_memory()
         self._set_buckets(self._buckets)
 
-    def _exchange(self, late: set[int]) -> _Usage:
+    def _exchange_remaining_buckets(self, late: set[int]) -> _Usage:
         wait_for_usage = self._start_usage_exchange(late)
         try:
             for bucket in self._buckets[len(self._in_flight) :]:

@@ -44,7 +44,7 @@ def set_owner(wrapper: DistributedDataParallel, owner: GradientSynchronizer) -> 
     for former_wrapper, former in retire_owners(wrapper.module):
         owner.runs |= former.runs
         vars(former_wrapper)[_SYNCHRONIZER] = owner
-        _keep(former_wrapper, former_wrapper, wrapper)
+        _keep_wrapper(former_wrapper, former_wrapper, wrapper)
     params = set(map(id, wrapper.module.parameters()))
     for _, other in _list_owners():
         if other is not owner and not params.isdisjoint(map(id, other.module.parameters())):
@@ -72,7 +72,7 @@ def remove_owner(wrapper: DistributedDataParallel) -> bool:
 def keep_with_model(wrapper: DistributedDataParallel, users: Iterable[object]) -> None:
     """Keep a wrapper alive while the script has both its model, and one of the objects that train it."""
     for user in users:
-        _keep(wrapper.module, user, wrapper)
+        _keep_wrapper(wrapper.module, user, wrapper)
 
 
 def stop_keeping(wrapper: DistributedDataParallel) -> None:
@@ -82,7 +82,7 @@ def stop_keeping(wrapper: DistributedDataParallel) -> None:
         del kept[user]
 
 
-def _keep(module: nn.Module, user: object, wrapper: DistributedDataParallel) -> None:
+def _keep_wrapper(module: nn.Module, user: object, wrapper: DistributedDataParallel) -> None:
     kept = vars(module)[_KEPT] = vars(module).get(_KEPT) or _KeptWrappers()
     kept[user] = wrapper
 

@@ -56,7 +56,7 @@ class AveragedParameters:
         self._run.set_averaged_parameters(self._module, self.agreed)
 
     def _find_candidates(self) -> None:
-        self._outside.update(self._run.find_outside_weights(self._module))  # they outlast free_memory()
+        self._outside.update(self._run.find_outside_weights(self._module))  # kept after free_memory()
         # The first are sent last, which suits weights of which we do not know when their gradient arrives.
         self.candidates = {**self._outside, **self._list_model_parameters()}
 

@@ -158,7 +158,7 @@ class GradientSynchronizer:
         )
         if arrivals and is_due and (kind is not _Pass.UNKNOWN or self._call_roll()):
             self._may_assign_gradients = False
-            self._finish(arrivals, is_presumed=kind is not _Pass.CERTAIN)
+            self._finish_pass(arrivals, is_presumed=kind is not _Pass.CERTAIN)
         else:
             self.has_local_gradients |= snapshot.has_changed(ignored=self._find_settled_shared_parameters())
 
@@ -213,7 +213,7 @@ class GradientSynchronizer:
         if self._pass_past_wrapper is _Pass.LOCAL:  # a worker was only late for the roll call
             self._pass_past_wrapper = _Pass.PRESUMED
         with run_callbacks_at_end():
-            self._finish(Arrivals(), is_presumed=True)
+            self._finish_pass(Arrivals(), is_presumed=True)
         return True
 
     def before_unscale(self, optimizer: Optimizer) -> None:
@@ -270,7 +270,7 @@ class GradientSynchronizer:
     def _list_with_gradients(self) -> list[Tensor]:
         return [p for p in self.averager.parameters.list_trainable() if p.grad is not None]
 
-    def _finish(self, arrivals: Arrivals, is_presumed: bool) -> None:
+    def _finish_pass(self, arrivals: Arrivals, is_presumed: bool) -> None:
         self._follows_forward = self.has_local_gradients = self._has_accumulated = self._is_new_step = False
         with self._run.translate_errors():
             self.averager.finish(arrivals, is_presumed)

@@ -47,14 +47,16 @@ class UsageExchange:
         message = step.to_bytes(_STEP_BYTES, "little") + np.packbits(flags).tobytes()
         local = torch.frombuffer(bytearray(message), dtype=torch.uint8)
         if self._channel is None:
-            return lambda: _combine(self._gather(local), len(flags))
+            return lambda: _combine_usage_messages(self._gather(local), len(flags))
         link = self._channel.link
         received = {peer: torch.empty_like(local) for peer in link.peers}
         transfer = self._channel.start(received.items(), product(received, [local]), recurs=True)
 
         def wait() -> tuple[list[int], list[bool]]:
             transfer.wait(self._timeout)
-            return _combine([received.get(rank, local) for rank in range(link.size)], len(flags))
+            return _combine_usage_messages(
+                [received.get(rank, local) for rank in range(link.size)], len(flags)
+            )
 
         return wait
 
@@ -71,7 +73,7 @@ def _open_gloo_beside(group: dist.ProcessGroup) -> Any:
     return _gloo_groups[group] and find_gloo_backend(_gloo_groups[group])
 
 
-def _combine(messages: Sequence[Tensor], length: int) -> tuple[list[int], list[bool]]:
+def _combine_usage_messages(messages: Sequence[Tensor], length: int) -> tuple[list[int], list[bool]]:
     rows = np.stack([message.numpy() for message in messages])
     steps = [int.from_bytes(row[:_STEP_BYTES].tobytes(), "little") for row in rows]
     flags = np.unpackbits(np.bitwise_or.reduce(rows[:, _STEP_BYTES:]), count=length)

@@ -70,15 +70,15 @@ class TransparentWrapper(DistributedDataParallel):
     state_dict: Any = partialmethod(_call_on_model, "state_dict")
     named_children: Any = partialmethod(_call_on_model, "named_children")
 
-    def _change_model(self, name: str, /, *args: Any, **kwargs: Any) -> TransparentWrapper:
+    def _call_and_sync_training_flag(self, name: str, /, *args: Any, **kwargs: Any) -> TransparentWrapper:
         self._call_on_model(name, *args, **kwargs)
         self.training = self.module.training
         return self
 
     # These would recurse through the children, and so skip the model itself.
-    train: Any = partialmethod(_change_model, "train")
-    apply: Any = partialmethod(_change_model, "apply")
-    _apply: Any = partialmethod(_change_model, "_apply")
+    train: Any = partialmethod(_call_and_sync_training_flag, "train")
+    apply: Any = partialmethod(_call_and_sync_training_flag, "apply")
+    _apply: Any = partialmethod(_call_and_sync_training_flag, "_apply")
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load weights under the model's names, or under those that DDP gives them."""

@@ -175,7 +175,7 @@ class FormatSpec:
 
     @property
     def suffix(self) -> str:
-        """What follows the call in the name; it may be empty."""
+        """The name's ending after ``call``: :data:`IDLE`, :data:`DENSE` or none."""
         if self.is_idle:
             return IDLE
         return DENSE if self.is_dense else ""

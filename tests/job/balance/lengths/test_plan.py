@@ -30,7 +30,7 @@ def check_groups(groups, batches):
     for group in groups:
         length, sources = (
             max(s.length for s in group.samples),
-            [batches[k] for k in set(group.sample_batches)],
+            [batches[k] for k in set(group.batch_indices)],
         )
         assert group.tokens == group.size * length
         assert any(group.tokens <= stock.tokens and length <= stock.padded_length for stock in batches)
