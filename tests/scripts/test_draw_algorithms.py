@@ -10,6 +10,8 @@ import pytest
 
 from tests.warm import PYTHON
 
+pytestmark = pytest.mark.processes
+
 SCRIPT = Path(__file__).parents[2] / "docsite" / "draw_algorithms.py"
 
 

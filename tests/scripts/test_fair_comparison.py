@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from hf_decentral.tools.experiments.experiment import GPT2_BATCH_SIZE
 from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
-from tests.scripts import launches, test_translation
+from tests.scripts import launches, translation_runs
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ def test_gpt2_declares_its_length_to_accumadam(tmp_path, limit, declared):
 
 def test_translation_declares_the_steps_of_its_epochs_to_accumadam(tmp_path):
     script = launches.script("finetune_translation")
-    flags = [*test_translation.SMALL, "--topology=aer", "--optim=accumadam", f"--output_dir={tmp_path}"]
+    flags = [*translation_runs.SMALL, "--topology=aer", "--optim=accumadam", f"--output_dir={tmp_path}"]
     flags += ["--max_samples=20", "--max_steps=-1", "--num_train_epochs=2"]
     trainer, _, _ = script.build_trainer(parse_flags_and_recipe(script.Settings, flags))
     trainer.train()
@@ -86,7 +86,7 @@ def test_gpt2_s_compiled_graph_returns_only_the_stock_model_s_loss_and_has_no_ma
 
 def test_translation_s_baseline_is_tuned_and_scored_as_in_the_paper(tmp_path, monkeypatch):
     script = launches.script("finetune_translation")
-    flags = [*test_translation.SMALL, "--topology=allreduce", "--optim=adam", f"--output_dir={tmp_path}"]
+    flags = [*translation_runs.SMALL, "--topology=allreduce", "--optim=adam", f"--output_dir={tmp_path}"]
     flags += ["--paper_protocol", "--max_samples=200", "--max_predict_samples=2", "--max_steps=1"]
     trainer, data, timer = script.build_trainer(parse_flags_and_recipe(script.Settings, flags))
     trainer.train()
@@ -116,13 +116,13 @@ def test_an_older_gpt2_run_resumes_as_it_began(tmp_path):
 @pytest.mark.processes
 def test_an_older_translation_run_resumes_as_it_began(tmp_path, monkeypatch):
     out, flags = tmp_path / "out", ["--save_strategy=steps", "--save_steps=3", "--max_predict_samples=1"]
-    whole = test_translation.translated([launches.PYTHON], out, *flags, "--mixed_lengths=false")
+    whole = translation_runs.translated([launches.PYTHON], out, *flags, "--mixed_lengths=false")
     shutil.rmtree(out / "checkpoint-6")
     record = out / "checkpoint-3" / "trainer_state.json"
     state = json.loads(record.read_text())
     del state["stateful_callbacks"]["KeptFlags"]
     record.write_text(json.dumps(state))
     flags += ["--paper_protocol", "--resume_from_checkpoint=True"]
-    assert test_translation.translated([launches.PYTHON], out, *flags)["val_loss"] == whole["val_loss"]
+    assert translation_runs.translated([launches.PYTHON], out, *flags)["val_loss"] == whole["val_loss"]
     monkeypatch.setenv("HF_DECENTRAL_RESUME", str(record.parent))
-    assert test_translation.translated([launches.PYTHON], out, *flags[:-1])["val_loss"] == whole["val_loss"]
+    assert translation_runs.translated([launches.PYTHON], out, *flags[:-1])["val_loss"] == whole["val_loss"]

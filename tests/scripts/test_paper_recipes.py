@@ -15,8 +15,8 @@ from hf_decentral.tools.experiments.translation_scores import SCORES
 from hf_decentral.tools.text import encoding, metrics, paper_protocol, tokenizer
 from hf_decentral.tools.text import pairs as text_pairs
 from tests.scripts.launches import begin, summary_of, torchrun
-from tests.scripts.test_recipes import RECIPES
-from tests.scripts.test_translation import SCRIPT, pairs
+from tests.scripts.recipe_files import RECIPES
+from tests.scripts.translation_runs import SCRIPT, pairs
 from tests.tools.text import small_wordnet
 from tests.tools.text.pair_files import save_pairs
 

@@ -5,12 +5,15 @@ import shlex
 import time
 
 import psutil
+import pytest
 
 from hf_decentral.job.checkpoint.folder import lacks_averaged_weights, read_manifest
 from hf_decentral.tools.bench.launch import reserve_port
 from hf_decentral.tools.experiments.results import read_last_step
 from tests.scripts.launches import ROOT, finish, lines, start, torchrun
 from tests.warm import PYTHON
+
+pytestmark = pytest.mark.processes
 
 
 def start_host(name, port, output):

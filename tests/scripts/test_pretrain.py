@@ -49,6 +49,7 @@ def check(output: Path, summary: dict[str, Any], workers: int, steps: int) -> No
     assert len(tokenizer) == model["transformer.wte.weight"].shape[0] == 300
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("config", "topology", "workers"),
     [
@@ -95,6 +96,7 @@ def test_every_setting_of_the_plugin_is_a_flag() -> None:
     assert flags >= set(SettingsKwargs.__annotations__) >= {"algorithm", "join_timeout"}
 
 
+@pytest.mark.processes
 def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launcher(tmp_path: Path) -> None:
     form = ("--bias=false", "--vocab_size=320", "--gradient_accumulation_steps=2", "--mixed_precision=bf16")
     how = (*form, "--max_steps=3", "--seed=3", "--dropout=0.1", "--horizon=steps", "--topology=complete")
@@ -117,6 +119,7 @@ def test_the_paper_s_form_of_the_model_and_the_same_weights_under_either_launche
     assert all(torch.equal(model[name], again[name]) for name in model)
 
 
+@pytest.mark.processes
 def test_diloco_sends_once_a_period_and_lowers_the_loss(tmp_path: Path) -> None:
     output = tmp_path / "out"
     summary = run(torchrun(2), output, "--algorithm=diloco", "--period=4", "--max_steps=12", "--lr=0.01")
@@ -125,6 +128,7 @@ def test_diloco_sends_once_a_period_and_lowers_the_loss(tmp_path: Path) -> None:
     assert len({line["sent_bytes"] for line in lines(output)[:11]}) == 3  # before, and after two rounds
 
 
+@pytest.mark.processes
 def test_one_plain_process(tmp_path: Path) -> None:
     text = tmp_path / "mine.jsonl"
     text.write_text("".join(json.dumps({"body": f"line {k} " * 9}) + "\n" for k in range(300)))
@@ -135,6 +139,7 @@ def test_one_plain_process(tmp_path: Path) -> None:
     assert summary["settings"]["dataset"] == str(text)
 
 
+@pytest.mark.processes
 def test_workers_that_share_their_model_among_processes(tmp_path: Path):
     """The launch file, on one machine: 2 workers of 2 processes, in bf16, that average in 4 bits."""
     output = tmp_path / "run"
@@ -152,6 +157,7 @@ def test_workers_that_share_their_model_among_processes(tmp_path: Path):
     assert len(list(checkpoint.glob("decentral_worker_*.pt"))) == 4
 
 
+@pytest.mark.processes
 def test_a_global_batch_that_the_workers_do_not_divide_gives_the_same_update(tmp_path: Path) -> None:
     flags = ("--global_batch_size=7", "--max_steps=2", "--topology=allreduce", "--optim=sgd", "--lr=1")
     uneven = run(torchrun(2), tmp_path / "uneven", *flags)

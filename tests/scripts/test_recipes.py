@@ -11,9 +11,9 @@ from hf_decentral.tools.experiments.recipe import parse_flags_and_recipe
 from hf_decentral.tools.experiments.reproduce_settings import ReproduceSettings
 from hf_decentral.tools.text.models import get_task_prefix
 from hf_decentral.utils.files import read_config_dict
-from tests.scripts.launches import CONFIGS, ROOT, refused, script
+from tests.scripts.launches import CONFIGS, refused, script
+from tests.scripts.recipe_files import RECIPES
 
-RECIPES = ROOT / "scripts" / "recipes"
 PAPER = f"--recipe={RECIPES / 'gpt2_small_paper.yaml'}"
 
 

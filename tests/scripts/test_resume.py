@@ -33,6 +33,7 @@ def same(a: Any, b: Any) -> bool:
     return bool((a == b).all()) if hasattr(a, "shape") else bool(a == b)
 
 
+@pytest.mark.processes
 def test_four_workers_resume_bit_for_bit_and_two_from_the_consensus(tmp_path: Path) -> None:
     whole, stopped, fewer = (tmp_path / name for name in ("whole", "stopped", "fewer"))
     before = run(accelerate("decentralized_aer.yaml"), whole, *STEPS)
@@ -65,6 +66,7 @@ def test_four_workers_resume_bit_for_bit_and_two_from_the_consensus(tmp_path: Pa
     assert "written by 4 workers" in fewer.with_suffix(".log").read_text()
 
 
+@pytest.mark.processes
 def test_a_changed_rate_is_warned_of_and_the_saved_one_stays(tmp_path: Path) -> None:
     output = tmp_path / "out"
     run([PYTHON], output, "--max_steps=2", "--save_every=2", "--lr=0.001")
@@ -87,6 +89,7 @@ def untouched(output: Path, *arguments: str) -> str:
     return text
 
 
+@pytest.mark.processes
 def test_what_a_run_will_not_do_to_an_earlier_one(tmp_path: Path) -> None:
     output = tmp_path / "out"
     whole = run([PYTHON], output, "--max_steps=4", "--save_every=2", "--topology=aer")

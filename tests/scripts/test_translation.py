@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -14,36 +13,18 @@ from huggingface_hub.errors import LocalEntryNotFoundError
 from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
 
 from hf_decentral.tools.text import bleu
-from tests.scripts.launches import ROOT, accelerate, begin, environment, finish, lines, summary_of
+from tests.scripts.launches import accelerate, begin, environment, finish, lines, summary_of
+from tests.scripts.translation_runs import SCRIPT, pairs, translated, words
 from tests.tools.text import small_wordnet
 from tests.warm import PYTHON
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
-SCRIPT = ROOT / "scripts" / "finetune_translation.py"
-SMALL = [
-    *("--size=tiny", "--vocabulary_size=600", "--max_steps=6", "--max_tokens=300", "--max_samples=29"),
-    *("--max_source_length=24", "--max_target_length=10", "--warmup_steps=2", "--report_to=none"),
-    *("--logging_steps=2", "--save_strategy=no", "--generation_num_beams=2", "--learning_rate=2e-3"),
-]
-
-
-def words(launcher: list[str], output: Path, *arguments: str) -> list[str]:
-    return [*launcher, str(SCRIPT), *SMALL, f"--output_dir={output}", *arguments]
-
-
-def translated(launcher: list[str], output: Path, *arguments: str) -> dict[str, Any]:
-    return summary_of(begin(words(launcher, output, *arguments), output), output)
 
 
 def refused(output: Path, *arguments: str) -> str:
     code, text = finish(begin(words([PYTHON], output, *arguments), output), output)
     assert code == 1, text
     return text
-
-
-def pairs(path: Path, rows: list[dict[str, Any]]) -> str:
-    path.write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
-    return str(path)
 
 
 @pytest.mark.parametrize(

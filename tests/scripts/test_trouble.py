@@ -54,12 +54,14 @@ def test_bad_settings_give_a_short_error(tmp_path: Path, arguments: list[str], e
     assert not (tmp_path / "out" / "summary.json").exists()
 
 
+@pytest.mark.processes
 def test_the_script_ends_with_the_sentence_alone(tmp_path: Path) -> None:
     code, output = finish(start([PYTHON], tmp_path / "out", "--topology=rign"), tmp_path / "out")
     assert code == 1
     assert "SettingsError (worker 0): " in output and "Traceback" not in output
 
 
+@pytest.mark.processes
 def test_too_little_text_for_all_workers_ends_all_of_them(tmp_path: Path) -> None:
     text = tmp_path / "small.txt"
     text.write_text("just a few words, too few for two workers. " * 4)
@@ -69,6 +71,7 @@ def test_too_little_text_for_all_workers_ends_all_of_them(tmp_path: Path) -> Non
     assert "one step of 2 workers takes 4" in output.replace("One", "one")
 
 
+@pytest.mark.processes
 def test_a_killed_worker_is_named_by_the_others(tmp_path: Path) -> None:
     """Without a launcher that ends the others: each worker started on its own, as on separate hosts."""
     world = {"WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
@@ -92,6 +95,7 @@ def test_a_killed_worker_is_named_by_the_others(tmp_path: Path) -> None:
             process.wait()
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("how", ["kill", "interrupt"])
 def test_a_launched_run_leaves_no_process_behind(tmp_path: Path, how: str) -> None:
     output = tmp_path / "out"

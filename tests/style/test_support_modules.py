@@ -6,8 +6,6 @@ from tests.style.sources import ROOT, name
 
 # An import at the start of a line, with its names in brackets or up to the end of the line.
 IMPORT = re.compile(r"^ *(?:from|import) tests\b[\w. ]*(?:\([^)]*\)|.*)", flags=re.M)
-# The tests of the scripts still share some helpers.
-EXCEPTIONS = {"test_recipes", "test_translation"}
 
 
 def find_imported_test_modules(text):
@@ -30,6 +28,6 @@ def test_no_module_imports_from_a_test_module():
     found = {
         name(path): modules
         for path in (ROOT / "tests").rglob("*.py")
-        if (modules := find_imported_test_modules(path.read_text(encoding="utf-8")) - EXCEPTIONS)
+        if (modules := find_imported_test_modules(path.read_text(encoding="utf-8")))
     }
     assert not found, "move what they share into a module that is named for what it holds"

@@ -17,7 +17,7 @@ from hf_decentral.tools.experiments.revisions import REVISIONS
 from hf_decentral.tools.text import load_pairs, load_text
 from hf_decentral.tools.text.hub import load_splits
 from tests.cli.reproduce_command import commands, in_empty_folder, reproduce  # noqa: F401
-from tests.scripts import launches, test_translation
+from tests.scripts import launches, translation_runs
 from tests.tools.experiments.saved_states import make_state, save
 
 NAME = "someone/words"
@@ -121,7 +121,7 @@ def test_resumed_pretraining_copies_and_tokenizes_nothing_after_a_new_commit(com
 
 
 def test_resumed_translation_copies_and_tokenizes_nothing_after_a_new_commit(commits):
-    flags = ("finetune_translation", *test_translation.SMALL, f"--dataset_name={NAME}")
+    flags = ("finetune_translation", *translation_runs.SMALL, f"--dataset_name={NAME}")
     flags += ("--save_strategy=steps", "--save_steps=1")
     assert train(*flags, "--max_steps=1") == FIRST
     copies = list_copies()

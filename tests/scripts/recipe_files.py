@@ -1,0 +1,5 @@
+"""Where the recipes are."""
+
+from tests.scripts.launches import ROOT
+
+RECIPES = ROOT / "scripts" / "recipes"
