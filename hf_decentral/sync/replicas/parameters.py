@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from cmath import isfinite  # also takes the sum of a complex tensor
 from collections.abc import Iterable, Sequence
-from math import isfinite, prod
+from math import prod
 from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import torch
