@@ -57,7 +57,8 @@ pytest: install
 
 # The ranges in pyproject.toml, such as accelerate>=1.11,<2.
 RANGES = $(shell grep -oE '"(accelerate|torch|transformers)>=[^"]+"' pyproject.toml)
-TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tests/utils/test_patch_list.py tests/compat/test_old_states.py
+TESTS ?= tests/trainer tests/plugin tests/sync/handlers tests/sync/transport tests/utils/test_patch_list.py \
+	tests/compat/test_old_states.py tests/optimizers/test_accum_kernel.py
 SITE  := -c 'import sysconfig; print(sysconfig.get_path("purelib"))'
 oldest: WANTED = $(subst >=,==,$(RANGES))
 # A new TRL fails tests/trainer/test_trl.py until trainer/trl/table.py has been checked against it.

@@ -134,7 +134,8 @@ def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
     """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
 
     def declare(wrapper: _Wrapper) -> _Wrapper:
-        package = wrapper.__module__.removeprefix("hf_decentral.").partition(".")[0]
+        module = wrapper.__module__.removeprefix("hf_decentral.")
+        package = module.rpartition(".")[0] or module
         DECLARATIONS[wrapper] = Declaration(layer, names, package)
         return wrapper
 

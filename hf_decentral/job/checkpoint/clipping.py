@@ -35,6 +35,15 @@ def record_clip(accelerator: Accelerator, max_norm: Any, norm: Any) -> None:
         _clips.setdefault(accelerator._optimizers[0], deque(maxlen=_RECENT_NORMS)).append((max_norm, norm))
 
 
+def restore_headroom(accelerator: Accelerator, folder: Path) -> float:
+    """Return the headroom of a checkpoint that a loop loads, and keep it for a save before the next step."""
+    headroom = read_headroom(folder)
+    for optimizer in accelerator._optimizers:
+        _clips.pop(optimizer, None)
+    record_clip(accelerator, headroom, 1.0)
+    return headroom
+
+
 def describe_loop_clipping(accelerator: Accelerator, gather: Gather) -> dict[str, float]:
     """Return the manifest's entry for a loop's headroom; none if it is not known. Collective."""
     clips = _clips.get(accelerator._optimizers[0], ()) if len(accelerator._optimizers) == 1 else ()

@@ -210,7 +210,7 @@ def load_state(
     from hf_decentral.job.checkpoint.switch import Switch, convert_loaded_states  # it loads AccumAdam
 
     folder = _find_and_share_checkpoint(plugin, input_dir)
-    switch = Switch.read(folder, plugin, clipping.read_headroom(folder))
+    switch = Switch.read(folder, plugin, clipping.restore_headroom(plugin.accelerator, folder))
     with convert_loaded_states(plugin.accelerator._optimizers, switch):
         if all(plugin.handler.gather(_is_accelerate_checkpoint(folder))):
             _load_accelerate_checkpoint(plugin, folder, load_model_kwargs)

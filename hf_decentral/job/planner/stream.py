@@ -16,12 +16,13 @@ TOPOLOGY = "complete"
 _LINK_SHARE = 0.8
 _QUANTIZING_SHARE = 0.04  # of a step
 _MIN_DELAY = 2  # with one step, each machine would wait whenever another is a little late
+FACTORIZING_COST = 2.0  # the time of a turn with factors over one with signs, where it is not measured
 _MIN_TURNS = 3  # of a matrix in a period; with fewer, factors measured no better than signs
 
 # What the stream costs beyond the time of its steps. Every estimate of that derives from these.
 FURTHER_STEPS = 0.2  # as a share of All-Reduce's steps, on two machines with AccumAdam in a long run
 FURTHER_PERIODS = 0.7  # the least that any run needs, so a run of few periods has a higher ratio
-_MACHINES_EXPONENT = 1.5  # the further steps grow with log2(machines) to this power
+_MACHINES_EXPONENT = 2.0  # the further steps grow with log2(machines) to this power
 _OTHER_OPTIMIZER_FACTOR = 1.25  # on the further steps, as measured with AdamW
 _CATCH_UP_ROUNDS = 1.0  # that a typical run ends with
 
@@ -97,8 +98,8 @@ def lengthen_stream(schedule: StreamSchedule, step_seconds: float, waited_second
     """
     busy = max(step_seconds - waited_seconds, step_seconds / 100)
     period = ceil(schedule.period * step_seconds / (_LINK_SHARE * busy))
-    # Steps have had the time to encode this often.
-    return add_interval(period, schedule.delay + 1, schedule.interval or schedule.period)
+    # The present schedule shows how much encoding a step has time for.
+    return add_interval(period, schedule.delay + 1, schedule.interval or FACTORIZING_COST * schedule.period)
 
 
 def format_stream(schedule: StreamSchedule) -> str:

@@ -16,6 +16,7 @@ from hf_decentral.job.planner.codec_costs import guess_transformer_shapes
 from hf_decentral.job.planner.iteration import SyncMethodSpec
 from hf_decentral.job.planner.measured import ClusterProfile, CompressionCost
 from hf_decentral.job.planner.stream import (
+    FACTORIZING_COST,
     StreamConditions,
     count_model_payload_bytes,
     estimate_catch_up_seconds,
@@ -30,7 +31,6 @@ from hf_decentral.topology.static import complete
 
 _MAX_MACHINES = 8  # no step ratio is known for more
 _SIMILAR_CODEC = "int4"  # a calibration times it, but not the stream's
-_FACTORIZING_COST = 2.0  # of a turn with factors, over one with signs
 
 
 def find_schedule(topology: str, averaging: str) -> StreamSchedule | None:
@@ -55,7 +55,7 @@ def derive_conditions(profile: ClusterProfile) -> StreamConditions:
         2 * cluster.latency,
         max(passes) + work.local_seconds,
         quantizing_seconds,
-        _FACTORIZING_COST * quantizing_seconds,
+        FACTORIZING_COST * quantizing_seconds,
     )
 
 
@@ -79,7 +79,7 @@ def build_stream_method(profile: ClusterProfile, schedule: StreamSchedule) -> Sy
     # The simulation has a message from every worker to every other, and the stream one for two machines.
     messages = (workers / conditions.machines) ** 2
     encoding = _estimate_codec_cost(profile).before_seconds
-    turns_per_step = _FACTORIZING_COST / schedule.interval if schedule.interval else 1 / schedule.period
+    turns_per_step = FACTORIZING_COST / schedule.interval if schedule.interval else 1 / schedule.period
     cost = CompressionCost(
         conditions.payload_bytes / (schedule.period * messages * conditions.model_bytes),
         encoding * turns_per_step,

@@ -35,8 +35,8 @@ _WORTH_A_LINE = 0.05  # of the bytes sent
 _LONG_TRANSFER = 1.0  # seconds
 _ONE_MACHINE = "one machine has no slow link, so it cannot gain over DDP; that takes several machines"
 _HOW_ESTIMATED = (
-    "estimated from this run's computing and the link's rate, with and without overlap. To measure it, run "
-    "with --topology allreduce and your usual optimizer, and compare the losses too"
+    "estimated from this run's computing and the link's bandwidth, with and without overlap. To measure it, "
+    "run with --topology allreduce and your usual optimizer, and compare the losses too"
 )
 
 

@@ -50,6 +50,7 @@ def switch_both_ways(rank, folder):
         }
         for old, new in (("ring", "allreduce"), ("allreduce", "ring")):
             ratios[max_norm, new] = train(new, max_norm, 0, load=folder / f"{old} {max_norm}") / saved[new]
+    train("ring", 1.0, 0, load=folder / "ring 1.0", save=folder / "saved again")
     return ratios
 
 
@@ -57,5 +58,6 @@ def switch_both_ways(rank, folder):
 def test_a_clipping_loop_continues_with_the_moments_of_its_new_method(tmp_path):
     for ratios in run(2, switch_both_ways, tmp_path):
         assert ratios == pytest.approx(dict.fromkeys(ratios, 1), rel=0.12)
-    export_checkpoint(tmp_path / "ring 1.0", tmp_path / "stock")
-    assert sum_second_moment(torch.load(tmp_path / "stock/optimizer.bin")) == pytest.approx(1, rel=0.01)
+    for name in ("ring 1.0", "saved again"):
+        export_checkpoint(tmp_path / name, stock := tmp_path / f"{name} as stock")
+        assert sum_second_moment(torch.load(stock / "optimizer.bin")) == pytest.approx(1, rel=0.01)

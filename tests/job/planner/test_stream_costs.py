@@ -8,6 +8,7 @@ from hf_decentral.job.planner import stream
 from hf_decentral.job.planner.planning import format_launch_flags, pick_best_prediction, plan
 from hf_decentral.job.planner.stream import estimate_step_ratio, fit_stream, format_stream
 from hf_decentral.job.planner.stream_costs import derive_conditions
+from hf_decentral.sync.gossip.averaging.base import StreamSchedule
 from tests.job.planner.clusters import cluster
 
 SLOW = cluster(hosts=2, link="2mbit")
@@ -23,6 +24,27 @@ def test_the_step_ratio_grows_with_machines_few_periods_and_another_optimizer():
     assert estimate_step_ratio(2, 100) == estimate_step_ratio(2, 100, long) == usual
     assert usual < estimate_step_ratio(2, 100, long // 2) < estimate_step_ratio(2, 100, 1) == 2
     assert estimate_step_ratio(4) > usual < estimate_step_ratio(2, with_accumadam=False)
+
+
+@pytest.mark.parametrize(
+    ("period", "factorizing_seconds", "expected"),
+    [
+        (25, 0.0, "stream(25, 2)"),  # too few turns
+        (100, 0.0, "stream(100, 2, 20)"),
+        (100, 0.99, "stream(100, 2, 25)"),  # as often as 4 % of a step allow
+        (100, 2.0, "stream(100, 2)"),
+    ],
+)
+def test_a_long_period_gets_factors_if_steps_have_time_for_them(period, factorizing_seconds, expected):
+    payload = (period - 0.5) * 1e5  # a step has room for 100 kB
+    conditions = stream.StreamConditions(2, 32 * payload, payload, 1e6, 0.05, 1.0, 0.0, factorizing_seconds)
+    assert format_stream(fit_stream(conditions)) == expected
+
+
+def test_a_lengthened_stream_encodes_no_more_than_before():
+    assert stream.lengthen_stream(StreamSchedule(100, 2, 30), 1.0, 0.2).interval == 30
+    assert stream.lengthen_stream(StreamSchedule(20, 2), 1.0, 0.7).interval == 0
+    assert stream.lengthen_stream(StreamSchedule(20, 2), 1.0, 0.9).interval == 40
 
 
 @pytest.mark.parametrize(("hosts", "each"), [(2, 1), (4, 1), (2, 4)])
