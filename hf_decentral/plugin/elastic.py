@@ -117,7 +117,7 @@ class ElasticComparison(MachineComparison):
         for host in (plan.donor, *plan.joiners):
             program = zip(("script", "arguments"), json.loads(host.code or "[]"), strict=False)
             by_host[describe_host(host.slot)] = dict(program, data=host.data)
-        return self._record(by_host)
+        return self._record_differences(by_host)
 
 
 def _is_dealt_to_all_hosts(loader: Any) -> bool:

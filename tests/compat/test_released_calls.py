@@ -9,12 +9,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
+
+from hf_decentral import averaging, codecs, decentralize, errors, gossip, topology
 from hf_decentral.timing import Cluster, Pairs, neighbours
 from hf_decentral.timing.links import Links
 from hf_decentral.timing.measured import Work
 from hf_decentral.transport import Memory
-
-from hf_decentral import averaging, codecs, decentralize, errors, gossip, topology
 from tests.processes import run
 
 pytestmark = pytest.mark.filterwarnings("ignore:hf_decentral.* moved to:FutureWarning")

@@ -5,8 +5,8 @@ import random
 
 import pytest
 import torch
-from hf_decentral.engine.all_reduce import mean_in_codes
 
+from hf_decentral.engine.all_reduce import mean_in_codes
 from hf_decentral.errors import SettingsError
 from hf_decentral.sync.allreduce.reduction import QuantizedReducer, SimulatedAllReduce
 from hf_decentral.sync.codecs.gradients.formats import QUANTIZED, build_format
