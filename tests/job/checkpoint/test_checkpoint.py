@@ -333,7 +333,7 @@ def test_hooks_and_files_of_the_users(tmp_path: Path) -> None:
 def test_a_kill_in_the_middle_of_the_rename(tmp_path: Path, killed_after: str) -> None:
     r = Run("ring")
     r.train(2)
-    folder, old = tmp_path / "checkpoint", tmp_path / ".job.checkpoint.old"
+    folder, old = tmp_path / "checkpoint", tmp_path / ".checkpoint.old"
     r.accelerator.save_state(str(folder))
     state = r.state()
     if killed_after == "the old one is away":

@@ -106,7 +106,7 @@ def _unreadable(rank: int, folder: str) -> str:
     r = Run("ring")
     r.train(1)
     r.accelerator.save_state(folder)
-    shutil.copytree(folder, Path(folder).parent / ".job.checkpoint.old") if rank == 0 else None
+    shutil.copytree(folder, Path(folder).parent / ".checkpoint.old") if rank == 0 else None
     if rank == 0:
         CheckpointWriter._delete_previous_checkpoint = _fails  # type: ignore[assignment,method-assign]
     try:
@@ -130,7 +130,7 @@ def test_a_recovery_that_fails_is_reported_on_every_worker(tmp_path: Path) -> No
 def test_a_recovery_that_another_host_finishes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: str
 ) -> None:
-    old, target = tmp_path / ".job.checkpoint.old", tmp_path / "checkpoint"
+    old, target = tmp_path / ".checkpoint.old", tmp_path / "checkpoint"
     old.mkdir()
     (old / "decentral.json").write_text("{}")
     if lost == "rmtree":
@@ -161,7 +161,7 @@ def test_a_kill_in_the_middle_of_writing_in_place(tmp_path: Path) -> None:
     (first.path / "part").write_text("first")
     first.commit({})
     (begun().path / "part").write_text("killed here")
-    assert sorted(os.listdir(tmp_path)) == [".job.checkpoint.former", ".job.checkpoint.new", "checkpoint"]
+    assert sorted(os.listdir(tmp_path)) == [".checkpoint.former", ".checkpoint.new", "checkpoint"]
     with pytest.raises(CheckpointError, match="not allowed"):
         begun().run_on_all_ranks(_fails)
     verify_file_checksums(first.path, ("part",), is_local_main=True)
