@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from typing import Any
 
 import torch
-from accelerate import Accelerator
+from accelerate import Accelerator, DistributedType
 from accelerate.state import AcceleratorState, GradientState, PartialState
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -24,6 +25,15 @@ def accelerator(**settings: Any) -> Accelerator:
     for state in (AcceleratorState, GradientState, PartialState):
         state._reset_state()
     return Accelerator(cpu=True, **settings)
+
+
+def fake_sharding_accelerator(kind: DistributedType) -> Accelerator:
+    """One that claims a backend which needs GPUs. Accelerate notes the backend in both of its states."""
+    made = accelerator()
+    PartialState().distributed_type = kind
+    made.state.distributed_type = kind
+    made.state.fsdp_plugin = SimpleNamespace(fsdp_version=1)
+    return made
 
 
 def model(seed: int = 0) -> nn.Module:

@@ -16,7 +16,7 @@ from hf_decentral.job.config.sources import resolve_settings
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.allreduce.hooks import QuantizedAllReduce
 from hf_decentral.sync.gossip import gossip
-from tests.plugin.loops import Run, accelerator, same
+from tests.plugin.loops import Run, accelerator, fake_sharding_accelerator, same
 from tests.processes import run
 
 AFTER_4 = "then(ring, 4, allreduce)"
@@ -80,8 +80,6 @@ def test_what_does_not_go_together_is_refused_before_training() -> None:
     sparse = nn.Sequential(nn.Linear(1, 1), nn.Embedding(3, 2, sparse=True))
     with pytest.raises(ParameterError, match=r"'1'.*sparse"):
         QuantizedAllReduce.prepare_ddp_model(Mock(), SimpleNamespace(module=sparse))
-    sharded = accelerator()
-    sharded.state.distributed_type = DistributedType.FSDP
-    sharded.state.fsdp_plugin = SimpleNamespace(fsdp_version=1)
+    sharded = fake_sharding_accelerator(DistributedType.FSDP)
     with pytest.raises(LaunchError, match="fsdp_version to 2"):
         DecentralizedPlugin("allreduce", averaging="int4").attach(sharded)

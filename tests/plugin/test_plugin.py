@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,7 +15,7 @@ from torch.utils.data import DataLoader
 from hf_decentral.errors import DecentralizedError, LaunchError, ParameterError, PeerLost, SettingsError
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.sync.gossip import decentralize, gossip
-from tests.plugin.loops import WIDTH, Run, accelerator, data, mean, model, same
+from tests.plugin.loops import WIDTH, Run, accelerator, data, fake_sharding_accelerator, mean, model, same
 from tests.processes import outcomes, run, run_cases
 
 pytestmark = pytest.mark.processes
@@ -449,9 +448,7 @@ def test_attach_says_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     "kind", [DistributedType.DEEPSPEED, DistributedType.FSDP, DistributedType.MEGATRON_LM]
 )
 def test_accelerators_that_shard_are_refused(kind: DistributedType) -> None:
-    accelerate = accelerator()
-    accelerate.state.distributed_type = kind
-    accelerate.state.fsdp_plugin = SimpleNamespace(fsdp_version=1)
+    accelerate = fake_sharding_accelerator(kind)
     with pytest.raises(LaunchError, match=kind.value):
         DecentralizedPlugin(topology="ring").attach(accelerate)
 
