@@ -314,8 +314,8 @@ def test_a_run_switches_to_streamed_gossip_and_back():
         ({"delay": 3}, r"stream\(PERIOD, 3\)"),
         ({"averaging": "stream(0)"}, "period"),
         ({"averaging": "stream(4, 5)"}, r"stream\(4, 2\)"),
-        ({"averaging": "stream(8, 3, 2)"}, "from its delay, 3"),
-        ({"averaging": "stream(8, 3, 8)"}, "less than its period, 8"),
+        ({"averaging": "stream(8, 3, 2)"}, "at least the delay of 3"),
+        ({"averaging": "stream(8, 3, 8)"}, "less than the period of 8"),
         ({"averaging": "plain; 0: stream"}, "rules"),
     ],
 )

@@ -85,7 +85,7 @@ def stream(period: int, delay: int, interval: int = 0) -> Averaging:
         advice = f"write 'stream({period}, {min(period, 2)})': a fragment must arrive before its next turn"
         raise out_of_range_error("the stream's delay", delay, f"1 to its period, {period}", advice)
     if interval and not delay <= interval < period:
-        expected = f"0, or from its delay, {delay}, to less than its period, {period}"
+        expected = f"at least the delay of {delay}, and less than the period of {period}"
         advice = f"write 'stream({period}, {delay})', or use topology 'auto'"
         raise out_of_range_error("the stream's interval", interval, expected, advice)
     check = combine_plan_checks(require_order("awc"), _check_topology, _check_no_other_delay)
