@@ -161,7 +161,9 @@ def test_more_turns_take_no_more_bytes_and_fill_the_link_evenly(period, interval
     with_signs = sum(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, period))) / period
     turns = Turns(GPT2_SHAPES, StreamSchedule(period, 2, interval))
     sizes = [count_message_bytes(turns.get_fragment(step)) for step in range(period)]
-    assert 0.85 * with_signs < min(sizes) and max(sizes) < 1.05 * with_signs  # ranks are rounded down
+    assert sum(sizes) <= period * with_signs
+    # Ranks are rounded down, and some steps also send a vector. The link has a fifth of a step to spare.
+    assert 0.85 * with_signs < min(sizes) and max(sizes) < 1.1 * with_signs
 
 
 def test_the_mean_is_that_of_exact_gossip_on_a_quadratic():
