@@ -134,8 +134,9 @@ def wraps_method(layer: Layer, *names: str) -> Callable[[_Wrapper], _Wrapper]:
     """Declare that a function wraps these methods. It gets the wrapped method, and then its arguments."""
 
     def declare(wrapper: _Wrapper) -> _Wrapper:
-        module = wrapper.__module__.removeprefix("hf_decentral.")
-        package = module.rpartition(".")[0] or module
+        parts = wrapper.__module__.removeprefix("hf_decentral.").split(".")
+        # These three folders only group subpackages.
+        package = ".".join(parts[:2]) if parts[0] in ("job", "sync", "tools") else parts[0]
         DECLARATIONS[wrapper] = Declaration(layer, names, package)
         return wrapper
 
