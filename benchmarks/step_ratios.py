@@ -47,11 +47,10 @@ from torch import nn
 
 from hf_decentral.errors import exit_without_traceback
 from hf_decentral.job.config.sources import resolve_settings
-from hf_decentral.job.planner.stream import add_interval, format_stream
+from hf_decentral.job.planner.stream import add_interval, count_model_payload_bytes, format_stream
 from hf_decentral.optimizers import algorithms
 from hf_decentral.optimizers.accum_adam import AccumAdamW
 from hf_decentral.sync.gossip import averaged, decentralize, gossip
-from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, split_into_fragments
 from hf_decentral.sync.transport import InMemoryTransport
 
 METHODS = ("half_batch", "gossip", "stream", "stream_adamw", "streaming_diloco", "sparseloco")
@@ -82,7 +81,7 @@ def choose_gossip(run: Run, replicas: nn.ParameterList) -> dict[str, Any]:
         codec = "int4" if run.method == "streaming_diloco" else None
         return algorithm.with_settings(averaging=codec).to_decentralize_kwargs("complete")
     shapes = [p.shape[1:] for p in replicas]
-    payload = count_message_bytes(split_into_fragments(shapes, 1)[0])
+    payload = count_model_payload_bytes(shapes)
     period = math.ceil(8 * payload / sum(map(math.prod, shapes)) / bits)
     return {"topology": "complete", "averaging": format_stream(add_interval(period, min(period, DELAY)))}
 

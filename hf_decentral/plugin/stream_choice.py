@@ -35,10 +35,9 @@ from hf_decentral.utils.log import format_seconds, format_with_unit
 
 # A typical schedule with signs, and one with factors. One fragment of each is encoded to time it.
 _TIMED_SCHEDULES = StreamSchedule(16, 2), StreamSchedule(48, 2, 16)
-_DECODING_SIGNS, _DECODING_FACTORS = (
-    0.5,
-    0.15,
-)  # the time to apply a machine's message, over that to encode one
+# The time to apply a machine's message, over that to encode one.
+_DECODING_SIGNS = 0.5
+_DECODING_FACTORS = 0.15
 _EARLY_REVIEWS, _REVIEW_EVERY = (32, 64, 128), 256
 _MIN_REVIEWED_STEPS = 16
 _TOO_MUCH_WAITING = 0.1  # of a step

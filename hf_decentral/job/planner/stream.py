@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from math import ceil, log2, sqrt
 
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, split_into_fragments
+from hf_decentral.sync.gossip.averaging.stream import count_message_bytes, list_chunks
 
 TOPOLOGY = "complete"
 """The topology of streamed gossip."""
@@ -66,8 +66,7 @@ class StreamConditions:
 
 def count_model_payload_bytes(shapes: Sequence[Sequence[int]]) -> int:
     """Return the size of parameters with these shapes in the stream's format."""
-    (everything,) = split_into_fragments(shapes, 1)
-    return count_message_bytes(everything)
+    return count_message_bytes(list_chunks(shapes))
 
 
 def fit_stream(conditions: StreamConditions) -> StreamSchedule:

@@ -83,9 +83,8 @@ def _find_leading_directions(matrices: Tensor, rank: int) -> Tensor:
     inverse_squares = norms.square_().clamp_(min=_TINY).reciprocal_()
     columns = matrices.shape[2]
     # Matrices of similar widths share their noise, or a model's would add up on a GPU.
-    directions = _draw_noise(1 << (columns - 1).bit_length(), matrices.device, matrices.dtype)[
-        :rank, :columns
-    ]
+    noise = _draw_noise(1 << (columns - 1).bit_length(), matrices.device, matrices.dtype)
+    directions = noise[:rank, :columns]
     for _ in range(_ITERATIONS):
         directions = orthonormalize((directions @ matrices.mT).mul_(inverse_squares) @ matrices)
     return directions

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from hf_decentral.rounds import Round
 from hf_decentral.sync.gossip.averaging.base import Exchange
-from hf_decentral.sync.gossip.averaging.stream import Chunk, split_into_fragments
+from hf_decentral.sync.gossip.averaging.stream import Chunk, list_chunks
 from hf_decentral.sync.gossip.shared_model import view_chunk_of_weights
 from hf_decentral.sync.replicas.parameters import view_with_worker_axis
 from hf_decentral.sync.transport import Send, Transport
@@ -69,7 +69,7 @@ class MachineGroups:
         shapes = [view_with_worker_axis(p, transport).shape[1:] for p in params]
         batch: list[Chunk] = []
         elements = 0
-        for chunk in split_into_fragments(shapes, 1)[0]:
+        for chunk in list_chunks(shapes):
             batch.append(chunk)
             elements += chunk.rows * chunk.columns
             if elements >= _AVERAGE_ELEMENTS:

@@ -15,7 +15,7 @@ from hf_decentral.errors import checkpoint_mismatch_error
 from hf_decentral.sync.codecs import factors, signs
 from hf_decentral.sync.codecs.base import add_scaled_without_fma_
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, Turns, split_into_fragments
+from hf_decentral.sync.gossip.averaging.stream import Chunk, Fragment, Turns, list_chunks
 from hf_decentral.sync.gossip.averaging.vectors import get_state_dtype
 from hf_decentral.sync.replicas.parameters import all_finite, view_with_worker_axis
 from hf_decentral.sync.transport import Transport
@@ -49,9 +49,9 @@ class SharedModel:
         self._norms: Tensor | None = None
         self._is_edited = torch.zeros(len(weights), dtype=torch.bool, device=self.device)
 
-    def split_into_fragments(self, count: int) -> list[Fragment]:
-        """Return these parameters, cut into so many fragments."""
-        return split_into_fragments([z.shape for z in self.values], count)
+    def list_chunks(self) -> list[Chunk]:
+        """Return all rows of these parameters."""
+        return list_chunks([z.shape for z in self.values])
 
     def plan_turns(self, schedule: StreamSchedule) -> Turns:
         """Return when these parameters are sent under a schedule."""
@@ -94,7 +94,7 @@ class SharedModel:
     def measure_squared_distance(self) -> float:
         """Return the largest squared distance of a local worker's weights from this model."""
         total = torch.zeros(len(self._transport.local), dtype=torch.float64, device=self.device)
-        for difference in self._iterate_differences(self.split_into_fragments(1)[0]):
+        for difference in self._iterate_differences(self.list_chunks()):
             total += torch.linalg.vector_norm(difference, dim=(1, 2)).square().to(self.device)
         return float(total.max())
 

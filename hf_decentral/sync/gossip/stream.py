@@ -174,8 +174,7 @@ class Stream:
         self.apply_all_messages(params)
         if self.model is None or self._has_caught_up:
             return
-        (everything,) = self.model.split_into_fragments(1)
-        parts = group_chunks(everything, _CATCH_UP_BYTES // len(self.machines))
+        parts = group_chunks(self.model.list_chunks(), _CATCH_UP_BYTES // len(self.machines))
         for _ in range(_MAX_CATCH_UP_ROUNDS):
             if self._is_close_enough(self.model):
                 break

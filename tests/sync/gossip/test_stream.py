@@ -16,7 +16,12 @@ from hf_decentral.job.planner.stream import format_stream
 from hf_decentral.sync.codecs import signs
 from hf_decentral.sync.gossip.attach import switch_topology
 from hf_decentral.sync.gossip.averaging.base import StreamSchedule
-from hf_decentral.sync.gossip.averaging.stream import Turns, count_message_bytes, split_into_fragments
+from hf_decentral.sync.gossip.averaging.stream import (
+    Turns,
+    count_message_bytes,
+    list_chunks,
+    split_into_fragments,
+)
 from hf_decentral.sync.transport import InMemoryTransport
 from tests.processes import run
 from tests.sync.cases import OPTIMIZERS, SHAPES, gradient, parameters
@@ -158,7 +163,9 @@ def test_every_row_has_its_turns_at_equal_distances(shapes, interval, more):
 
 @pytest.mark.parametrize(("period", "interval"), [(16, 8), (25, 10), (75, 18), (300, 35)])
 def test_more_turns_take_no_more_bytes_and_fill_the_link_evenly(period, interval):
-    with_signs = sum(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, period))) / period
+    with_signs = (
+        sum(map(count_message_bytes, split_into_fragments(list_chunks(GPT2_SHAPES), period))) / period
+    )
     turns = Turns(GPT2_SHAPES, StreamSchedule(period, 2, interval))
     sizes = [count_message_bytes(turns.get_fragment(step)) for step in range(period)]
     assert sum(sizes) <= period * with_signs
@@ -174,7 +181,7 @@ def test_the_mean_is_that_of_exact_gossip_on_a_quadratic():
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(st.lists(st.lists(st.integers(0, 40), max_size=3), min_size=1, max_size=5), st.integers(1, 30))
 def test_fragments_hold_every_row_once(shapes, count):
-    fragments = split_into_fragments(shapes, count)
+    fragments = split_into_fragments(list_chunks(shapes), count)
     rows = [(c.parameter, c.first_row + r) for fragment in fragments for c in fragment for r in range(c.rows)]
     expected = [(k, r) for k, s in enumerate(shapes) if math.prod(s) for r in range(math.prod(s[:1]))]
     assert (len(fragments), rows) == (count, expected)
@@ -182,7 +189,7 @@ def test_fragments_hold_every_row_once(shapes, count):
 
 
 def test_an_embedding_is_spread_over_equally_large_messages():
-    sizes = list(map(count_message_bytes, split_into_fragments(GPT2_SHAPES, 25)))
+    sizes = list(map(count_message_bytes, split_into_fragments(list_chunks(GPT2_SHAPES), 25)))
     assert max(sizes) < 1.02 * min(sizes)
     assert 8 * sum(sizes) / sum(map(math.prod, GPT2_SHAPES)) < 1.05
 

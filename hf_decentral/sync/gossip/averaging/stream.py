@@ -117,15 +117,15 @@ class Turns:
 
     def __init__(self, shapes: Sequence[Sequence[int]], schedule: StreamSchedule) -> None:
         share = schedule.interval / schedule.period
-        chunks = list(_iterate_chunks(shapes))
+        chunks = list_chunks(shapes)
         matrices = [chunk for chunk in chunks if _factorize(chunk, share).rank]
         others = [chunk for chunk in chunks if not _factorize(chunk, share).rank]
         self._in_factors: list[Fragment] = []
-        for fragment in _split_chunks(matrices, schedule.interval or 1):
+        for fragment in split_into_fragments(matrices, schedule.interval or 1):
             parts = [_factorize(chunk, share) for chunk in fragment]
             self._in_factors.append([part for part in parts if part.rank])
             others += [part for part in parts if not part.rank]  # a few rows that a cut has left
-        self._in_signs = _split_chunks(others, schedule.period)
+        self._in_signs = split_into_fragments(others, schedule.period)
 
     def get_fragment(self, step: int) -> Fragment:
         """Return what is sent once so many steps are taken."""
@@ -138,15 +138,16 @@ def _factorize(chunk: Chunk, share: float) -> Chunk:
     return chunk._replace(rank=rank) if rank >= _MIN_RANK else chunk
 
 
-def split_into_fragments(shapes: Sequence[Sequence[int]], count: int) -> list[Fragment]:
-    """Cut parameters into ``count`` fragments of nearly equal payloads; a large one spans several.
+def list_chunks(shapes: Sequence[Sequence[int]]) -> list[Chunk]:
+    """Return all rows of parameters with these shapes, in chunks that are sent as signs."""
+    return list(_iterate_chunks(shapes))
+
+
+def split_into_fragments(chunks: Sequence[Chunk], count: int) -> list[Fragment]:
+    """Cut chunks into ``count`` fragments of nearly equal payloads; a large one spans several.
 
     A model with fewer rows than that leaves some fragments empty.
     """
-    return _split_chunks(list(_iterate_chunks(shapes)), count)
-
-
-def _split_chunks(chunks: Fragment, count: int) -> list[Fragment]:
     total = count_message_bytes(chunks)
     fragments: list[Fragment] = [[] for _ in range(count)]
     before = 0  # the bytes of all earlier chunks
@@ -176,7 +177,7 @@ def group_chunks(chunks: Sequence[Chunk], max_bytes: int) -> list[Fragment]:
     return fragments
 
 
-def count_message_bytes(fragment: Fragment) -> int:
+def count_message_bytes(fragment: Sequence[Chunk]) -> int:
     """Return the size of a fragment's message."""
     return sum(chunk.payload_bytes for chunk in fragment)
 
