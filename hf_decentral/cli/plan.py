@@ -82,12 +82,9 @@ class PlanCommand(PlanSettings):
         given, notes = self.load_cluster_profile()
         from hf_decentral.job.planner import prices
         from hf_decentral.job.planner.adapters import find_rank
-        from hf_decentral.job.planner.planning import (
-            format_launch_command,
-            format_launch_file,
-            plan,
-            predict_scaling,
-        )
+        from hf_decentral.job.planner.launch_file import format_launch_command, format_launch_file
+        from hf_decentral.job.planner.planning import plan
+        from hf_decentral.job.planner.scaling import predict_scaling
 
         measured, averagings = self._balance(given, notes), self.parse_list_flag("averaging")
         topologies = ["allreduce"] if self.lengths else self.parse_list_flag("topology")

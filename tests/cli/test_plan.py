@@ -16,7 +16,7 @@ import yaml
 from hf_decentral.job.planner import plan
 from hf_decentral.job.planner.measured import write_cluster_file
 from hf_decentral.job.planner.plan_report import MAX_ROWS, select_rows_to_print
-from hf_decentral.job.planner.planning import predict_scaling
+from hf_decentral.job.planner.scaling import predict_scaling
 from hf_decentral.job.planner.stream import estimate_step_ratio
 from hf_decentral.sync.codecs.gradients.formats import get_caution
 from hf_decentral.utils import pictures
@@ -304,7 +304,7 @@ def test_a_single_host(typed):
 def test_curves(typed, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     png, drawn, save = tmp_path / "curves.png", [], pictures.save_figure
     monkeypatch.setattr(
-        "hf_decentral.job.planner.planning.predict_scaling", partial(predict_scaling, max_hosts=16)
+        "hf_decentral.job.planner.scaling.predict_scaling", partial(predict_scaling, max_hosts=16)
     )
     monkeypatch.setattr(
         pictures, "save_figure", lambda figure, path: drawn.append(figure) or save(figure, path)

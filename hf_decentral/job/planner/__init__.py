@@ -8,7 +8,7 @@ The main modules::
     calibration.py   measures a cluster, which measured.py describes; assumed.py takes nominal figures
     iteration.py     simulates the duration of a step (clock.py, links.py)
     predict.py       predicts each candidate's step time, and prices.py its step ratio
-    planning.py      ranks the candidates, and recommends one
+    planning.py      ranks the candidates, and recommends one (launch_file.py, scaling.py)
     stream.py        fits streamed gossip to a link and a step time
 """
 

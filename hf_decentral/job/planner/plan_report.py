@@ -19,8 +19,8 @@ from hf_decentral.utils import pictures
 if TYPE_CHECKING:
     from hf_decentral.job.planner.measured import ClusterProfile
     from hf_decentral.job.planner.planning import PlannerResult as PlanResult
-    from hf_decentral.job.planner.planning import ScalingPoint
     from hf_decentral.job.planner.predict import Prediction
+    from hf_decentral.job.planner.scaling import ScalingPoint
 
 MAX_ROWS = 5
 

@@ -9,20 +9,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import pairwise
-from pathlib import Path
-from textwrap import wrap
-from typing import NamedTuple
+from typing import Protocol
 
-from hf_decentral.errors import missing_flag_error, out_of_range_error
+from hf_decentral.errors import out_of_range_error
 from hf_decentral.job.config.strategy import ALLREDUCE, AUTO
 from hf_decentral.job.config.values import EQUAL
 from hf_decentral.job.planner.adapters import find_rank
-from hf_decentral.job.planner.assumed import (
-    MAX_WORKERS,
-    check_equal_host_sizes,
-    count_workers_per_host,
-    resize_cluster,
-)
 from hf_decentral.job.planner.candidates import (
     CandidateStrategy,
     get_parameter_dtype,
@@ -43,24 +35,16 @@ from hf_decentral.job.planner.predict import (
     predict_step_time,
     shift_profile_by_uncertainty,
 )
-from hf_decentral.job.planner.prices import (
-    GOSSIP,
-    get_steps_to_loss_ratio,
-    validate_steps_to_loss_ratios,
-)
+from hf_decentral.job.planner.prices import GOSSIP, get_steps_to_loss_ratio, validate_steps_to_loss_ratios
 from hf_decentral.job.planner.stream_costs import list_automatic_stream
-from hf_decentral.job.planner.units import format_number, parse_bit_rate
+from hf_decentral.job.planner.units import format_number
 from hf_decentral.sync.codecs.gradients.formats import (
-    FORMATS,
     GRADIENT_ONLY,
     PLAIN,
-    QUANTIZED,
-    get_gossip_compatible_averaging,
     get_gradient_format_title,
     is_gradient_only,
     strip_arguments,
 )
-from hf_decentral.utils.network import COMM_TIMEOUT
 
 TIE_RATIO = 1.03
 """Rows that need less than 3 % more time to the same loss than the fastest count as equally fast."""
@@ -114,7 +98,17 @@ def pick_best_prediction(rows: Sequence[Prediction]) -> Prediction:
     return min((row for row in good if row.loss_adjusted_step_seconds <= limit), key=preference)
 
 
-def format_method_name(prediction: Prediction | ScalingPoint | Recommendation) -> str:
+class _Configuration(Protocol):
+    """Anything that names a topology and an averaging method."""
+
+    @property
+    def topology(self) -> str: ...
+
+    @property
+    def codec(self) -> str: ...
+
+
+def format_method_name(prediction: _Configuration) -> str:
     """Return a configuration's readable name, such as ``"aer with int4"`` or ``"All-Reduce in 4 bits"``."""
     if prediction.topology == ALLREDUCE:
         return get_gradient_format_title(prediction.codec)
@@ -412,153 +406,3 @@ def _explain_why_all_reduce_wins(alternatives: Sequence[Prediction]) -> str:
     percent = 100 * (row.speedup_over_allreduce - 1)
     gain = f"gains only {percent:.0f} %" if percent >= 0.5 else "gains nothing"
     return f"the best other configuration, {format_method_name(row)}, {gain}"
-
-
-SCALING_TOPOLOGIES = ("complete", "aer", "hierarchical", "base_graph", "one_peer_exponential", "ring")
-_COARSEST = min((name for name in QUANTIZED if not FORMATS[name].caution), key=QUANTIZED.__getitem__)
-# The coarsest of gossip, and of all.
-_SCALING_FORMATS = (get_gossip_compatible_averaging(_COARSEST), _COARSEST)
-
-
-class ScalingPoint(NamedTuple):
-    """The predicted step time of a configuration at one number of workers.
-
-    Attributes:
-        topology: the topology's name, or ``"allreduce"``.
-        codec: the averaging method.
-        workers: the number of workers.
-        step_seconds: the mean time of a step.
-        efficiency: the step time of a lone worker divided by ``step_seconds``.
-    """
-
-    topology: str
-    codec: str
-    workers: int
-    step_seconds: float
-    efficiency: float
-
-
-def predict_scaling(
-    profile: ClusterProfile,
-    topologies: Sequence[str] | None = None,
-    averagings: Sequence[str] | None = None,
-    max_hosts: int = MAX_WORKERS,
-) -> list[ScalingPoint]:
-    """Predict step times on 1, 2, 4, ... hosts, each with as many workers as the first measured host.
-
-    Links and compute times stay the same, as on a network without oversubscription.
-
-    Args:
-        profile: the cluster.
-        topologies: those to compare with All-Reduce, at the sizes they support; None:
-            :data:`SCALING_TOPOLOGIES` and two quantized All-Reduces.
-        averagings: the averaging methods; None: plain.
-        max_hosts: the maximum number of workers.
-
-    Raises:
-        SettingsError: a name that does not exist, or an unknown bandwidth between hosts.
-    """
-    sizes = count_workers_per_host(profile)
-    if len(sizes) == 1 and parse_bit_rate(profile.cluster.link) is None:
-        raise missing_flag_error("--link with a bandwidth", "for step times on more than one host")
-    alone = profile.cluster.distribution.mean + profile.work.local_seconds
-    points, hosts = [], 1
-    while hosts * sizes[0] <= max_hosts:
-        grown = resize_cluster(profile, hosts, sizes[0])
-        compared, _ = list_candidates(grown, topologies or SCALING_TOPOLOGIES, averagings or (PLAIN,))
-        if topologies is averagings is None and hosts > 1:
-            compared[1:1] = [CandidateStrategy(ALLREDUCE, name) for name in _SCALING_FORMATS]
-        compared, _ = merge_equivalent_formats(grown, compared, ())
-        for candidate in compared if grown.workers > 1 else ():
-            step = predict_step_time(grown, candidate)
-            points.append(
-                ScalingPoint(candidate.topology, candidate.averaging, grown.workers, step, alone / step)
-            )
-        hosts *= 2
-    return points
-
-
-_LAUNCH_TEMPLATE = """\
-# What hf-decentral plan recommends for {machines}: {advice}. Why:
-{why}
-compute_environment: LOCAL_MACHINE
-distributed_type: {distributed}
-num_machines: {hosts}
-num_processes: {workers}
-{address}
-main_training_function: main
-{precision}
-downcast_bf16: 'no'
-rdzv_backend: static
-same_network: true
-use_cpu: false                # the scripts use CPUs by themselves where there is no accelerator
-gpu_ids: all
-# Accelerate ignores this section without an MPI host file, so hf_decentral keeps its settings here.
-mpirun_config:
-"""
-_MULTI_HOST_LINES = """\
-machine_rank: 0               # 0, 1, 2, ...: different on each machine
-main_process_ip: 192.0.2.1    # replace it by the address of machine 0
-main_process_port: 29500"""
-_SINGLE_HOST_LINES = """\
-machine_rank: 0
-main_process_port: 0          # any free port"""
-_DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
-
-
-def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None = None) -> str:
-    """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
-    in it. ``optim`` becomes a flag of the script, since the file cannot choose an optimizer.
-    """
-    command, hosts = (
-        f"accelerate launch --config_file {shlex.quote(str(file))}",
-        len(count_workers_per_host(profile)),
-    )
-    script = "train.py" if optim is None else f"train.py --optim {optim}"
-    if hosts == 1:
-        return f"{command} {script}  # your script"
-    return (
-        f"Run on each machine, with its RANK (0 to {hosts - 1}) and the ADDRESS of machine 0:\n"
-        f"{command} --machine_rank RANK --main_process_ip ADDRESS {script}  # your script"
-    )
-
-
-def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) -> str:
-    """Return the text of an ``accelerate launch`` config file for the recommended configuration.
-
-    Raises:
-        SettingsError: hosts have unequal numbers of workers.
-    """
-    sizes = count_workers_per_host(profile)
-    check_equal_host_sizes(sizes)
-    several, known = len(sizes) > 1, profile.about.get("mixed_precision")
-    settings = {
-        "topology": f"'{recommendation.topology}'"
-        if "(" in recommendation.topology
-        else recommendation.topology
-    }
-    if recommendation.codec != PLAIN and recommendation.topology != AUTO:
-        settings["averaging"] = (
-            f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
-        )
-    if "balance" in profile.about:
-        settings["balance"] = profile.about["balance"]
-    if profile.about.get("same_batch"):
-        settings["same_batch"] = "true"
-    each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
-    if several:
-        settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
-    text = _LAUNCH_TEMPLATE.format(
-        machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
-        advice=format_method_name(recommendation),
-        why="\n".join(
-            wrap(recommendation.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
-        ),
-        # The launcher's name for one process per worker, on CPUs too.
-        distributed="MULTI_GPU" if profile.workers > 1 else "NO",
-        hosts=len(sizes),
-        workers=profile.workers,
-        address=_MULTI_HOST_LINES if several else _SINGLE_HOST_LINES,
-        precision=f"mixed_precision: '{known}'" if known else _DEFAULT_PRECISION_LINE,
-    )
-    return text + "".join(f"  decentral_{name}: {value}\n" for name, value in settings.items())

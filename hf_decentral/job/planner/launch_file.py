@@ -1,0 +1,99 @@
+"""Write the planner's recommendation as a config file and a command of ``accelerate launch``."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from textwrap import wrap
+
+from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.job.planner.assumed import check_equal_host_sizes, count_workers_per_host
+from hf_decentral.job.planner.measured import ClusterProfile
+from hf_decentral.job.planner.planning import Recommendation, format_method_name
+from hf_decentral.sync.codecs.gradients.formats import PLAIN
+from hf_decentral.utils.network import COMM_TIMEOUT
+
+_LAUNCH_TEMPLATE = """\
+# What hf-decentral plan recommends for {machines}: {advice}. Why:
+{why}
+compute_environment: LOCAL_MACHINE
+distributed_type: {distributed}
+num_machines: {hosts}
+num_processes: {workers}
+{address}
+main_training_function: main
+{precision}
+downcast_bf16: 'no'
+rdzv_backend: static
+same_network: true
+use_cpu: false                # the scripts use CPUs by themselves where there is no accelerator
+gpu_ids: all
+# Accelerate ignores this section without an MPI host file, so hf_decentral keeps its settings here.
+mpirun_config:
+"""
+_MULTI_HOST_LINES = """\
+machine_rank: 0               # 0, 1, 2, ...: different on each machine
+main_process_ip: 192.0.2.1    # replace it by the address of machine 0
+main_process_port: 29500"""
+_SINGLE_HOST_LINES = """\
+machine_rank: 0
+main_process_port: 0          # any free port"""
+_DEFAULT_PRECISION_LINE = "mixed_precision: 'no'         # or 'bf16', 'fp16': as your script needs"
+
+
+def format_launch_command(profile: ClusterProfile, file: Path, optim: str | None = None) -> str:
+    """Return the ``accelerate launch`` command for the config file ``file``, with a note on any placeholders
+    in it. ``optim`` becomes a flag of the script, since the file cannot choose an optimizer.
+    """
+    command, hosts = (
+        f"accelerate launch --config_file {shlex.quote(str(file))}",
+        len(count_workers_per_host(profile)),
+    )
+    script = "train.py" if optim is None else f"train.py --optim {optim}"
+    if hosts == 1:
+        return f"{command} {script}  # your script"
+    return (
+        f"Run on each machine, with its RANK (0 to {hosts - 1}) and the ADDRESS of machine 0:\n"
+        f"{command} --machine_rank RANK --main_process_ip ADDRESS {script}  # your script"
+    )
+
+
+def format_launch_file(profile: ClusterProfile, recommendation: Recommendation) -> str:
+    """Return the text of an ``accelerate launch`` config file for the recommended configuration.
+
+    Raises:
+        SettingsError: hosts have unequal numbers of workers.
+    """
+    sizes = count_workers_per_host(profile)
+    check_equal_host_sizes(sizes)
+    several, known = len(sizes) > 1, profile.about.get("mixed_precision")
+    settings = {
+        "topology": f"'{recommendation.topology}'"
+        if "(" in recommendation.topology
+        else recommendation.topology
+    }
+    if recommendation.codec != PLAIN and recommendation.topology != AUTO:
+        settings["averaging"] = (
+            f"'{recommendation.codec}'" if "(" in recommendation.codec else recommendation.codec
+        )
+    if "balance" in profile.about:
+        settings["balance"] = profile.about["balance"]
+    if profile.about.get("same_batch"):
+        settings["same_batch"] = "true"
+    each = f"{sizes[0]} worker{'s' * (sizes[0] > 1)}"
+    if several:
+        settings["comm_timeout"] = f"{COMM_TIMEOUT:g}"
+    text = _LAUNCH_TEMPLATE.format(
+        machines=f"{len(sizes)} machines with {each} each" if several else "one machine",
+        advice=format_method_name(recommendation),
+        why="\n".join(
+            wrap(recommendation.why, 110, initial_indent="# ", subsequent_indent="# ", break_on_hyphens=False)
+        ),
+        # The launcher's name for one process per worker, on CPUs too.
+        distributed="MULTI_GPU" if profile.workers > 1 else "NO",
+        hosts=len(sizes),
+        workers=profile.workers,
+        address=_MULTI_HOST_LINES if several else _SINGLE_HOST_LINES,
+        precision=f"mixed_precision: '{known}'" if known else _DEFAULT_PRECISION_LINE,
+    )
+    return text + "".join(f"  decentral_{name}: {value}\n" for name, value in settings.items())
