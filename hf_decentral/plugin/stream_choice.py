@@ -121,7 +121,7 @@ def _time_quantizing(trial: StepTimingTrial, machines: int) -> list[float]:
 
 def _time_turn(model: SharedModel, schedule: StreamSchedule, machines: int) -> float:
     """Estimate the time for one turn of all parameters from the turn's largest fragment."""
-    steps = schedule.interval or schedule.period
+    steps = schedule.steps_between_turns
     fragment = max(map(model.plan_turns(schedule).get_fragment, range(steps)), key=count_message_bytes)
     seconds = []
     for _ in range(3 if fragment else 0):
@@ -139,13 +139,12 @@ def choose_stream(conditions: StreamConditions, trial: StepTimingTrial, planned_
     ratio = estimate_step_ratio(conditions.machines, schedule.period, planned_steps, with_accumadam)
     transfer = 8 * conditions.model_bytes / conditions.bandwidth
     sent = (conditions.machines - 1) * conditions.payload_bytes / schedule.period
-    interval = schedule.interval or schedule.period
     why = (
         f"the weights would need {format_seconds(transfer)} at "
         f"{format_with_unit(conditions.bandwidth, 'bit/s')}, and a step takes "
         f"{format_seconds(conditions.step_seconds)}. So each machine sends {format_with_unit(sent, 'B')} a "
-        f"step, overlapped with compute, and each matrix has its turn every {interval} steps. Expect "
-        f"about {ratio:.2f} times the steps for All-Reduce's loss"
+        f"step, overlapped with compute, and each matrix has its turn every {schedule.steps_between_turns} "
+        f"steps. Expect about {ratio:.2f} times the steps for All-Reduce's loss"
     )
     return StreamChoice(schedule, why)
 

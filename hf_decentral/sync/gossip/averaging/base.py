@@ -71,6 +71,11 @@ class StreamSchedule(NamedTuple):
     delay: int
     interval: int = 0  # between two turns of a matrix, if that is less than the period
 
+    @property
+    def steps_between_turns(self) -> int:
+        """The steps from one turn of a matrix to its next."""
+        return self.interval or self.period
+
 
 class ResumeOnMainThread:
     """A marker that an averaging method yields to move from the background thread back to the main thread,
