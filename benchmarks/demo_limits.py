@@ -15,7 +15,6 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
 import torch
@@ -23,6 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from transformers import GPT2Config, GPT2LMHeadModel
 
+from hf_decentral.job.planner.stream import count_model_payload_bytes
 from hf_decentral.sync.codecs.gradients.formats import build_format
 from hf_decentral.sync.codecs.gradients.tiles import compute_bits_per_element
 from hf_decentral.tools.bench.allocator import keep_freed_memory
@@ -33,11 +33,12 @@ from hf_decentral.utils.files import read_config_dict
 
 RECIPE = read_config_dict(Path(__file__).resolve().parents[1] / "scripts" / "recipes" / "gpt2_tiny.yaml")
 GLOBAL_BATCH = 32
+PERIOD = 10  # of the stream, about what the demo chooses
 STEPS = 10  # of one control, before the next takes its turn
 
 
 class Controls:
-    """Two steps of each control, on one of two workers. Gossip exchanges once in two steps."""
+    """Two steps of each control, on one of two workers."""
 
     def __init__(self) -> None:
         sizes = {name: RECIPE[name] for name in ("n_layer", "n_head", "n_embd")}
@@ -59,6 +60,8 @@ class Controls:
         self._weights = torch.zeros(self._model.num_parameters())
         shapes = {name: parameter.shape for name, parameter in self._model.named_parameters()}
         self._bits = compute_bits_per_element(shapes, 2, build_format("int4"), on_cpu=True)
+        payload_bytes = count_model_payload_bytes(list(shapes.values()))
+        self._fragment = torch.zeros(payload_bytes // PERIOD, dtype=torch.uint8)
         self._in_flight: list[dist.Work] = []
 
     def _take_step(self, samples: int = GLOBAL_BATCH // 2, waits: bool = False) -> None:
@@ -106,13 +109,20 @@ class Controls:
                     self._receive(message, tag)
                 self._take_step(waits=True)
 
-    def send_weights(self, delay: int) -> None:
-        """Send the weights once, and wait for them after ``delay`` steps. The paper's gossip has delay 1."""
+    def send_weights(self) -> None:
+        """Send the weights in one of two steps, as the paper's gossip does on two machines."""
         self._receive(self._weights)
         dist.barrier()  # or gloo's notice of the receive would queue behind the peer's weights
         self._send(self._weights)
-        self._take_step(waits=delay == 1)
-        self._take_step(waits=delay == 2)
+        self._take_step(waits=True)
+        self._take_step()
+
+    def send_fragments(self) -> None:
+        """Send a fragment of streamed gossip in each step, and wait for both after the second."""
+        for step in range(2):
+            self._receive(self._fragment, step)
+            self._send(self._fragment, step)
+            self._take_step(waits=step == 1)
 
 
 def time_step(control: Callable[[], None]) -> float:
@@ -136,8 +146,8 @@ def run_worker(turns: int) -> None:
         "one machine": controls.train_alone,
         "nothing sent": controls.send_nothing,
         "4 bits": controls.send_four_bits,
-        "gossip, delay 1": partial(controls.send_weights, 1),
-        "gossip, delay 2": partial(controls.send_weights, 2),
+        "plain gossip": controls.send_weights,
+        "streamed gossip": controls.send_fragments,
     }
     for control in named.values():  # warms up
         control()

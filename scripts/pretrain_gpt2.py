@@ -104,6 +104,7 @@ class Settings(SettingFlags):  # type: ignore[misc]
     min_lr: float | None = option("Last learning rate; default: a tenth of --lr.")
     warmup_steps: int = option("Steps in which the learning rate rises to --lr.", 20)
     embedding_scale: float | None = option("Multiplies --lr for the embeddings; try the worker count.")
+    step_scale: float | None = option("Multiplies AccumAdam's steps, but not its weight decay; default: 1.")
     weight_decay: float = option("Decay of matrices only; an L2 penalty under adam and accumadam.", 0.1)
     beta1: float = option("First beta of Adam.", 0.9)
     beta2: float = option("Second beta of Adam.", 0.98)
@@ -303,6 +304,8 @@ def build_run(s: Settings) -> Run:
         tune_ddp(accelerator)
     if s.fused and not plugin.gossips and s.optim in ("adam", "adamw"):
         rates["fused"] = True
+    if s.step_scale is not None:
+        rates["step_scale"] = s.step_scale
     betas = (s.beta1, s.beta2) if "ada" in s.optim else None  # of the Adam family only
     optimizer = plugin.optimizer(model, s.optim, **rates, betas=betas)  # (*)
     length.declare_steps(optimizer)

@@ -6,18 +6,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from hf_decentral.job.config.options import option
+from hf_decentral.job.config.settings import Settings
+from hf_decentral.job.config.strategy import AUTO
+from hf_decentral.optimizers import choose_horizon
 from hf_decentral.tools.bench.cores import list_cores
-from hf_decentral.tools.experiments.catalog import ALONE, TASKS
+from hf_decentral.tools.experiments.catalog import ALONE, GOSSIP
 from hf_decentral.tools.experiments.reproduce_settings import VARIANTS_HELP, ReproduceSettings
 from hf_decentral.tools.experiments.runner import ExperimentRunner
 from hf_decentral.utils.files import make_console
 
 DEFAULT_SECONDS = 30
-_VARIANTS = (*TASKS["gpt2"].sizes["tiny"].variants, ALONE)
+_VARIANTS = ("allreduce", "allreduce+bf16", "allreduce+int4", GOSSIP, ALONE)
 _GLOBAL_BATCH = 32  # contexts; with more than four workers, eight for each
 _LR = 1.5e-3  # tuned for this model and batch in gpt2_medium.yaml
-# Between two workers, every second round of aer is idle. An exchange may use that step too.
-_GOSSIP, _DELAY_OF_TWO_WORKERS = "aer", 2
 
 
 @dataclass(frozen=True)
@@ -48,9 +49,10 @@ class DemoCommand:
         experiment = ReproduceSettings("gpt2", flags, **vars(self) | default).build_experiment()
         console = make_console()
         console.out(f"# {_describe_cores(self.workers)} A step has {batch} samples in all.", highlight=False)
-        if self.workers == 2 and _GOSSIP in experiment.variants:
-            experiment = replace(experiment, variant_flags={_GOSSIP: {"delay": _DELAY_OF_TWO_WORKERS}})
-            console.out("# A gossip exchange may take two steps; in the paper it takes one.", highlight=False)
+        if GOSSIP in experiment.variants:
+            # The script builds its optimizer itself, so it is given what `--optim accumadam` would set.
+            window = Settings(topology=AUTO).choose_window(choose_horizon(self.steps or 0), self.workers)
+            experiment = replace(experiment, variant_flags={GOSSIP: window})
         if (runs := len(experiment.variants)) > 1:
             console.out(f"# {runs} runs follow, one for each method, and then a table.", highlight=False)
         png, json = self.output_dir / "demo.png", self.json or self.output_dir / "demo.json"

@@ -33,7 +33,7 @@ from hf_decentral.tools.experiments.tables import build_comparison_table
 from hf_decentral.utils import pictures
 from tests.warm import PYTHON
 
-FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "aer", "alone")
+FOLDERS = ("allreduce", "allreduce_bf16", "allreduce_int4", "gossip", "alone")
 NAMES = ("one machine", "DDP", "DDP with the bf16 hook", "4-bit compression", "gossip with AccumAdam")
 KEYS = {
     "topology",
@@ -71,9 +71,9 @@ def run_cli(*more: str | Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The output of a demo of 3 steps with 2 workers."""
+    """The output of a demo of 13 steps with 2 workers."""
     output = tmp_path_factory.mktemp("demo")
-    size = ("--steps", "3", "--workers", "2")
+    size = ("--steps", "13", "--workers", "2")
     text = run_cli("demo", *size, "--output-dir", output, "--json", output / "demo.json")
     assert text.returncode == 0, text.stdout + text.stderr
     shaped = os.geteuid() == 0 and shutil.which("ip") and shutil.which("tc")
@@ -87,11 +87,11 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.processes
 def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     runs = json.loads((finished / "demo.json").read_text())["runs"]
-    assert [(run["topology"], run["averaging"]) for run in runs] == [
+    assert runs[3]["topology"] not in ("allreduce", "auto")  # it has chosen by the speed of these cores
+    assert [(run["topology"], run["averaging"]) for run in (*runs[:3], runs[4])] == [
         ("allreduce", "plain"),
         ("allreduce", "bf16"),
         ("allreduce", "int4"),
-        ("aer", "plain"),
         ("allreduce", "plain"),
     ]
     assert [run["optim"] for run in runs] == ["adamw", "adamw", "adamw", "accumadamw", "adamw"]
@@ -100,11 +100,11 @@ def test_all_runs_are_reported_with_the_same_keys(finished: Path):
     assert runs[1]["sent_bytes"] == runs[0]["sent_bytes"] / 2
     for run in runs:
         assert run.keys() >= KEYS
-        assert run["steps"] == 3
+        assert run["steps"] == 13
         assert run["val_loss"] > 0
-        assert run["tokens"] == 3 * 32 * 64
-    assert [run["settings"]["delay"] for run in runs] == [None, None, None, 2, None]
-    own = {"topology", "averaging", "optim", "horizon", "delay", "output_dir"}
+        assert run["tokens"] == 13 * 32 * 64
+    assert [run["settings"]["step_scale"] for run in runs] == [None, None, None, 0.5**0.5, None]
+    own = {"topology", "averaging", "optim", "horizon", "step_scale", "output_dir"}
     settings = [{k: v for k, v in run["settings"].items() if k not in own} for run in runs]
     assert settings[0] == settings[1] == settings[2] == settings[3]
     assert 0 < runs[0]["seconds_to_baseline_loss"] <= runs[0]["seconds"]
@@ -265,20 +265,39 @@ def test_all_runs_have_one_global_batch_and_shared_cores_are_named(workers, batc
     assert note in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("given", "delays"),
-    [
-        ({"variants": "alone,aer"}, [None, 2]),
-        ({"variants": "alone,aer", "workers": 4}, [None, None]),
-        ({"variants": "alone,complete"}, [None, None]),
-    ],
-)
-def test_only_an_idle_round_prolongs_an_exchange_and_the_demo_says_so(given, delays, monkeypatch, capsys):
-    jobs = []
-    monkeypatch.setattr(demo.ExperimentRunner, "run", lambda self: jobs.extend(self.experiment.list_jobs()))
+def list_demo_flags(monkeypatch, estimated_times=False, **given):
+    runners = []
+    monkeypatch.setattr(demo.ExperimentRunner, "run", lambda self: runners.append(self))
     demo.DemoCommand(**given).run()
-    assert [job.flags.get("delay") for job in jobs] == delays
-    assert ("may take two steps" in capsys.readouterr().out) == any(delays)
+    return [job.flags for job in runners[0].experiment.list_jobs(estimated_times)]
+
+
+@pytest.mark.parametrize(
+    ("given", "horizon", "step_scale"),
+    [({}, "steps", 0.5**0.5), ({"workers": 4}, "steps", 1), ({"steps": 10_000}, "windows", 0.5**0.5)],
+)
+def test_gossip_has_the_defaults_of_optim_accumadam(given, horizon, step_scale, monkeypatch):
+    alone, gossip = list_demo_flags(monkeypatch, variants="alone,gossip", **given)
+    assert (gossip["topology"], gossip["accum"], gossip["horizon"]) == ("auto", 4, horizon)
+    assert gossip.get("step_scale", 1) == pytest.approx(step_scale)
+    assert not gossip.keys() & {"averaging", "delay", "order"}
+    assert gossip["lr"] == alone["lr"]
+
+
+def test_a_link_that_cannot_be_emulated_still_gets_streamed_gossip(monkeypatch):
+    gossip, aer = list_demo_flags(monkeypatch, estimated_times=True, variants="gossip,aer")
+    assert (gossip["topology"], gossip["averaging"]) == ("complete", "stream(10, 2)")
+    assert (aer["topology"], aer["averaging"]) == ("aer", "plain")
+
+
+@pytest.mark.processes
+def test_gossip_is_streamed_on_a_slow_link(tmp_path: Path):
+    output = run_cli("demo", "--variants=gossip", "--steps=14", "--link=200kbit", "--output-dir", tmp_path)
+    assert output.returncode == 0, output.stdout + output.stderr
+    gossip = read_run(tmp_path / "gossip")
+    assert gossip.get("averaging").startswith("stream(")
+    assert "accum=4, step_scale=0.71 and horizon=steps" in (tmp_path / "gossip" / "log.txt").read_text()
+    assert 0 < gossip.get("sent_bytes") < 4 * gossip.get("parameters")
 
 
 def test_the_runs_are_announced_and_their_bars_are_named_as_in_the_table(monkeypatch, capsys):

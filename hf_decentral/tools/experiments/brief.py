@@ -14,7 +14,7 @@ _PLAIN_NAMES = {
     "All-Reduce": "DDP",
     "DDP bf16 hook": "DDP with the bf16 hook",
     "All-Reduce in 4 bits": "4-bit compression",
-    "AccumAdamW on aer": "gossip with AccumAdam",
+    "AccumAdamW, automatic gossip": "gossip with AccumAdam",
 }
 
 

@@ -28,12 +28,13 @@ class TrainingVariant:
 
     Attributes:
         label: the name in tables; ``{optim}`` is replaced by the optimizer that the run used.
+        averaging: None leaves the averaging method to the topology ``auto``.
         flags: the training script's flags that select this method.
     """
 
     label: str
     topology: str
-    averaging: str = "plain"
+    averaging: str | None = "plain"
     flags: Flags = field(default_factory=dict)
 
     @property
@@ -44,6 +45,8 @@ class TrainingVariant:
 
 ALONE = "alone"
 """The variant in which one worker takes the whole global batch."""
+GOSSIP = "gossip"
+"""The variant that chooses plain or streamed gossip for the link, as the launcher's ``--optim accumadam``."""
 
 VARIANTS = {
     "allreduce": TrainingVariant("All-Reduce", "allreduce"),
@@ -52,6 +55,7 @@ VARIANTS = {
         f"allreduce+{name}": TrainingVariant(get_gradient_format_title(name), "allreduce", name)
         for name in QUANTIZED
     },
+    GOSSIP: TrainingVariant("{optim}, automatic gossip", "auto", None),
     "gossip+int4": TrainingVariant("gossip in 4 bits", "one_peer_exponential", "int4", {"optim": "adamw"}),
     "dadam": TrainingVariant("{optim} on aer", "aer", flags={"optim": "adamw"}),
     "dadam_complete": TrainingVariant("{optim} on complete", "complete", flags={"optim": "adamw"}),

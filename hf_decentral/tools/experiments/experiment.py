@@ -22,6 +22,8 @@ EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
 _OFF = ("false", "f", "no", "n", "0", "none")
+# `auto` would measure the loopback, and not the slow link for which the times are computed.
+_GOSSIP_WITHOUT_EMULATION = {"topology": "complete", "averaging": "stream(10, 2)"}
 # Flags of the scripts that the experiment sets, and what to use instead.
 _RESERVED = {
     "topology": "--variants",
@@ -201,6 +203,8 @@ class Experiment:
                 folder = choose_run_folder(plain, seed) if by_seed or number else plain
                 if number == 0 or catalog.get_variant(name).requires_training:
                     flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
+                    if estimated_times and name == catalog.GOSSIP:
+                        flags |= _GOSSIP_WITHOUT_EMULATION
                     jobs.append(TrainingJob(name, folder, flags))
         return jobs
 
@@ -219,7 +223,10 @@ class Experiment:
             }
         if name == catalog.ALONE and self.task == "gpt2":  # translation's max_tokens is global already
             flags |= self._scale_batch_for_one_worker(flags)
-        return {**flags, "topology": variant.topology, "averaging": variant.averaging}
+        flags["topology"] = variant.topology
+        if variant.averaging is not None:
+            flags["averaging"] = variant.averaging
+        return flags
 
     def _scale_batch_for_one_worker(self, flags: Flags) -> Flags:
         """Return the flag with which one worker of GPT-2 takes the contexts of all, if it needs one."""
