@@ -22,6 +22,8 @@ STEPS_AFTER_RESUME = {
     "same_batch": [[6, 7, 8, 9, 10]],
     "auto_topology": [[14, 15, 16, 17]],
     "auto_topology_undecided": [[6, 7]],
+    "stream": [[8, 9, 10]],
+    "stream_factors_adapter": [[8, 9, 10]],
 }
 ARCHIVES = sorted(
     path
