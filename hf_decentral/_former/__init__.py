@@ -1,8 +1,8 @@
 """Keep programs written against earlier releases working. Nothing here expires.
 
-``moved`` lists the modules and names that moved, ``signatures`` adapts the calls that changed, and the other
-modules hold released code without a successor. The import hook below applies them, so the rest of the package
-carries no aliases.
+``moved`` lists the modules and names that moved, and ``renamed`` the names that changed in place.
+``signatures`` and ``timing_signatures`` adapt the calls that changed. The other modules hold released code
+without a successor. The import hook below applies them, so the rest of the package carries no aliases.
 """
 
 from __future__ import annotations

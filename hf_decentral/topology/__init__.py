@@ -1,7 +1,7 @@
 """Topologies, which say who averages with whom. Each family has one file, and each topology a table row.
 
 A topology is a pure function from a step number to a :class:`~hf_decentral.rounds.Round`. A family's file is
-imported when one of its topologies is built.
+imported when one of its topologies is built. The paper's topology, AER, is in hierarchical.py.
 """
 
 from __future__ import annotations

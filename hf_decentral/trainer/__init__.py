@@ -4,7 +4,10 @@ The main modules::
 
     trainers.py    the Trainers, which attach a plugin to their Accelerator
     arguments.py   their arguments
-    step_end.py    logs, evaluates, saves and stops on all workers together
+    optimizer.py   gives ``--optim accumadam`` the Trainer's optimizer arguments
+    step_end.py    logs, evaluates, saves and stops on all workers together (lockstep.py)
+    balance.py     attaches ``job/balance/`` (same_batch.py)
+    elastic.py     attaches ``job/elastic/``
     checkpoints/   saves and resumes
     evaluation/    evaluates with few exchanges
     trl/           adapts TRL's trainers

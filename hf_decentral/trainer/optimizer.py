@@ -60,7 +60,7 @@ def announce_optimizer(trainer: PluginTrainer, resumes: bool) -> Iterator[None]:
 
 
 def _add_to_start_line(trainer: PluginTrainer, description: str) -> None:
-    """Put the optimizer's description into the start line, or on a line of its own if that is out."""
+    """Put the optimizer's description into the startup message, or on a line of its own if that is out."""
     report = trainer.plugin.report
     # As under FSDP1, which prepares the model first, or in a second run.
     has_started = bool(trainer.plugin.handler.state.machines.places)
@@ -113,13 +113,13 @@ def _warn_if_flags_unused(trainer: PluginTrainer) -> None:
 
 
 def describe_optimizer(trainer: PluginTrainer, resumes: bool = False) -> str:
-    """Return the optimizer's name for the start line, and each argument that acts otherwise than in AdamW."""
+    """Return the optimizer's name for the startup message, and each argument that acts unlike AdamW's."""
     args = trainer.args
     name = arguments.parse_optimizer_name(args.optim)
     other = _name_other_optimizer(trainer)
     notes = [f"the script's own {other}"] if other else [name, *_list_differences_from_adamw(args, name)]
     if windows := _list_windows(trainer.optimizer):
-        # The checkpoint is read after the start line.
+        # The checkpoint is read after the startup message.
         notes.insert(1, _describe_betas(trainer, windows) + " unless the checkpoint differs" * resumes)
         if trainer.plugin.workers > 1:
             notes.insert(1, " or ".join(sorted(set(map(describe_window, windows)))))

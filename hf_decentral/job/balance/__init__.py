@@ -1,9 +1,17 @@
-"""Share each step's rows among workers by their speed, keeping the gradient of DDP's global batch.
+"""Share each step's samples among workers by their speed, keeping the gradient of DDP's global batch.
 
-A step consists of the micro-batches that DDP's workers would read. All workers know their rows, compute
+A step consists of the micro-batches that DDP's workers would read. All workers know their samples, compute
 contiguous ranges of them, and weight each range's loss by its part of the micro-batch that it was cut from::
 
-    DDP's micro-batches    | worker 0: 8 rows    | worker 1: 8 rows    |
+    DDP's micro-batches    | worker 0: 8 samples | worker 1: 8 samples |
     speeds 3 : 1           | worker 0            | worker 0 | worker 1 |
     weight of a mean loss            1               4/8        4/8
+
+The main modules::
+
+    balancer.py    runs this worker's passes of a step, with these weights
+    reader.py      reads whole steps from the script's loader (order.py)
+    agreement.py   has the workers agree on their shares (speed.py, policy.py, shares.py)
+    losses.py      says how a loss may be split (heads.py)
+    lengths/       shares by tokens where samples differ in length (token_sharing.py)
 """

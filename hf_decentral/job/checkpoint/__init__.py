@@ -1,1 +1,12 @@
-"""Save and load the checkpoints of all workers atomically, with or without a shared disk."""
+"""Save and load the checkpoints of all workers atomically, with or without a shared disk.
+
+The main modules::
+
+    folder.py       the commit protocol, which makes a checkpoint complete on every machine or on none
+    workers.py      the workers' files and the manifest (snapshot.py)
+    state.py        an Accelerator's ``save_state`` and ``load_state``
+    copies.py       chooses the checkpoint to resume, and sends it to the machines that lack it (transfer.py)
+    switch.py       converts a checkpoint to another method or number of workers
+    preemption.py   stops all workers at the same step after a signal (signals.py)
+    export.py       writes a checkpoint in the stock format
+"""

@@ -80,7 +80,10 @@ class MachineVerdict:
 
 
 def judge_machine(machine: RemoteMachine) -> MachineVerdict:
-    """List a machine's runs, also in the working folders of this machine's earlier launches."""
+    """Return whether a remote machine may be stopped, judging by its runs.
+
+    The runs in the working folders of the local machine's earlier launches count too.
+    """
     launched = _list_launched_runs(machine.target)
     folders = sorted({run.remote_folder for run in launched if not run.launch.is_collected})
     try:

@@ -1,4 +1,4 @@
-"""Print the start line of a run, its early comparison with one machine or DDP, and the report at its end.
+"""Print a run's startup message, its early comparison with one machine or DDP, and the report at its end.
 
 It only reads the ``RunState``, and no call is collective. At the end each process leaves its totals in the
 launcher's store, and the first one waits a few seconds for them. So a report survives workers that have gone.
@@ -96,7 +96,7 @@ class RunReport:
         return self._state.machines.is_reporter
 
     def announce(self, model: nn.Module, device: torch.device, sharding: str = "") -> None:
-        """Print the start line once the machines are known, and decide whose traffic counts.
+        """Print the startup message once the machines are known, and decide whose traffic counts.
 
         Args:
             sharding: the name of the library, such as FSDP, that shards one model over all processes.
@@ -126,7 +126,7 @@ class RunReport:
             self._tally.clock.end_lap("start")
 
     def state_batch(self, sentence: str) -> None:
-        """Add a sentence on the global batch to the start line, or print it if that line had another."""
+        """Add a sentence on the global batch to the startup message, or print it if that had another."""
         if self._units and self._is_reporter and sentence != self._batch:
             print_status(f"{PREFIX} {sentence}")
         self._batch = sentence
@@ -137,7 +137,7 @@ class RunReport:
             self.state_batch(describe_loop_batch(accelerator, self._settings, prepared))
 
     def state_loop_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        """Name a loop's optimizer once it gossips. The start line may be out before the script has one."""
+        """Name a loop's optimizer once it gossips. The startup message may precede the optimizer."""
         if not self._state.has_trainer and self._state.machines.places and self._is_reporter:
             print_status(f"{PREFIX} Optimizer: {describe_loop_optimizer(optimizer)}.")
 
@@ -229,7 +229,7 @@ class RunReport:
             print_status(warning)
 
     def _describe_bits(self, model: nn.Module, workers: int, hosts: int, device: torch.device) -> str:
-        """Return the start line's words on a quantized format's bits, and keep the shapes for the report."""
+        """Return the startup message's words on a format's bits, and keep the shapes for the report."""
         strategy = self._settings.strategy
         if hosts == 1 or not strategy.quantizes_gradients:
             return ""

@@ -1,4 +1,4 @@
-"""Count the bits that the gradient formats take for a model, for the start line and the report."""
+"""Count the bits that the gradient formats take for a model, for the startup message and the report."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class FormatBits:
         return formats.get_step_ratio(averaging, rank, self.hosts, steps).steps if is_measured else 1.0
 
     def describe(self, averaging: str) -> str:
-        """Return the start line's sentence on a quantized format."""
+        """Return the startup message's sentence on a quantized format."""
         bits = f"{self.count_bits(averaging):.2f} bits a parameter"
         if averaging != formats.AUTO_FORMAT:
             is_open = formats.list_choices(averaging) and not find_adapter_rank(self.shapes)

@@ -1,7 +1,8 @@
 """Compress tensors for sending.
 
 The table below lists the codecs for the vectors that gossip sends. A codec knows nothing of workers or of
-error feedback. ``signs.py`` serves streamed gossip, and ``gradients/`` has the formats of All-Reduce.
+error feedback. ``signs.py`` and ``factors.py`` serve streamed gossip, and ``gradients/`` has the formats of
+All-Reduce.
 """
 
 from __future__ import annotations

@@ -2,6 +2,13 @@
 
 The two training scripts import their building blocks from here, also those that the core defines, so a copy
 of a script does not depend on where they are. Each is imported on first use.
+
+The main modules::
+
+    catalog.py      the tasks, model sizes and compared methods
+    experiment.py   turns them into training runs and their flags
+    runner.py       trains the unfinished runs (launchers.py, slurm.py)
+    report.py       compares finished runs (compare.py, tables.py, plots.py)
 """
 
 from __future__ import annotations

@@ -106,7 +106,8 @@ class StoredRun:
         run.path.mkdir(0o700, exist_ok=True)
         run.status.write_text(" " * 8)  # reserves space for the exit status, in case the disk fills up
         run.rewrite(record)
-        with suppress(OSError):  # an index of this machine's working folders
+        # Add the working folder to the index that list_all() reads. The run works without that entry.
+        with suppress(OSError):
             write_record(get_record_path("folders", record.folder), {"folder": record.folder})
         return run
 
