@@ -16,7 +16,9 @@ from tests.tools.simulator.digits import DIGITS
 TEXT = (Path(__file__).resolve().parents[2] / "docs" / "simulator.md").read_text(encoding="utf-8")
 PYTHON = re.findall(r"```python\n(.*?)```", TEXT, flags=re.S)
 COMMANDS = [
-    line for block in re.findall(r"```bash\n(.*?)```", TEXT, flags=re.S) for line in block.splitlines()
+    line
+    for block in re.findall(r"```bash\n(.*?)```", TEXT, flags=re.S)
+    for line in block.replace("\\\n", " ").splitlines()
 ]
 
 
