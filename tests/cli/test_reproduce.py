@@ -204,6 +204,7 @@ def test_without_iproute2_the_runs_fall_back_to_loopback(monkeypatch):
     monkeypatch.setattr(shutil, "which", lambda *args, **kwargs: None)
     output = reproduce("gpt2 --link 200mbit --dry-run")
     assert "No network can be emulated" in output and "accelerate.commands.launch" in output
+    assert "takes stream(10, 2)" in reproduce("gpt2 --link 200mbit --variants allreduce,gossip --dry-run")
 
 
 @pytest.mark.quick

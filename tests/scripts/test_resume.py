@@ -72,10 +72,12 @@ def test_a_changed_rate_is_warned_of_and_the_saved_one_stays(tmp_path: Path) -> 
     run([PYTHON], output, "--max_steps=2", "--save_every=2", "--lr=0.001")
     with (output / "metrics.jsonl").open("a") as file:
         file.write('{"step": 3, "tra')  # a kill
-    summary = run([PYTHON], output, "--max_steps=4", "--resume", "--lr=0.5", "--accum=2", "--clip=0.5")
+    changed = ("--lr=0.5", "--accum=2", "--clip=0.5", "--step_scale=0.5")
+    summary = run([PYTHON], output, "--max_steps=4", "--resume", *changed)
     text = output.with_suffix(".log").read_text()
     assert re.search(r"initial_lr=0\.5 .* 0\.001", text) and "accum=2 " in text
     assert re.search(r"max_steps is 4 .* 2\n", text) and "clip is 0.5" in text
+    assert re.search(r"step_scale=0\.5 .* saved 1\.0", text) and "step_scale is" not in text
     assert "output_dir is" not in text and "lr is 0.5" not in text
     assert summary["hyperparameters"]["initial_lr"] == 0.001 and summary["hyperparameters"]["accum"] == 4
     assert [line["step"] for line in lines(output)] == [1, 2, 3, 4]

@@ -46,7 +46,9 @@ class TrainingVariant:
 ALONE = "alone"
 """The variant in which one worker takes the whole global batch."""
 GOSSIP = "gossip"
-"""The variant that chooses plain or streamed gossip for the link, as the launcher's ``--optim accumadam``."""
+"""The variant that chooses plain or streamed gossip for the link."""
+GOSSIP_WITHOUT_EMULATION = {"topology": "complete", "averaging": "stream(10, 2)"}
+"""Its flags where times are computed: ``auto`` would measure the loopback instead of the slow link."""
 
 VARIANTS = {
     "allreduce": TrainingVariant("All-Reduce", "allreduce"),

@@ -22,8 +22,6 @@ EVALUATIONS = 10  # per run, where the number of steps is not the recipe's
 GPT2_BATCH_SIZE = 8  # the default of pretrain_gpt2.py
 DATA_FLAGS = ("dataset", "dataset_name", "train_file")
 _OFF = ("false", "f", "no", "n", "0", "none")
-# `auto` would measure the loopback, and not the slow link for which the times are computed.
-_GOSSIP_WITHOUT_EMULATION = {"topology": "complete", "averaging": "stream(10, 2)"}
 # Flags of the scripts that the experiment sets, and what to use instead.
 _RESERVED = {
     "topology": "--variants",
@@ -204,7 +202,7 @@ class Experiment:
                 if number == 0 or catalog.get_variant(name).requires_training:
                     flags = {**self._merge_variant_flags(name), **limit, "seed": seed}
                     if estimated_times and name == catalog.GOSSIP:
-                        flags |= _GOSSIP_WITHOUT_EMULATION
+                        flags |= catalog.GOSSIP_WITHOUT_EMULATION
                     jobs.append(TrainingJob(name, folder, flags))
         return jobs
 

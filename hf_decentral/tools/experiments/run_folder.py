@@ -17,12 +17,14 @@ from hf_decentral.job.checkpoint.directory import (
     CheckpointDir,
 )
 from hf_decentral.job.checkpoint.folder import run_on_all_ranks
+from hf_decentral.optimizers import STEP_SCALE
 from hf_decentral.plugin.plugin import DecentralizedPlugin
 from hf_decentral.utils import files
 
 KEPT_CHECKPOINTS = 2
 logger = logging.getLogger(__name__)
-_HYPERPARAMETERS = ("initial_lr", "betas", "momentum", "weight_decay", "accum", "horizon")
+_HYPERPARAMETERS = ("initial_lr", "betas", "momentum", "weight_decay", "accum", "horizon", STEP_SCALE)
+_WHOLE_STEPS = {STEP_SCALE: 1.0}  # a param group with this scale has no entry for it
 # No warning if these change: `load` warns of the optimizer's, and the others do not affect training.
 _NO_WARNING = {*_HYPERPARAMETERS, "lr", "beta1", "beta2", "resume", "auto_resume", "output_dir", "report_to"}
 _NO_WARNING.add("dataset_revision")  # kept_flags.py warns of it
@@ -162,7 +164,7 @@ class RunFolder:
         Raises:
             CheckpointError: on every worker, if one cannot read its part; nothing is changed.
         """
-        asked = get_hyperparameters(optimizer)
+        asked = _WHOLE_STEPS | get_hyperparameters(optimizer)
         last = self._directory.find_latest_on_all_ranks(self.plugin.handler.gather)
         if last is None:
             raise CheckpointError(
@@ -172,7 +174,7 @@ class RunFolder:
             )
         self.accelerator.load_state(str(last))
         self.accelerator.step = 0  # older checkpoints count all micro-batches, which misaligns a new window
-        for name, saved in get_hyperparameters(optimizer).items():
+        for name, saved in (_WHOLE_STEPS | get_hyperparameters(optimizer)).items():
             if asked.get(name, saved) != saved and self.accelerator.is_main_process:
                 logger.warning(
                     "%s=%s was requested, but the run resumes with the saved %s", name, asked[name], saved

@@ -245,6 +245,9 @@ class ExperimentRunner:
             return LocalLauncher(workers, emulated=launchers.emulate_hosts(stack, link, workers))
         except LaunchError as error:
             self._print(f"# No network can be emulated here. {str(error).splitlines()[0]}")
+            if catalog.GOSSIP in self.experiment.variants:
+                averaging = catalog.GOSSIP_WITHOUT_EMULATION["averaging"]
+                self._print(f"# Gossip then cannot measure the link, and takes {averaging}.")
             return LocalLauncher(workers)
 
     def _list_jobs(self, estimated_times: bool = False) -> list[TrainingJob]:
