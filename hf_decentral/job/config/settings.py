@@ -56,7 +56,7 @@ class Settings:
         "averages its weights with a few others. These include aer, hierarchical, complete, "
         "one_peer_exponential, base_graph and ring, and schedules such as `every(8, ring)` or "
         "`then(complete, 500, aer)`; `hf-decentral topology show` draws them. `auto` chooses a gossip "
-        "topology after measuring the first steps.",
+        "topology after measuring the first steps, or streamed gossip on a slow link.",
         "aer",
         parse=parse_topology,
     )
@@ -76,7 +76,8 @@ class Settings:
     )
     averaging: str = option(
         f"The compression format of what workers send. All-Reduce takes {', '.join(FORMATS)}, or `auto`, "
-        "which chooses by measurement. Gossip takes the first four, and methods such as `top_k(0.01)`.",
+        "which chooses by measurement. Gossip takes the first four, and methods such as `top_k(0.01)` or "
+        "`stream(25, 2)`.",
         PLAIN,
         parse=parse_averaging,
     )
