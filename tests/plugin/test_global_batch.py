@@ -3,6 +3,7 @@
 import logging
 import os
 
+import pytest
 import torch
 from accelerate import Accelerator, DataLoaderConfiguration
 from accelerate.state import AcceleratorState, GradientState
@@ -38,6 +39,7 @@ def start_trainers(rank, folder):
     return [*lines, take_lines()]
 
 
+@pytest.mark.processes
 def test_a_trainer_states_its_batch_once_and_again_if_it_changes(tmp_path):
     ((grown,), (kept,), (changed,)), others = processes.run(2, start_trainers, str(tmp_path))
     assert grown.startswith("hf-decentral: 2 workers on 1 machine") and not any(others)
@@ -77,6 +79,7 @@ def start_elastic_runs(rank, store, folder):
     return take_lines()
 
 
+@pytest.mark.processes
 def test_an_elastic_run_counts_all_machines(tmp_path):
     loop, trainer = hosts.run(3, start_elastic_runs, str(tmp_path))[0]
     assert loop.endswith("first loader: 12 samples (batch size 4 x accumulation 1 x 3 workers).")
@@ -85,6 +88,7 @@ def test_an_elastic_run_counts_all_machines(tmp_path):
     )
 
 
+@pytest.mark.processes
 def test_a_loop_states_the_batch_of_its_first_loader(tmp_path):
     lines = processes.run(2, start_loops, str(tmp_path))[0]
     start = "hf-decentral: 2 workers on 1 machine average gradients by plain All-Reduce."

@@ -149,6 +149,7 @@ def _elastic_host(rank, store, folder):
     return seen.text, trainer.plugin.handler.state.differences["arguments"]
 
 
+@pytest.mark.processes
 def test_elastic_hosts_warn_of_what_they_do_not_refuse(tmp_path):
     pytest.importorskip("torchft")
     for text, differences in hosts.run(2, _elastic_host, str(tmp_path)):

@@ -119,9 +119,11 @@ def _evaluate_slowly_after_each_step(rank):
 @forbid_exact_means()
 def _review(rank, is_link_slower):
     wait = BucketTransfer.wait
+    # Busy cores lengthen the period, and so small a model then sends in few steps. One wait must be enough.
+    delays = iter([0.7, 0.7, 0.7] if is_link_slower else [])
 
     def wait_longer(transfer):
-        time.sleep(0.02 * is_link_slower)
+        time.sleep(next(delays, 0))
         wait(transfer)
 
     with launched(SLOW):

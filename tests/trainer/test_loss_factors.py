@@ -34,6 +34,7 @@ def scale_on_one_worker(rank, folder):
             accelerator.prepare(torch.nn.Linear(1, 1))
 
 
+@pytest.mark.processes
 def test_scaled_and_unscaled_gradients_are_not_averaged(tmp_path):
     processes.run(2, scale_on_one_worker, str(tmp_path))
 
@@ -48,6 +49,7 @@ def gossip_with_accumulation(rank, folder):
     return trainer.train().training_loss / mean, take_warnings()
 
 
+@pytest.mark.processes
 def test_the_warning_states_the_factor_that_gossip_keeps(tmp_path):
     factor, (warning,) = processes.run(2, gossip_with_accumulation, str(tmp_path))[0]
     assert factor == pytest.approx(2) and "the sum of 2 micro-batches, not their mean" in warning

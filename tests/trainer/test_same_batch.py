@@ -127,6 +127,7 @@ def estimate_time_alone(rank, folder, hosts):
 
 
 @pytest.mark.parametrize(("hosts", "expected"), [("1,1", 8 / 4), ("1,2", 8 / 3), ("2,1", 4 / 3)])
+@pytest.mark.processes
 def test_the_report_compares_with_the_same_rows_on_the_first_machine(tmp_path, hosts, expected):
     """Alone, each of that machine's workers would compute this many times its present rows."""
     workers = sum(map(int, hosts.split(",")))
@@ -144,6 +145,7 @@ def resume(rank, folder, step, ours):
     return train(trainer, (step and f"{folder}/{before}/checkpoint-{step}") or None)
 
 
+@pytest.mark.processes
 def test_a_run_resumes_with_any_number_of_workers(tmp_path):
     """Resume a stock process's checkpoint on 2 workers, then on 3, on ours alone, and in a stock process."""
     (expected,) = processes.run(1, resume, str(tmp_path), 0, None)
@@ -161,6 +163,7 @@ def train_on_a_short_stream(rank, folder, ours):
     return train(make_trainer(folder, runs.shallow_model, stream_rows, {"max_steps": 3}, ours))
 
 
+@pytest.mark.processes
 def test_quantized_gradients_are_kept_over_the_end_of_a_stream(tmp_path):
     (expected,) = processes.run(1, train_on_a_short_stream, str(tmp_path), None)
     first, second = processes.run(
@@ -224,6 +227,7 @@ def train_sharded(rank, folder, replicas, shards, ours):
 
 
 @needs_fsdp_on_cpus
+@pytest.mark.processes
 def test_sharded_workers_take_the_steps_of_one_sharded_worker(tmp_path):
     expected = processes.run(2, train_sharded, str(tmp_path), 1, 2, None)[0]
     for run in processes.run(4, train_sharded, str(tmp_path), 2, 2, {"averaging": "int8"}):
@@ -231,6 +235,7 @@ def test_sharded_workers_take_the_steps_of_one_sharded_worker(tmp_path):
 
 
 @needs_fsdp_on_cpus
+@pytest.mark.processes
 def test_sharded_workers_that_gossip_keep_the_schedule_of_one(tmp_path):
     expected = processes.run(2, train_sharded, str(tmp_path), 1, 2, None)[0]["logs"]
     found = processes.run(4, train_sharded, str(tmp_path), 2, 2, {"topology": "complete"})[0]["logs"]
@@ -239,6 +244,7 @@ def test_sharded_workers_that_gossip_keep_the_schedule_of_one(tmp_path):
 
 
 @needs_fsdp_on_cpus
+@pytest.mark.processes
 def test_one_model_that_is_sharded_over_all_takes_the_steps_of_one_process(tmp_path):
     (expected,) = processes.run(1, train_sharded, str(tmp_path), 1, 1, None)
     for run in processes.run(2, train_sharded, str(tmp_path), 1, 2, {}):
@@ -259,6 +265,7 @@ def train_with_trl(rank, folder, name, is_ours):
     return runs.weights(trainer.model), trainer.state.log_history[:-1]
 
 
+@pytest.mark.processes
 def test_trl_learns_and_logs_what_it_does_alone(tmp_path):
     pytest.importorskip("trl")
     names = "SFT", "DPO"
@@ -283,6 +290,7 @@ def start_with_trl(rank, folder):
     return ["Add --same-batch" in line for line in take_lines()]
 
 
+@pytest.mark.processes
 def test_the_flag_is_suggested_for_dpo_and_not_for_grpo(tmp_path):
     pytest.importorskip("trl")
     assert processes.run(2, start_with_trl, str(tmp_path))[0] == [True, False]
@@ -340,6 +348,7 @@ def check_suggestions(rank, folder):
         take_lines()
 
 
+@pytest.mark.processes
 def test_the_start_line_suggests_the_flag_only_where_it_is_accepted(tmp_path):
     processes.run(2, check_suggestions, str(tmp_path))
 
@@ -369,6 +378,7 @@ def train_by_length(rank, folder, ours):
     return train(make_trainer(folder, cases.SumOverLabels, ROWS, {"mixin": LoaderByLength}, ours))
 
 
+@pytest.mark.processes
 def test_a_sampler_may_have_a_batch_size_that_is_no_integer(tmp_path):
     (expected,) = processes.run(1, train_by_length, str(tmp_path), None)
     for found in processes.run(2, train_by_length, str(tmp_path), {}):
@@ -396,10 +406,12 @@ def check_warnings(rank, folder):
     )
 
 
+@pytest.mark.processes
 def test_what_cannot_be_kept_is_refused_on_all_workers_before_a_pass(tmp_path):
     processes.run(2, check_refusals, str(tmp_path))
 
 
+@pytest.mark.processes
 def test_what_may_differ_is_explained(tmp_path):
     processes.run(3, check_warnings, str(tmp_path))
 

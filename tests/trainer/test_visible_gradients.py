@@ -2,6 +2,7 @@
 
 from functools import partial
 
+import pytest
 import torch
 from transformers import TrainerCallback
 
@@ -71,5 +72,6 @@ def run_scenarios(rank, folder):
         assert [has_views(folder, change, accumulation) for accumulation in (1, 2)] == expected, name
 
 
+@pytest.mark.processes
 def test_own_code_gets_the_passes_and_the_gradient_tensors_of_ddp(tmp_path):
     processes.run(2, run_scenarios, str(tmp_path))
